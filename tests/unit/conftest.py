@@ -1,4 +1,4 @@
-"""What holds for the tests that run many parts of Rollbook in one process."""
+"""Isolates the unit tests, which run many Rollbook components in one process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ hypothesis.settings.load_profile("rollbook")
 
 @pytest.fixture(autouse=True)
 def _full_collections_between_tests():
-    """With thousands of tests in the process one takes up to 2 s, longer than many timeouts within a test."""
+    """Postpone full garbage collections, which take up to 2 seconds and would trigger timeouts in tests."""
     young, middle, old = gc.get_threshold()
     gc.set_threshold(young, middle, 1_000_000)
     yield
@@ -28,11 +28,11 @@ def _full_collections_between_tests():
 
 
 @pytest.fixture(autouse=True)
-def _logs_of_the_process(monkeypatch):
-    """Give the process its logs back, whichever program a test ran inside of it.
+def _restore_logging(monkeypatch):
+    """Restore the logging configuration after each test.
 
-    Loggers that a program caches keep its configuration for as long as the process lives, and a later test
-    that captures logs would hear nothing of them.
+    Logger caching is also disabled. A cached logger keeps its configuration for the life of the process, so
+    later tests could not capture its output.
     """
     configure, before = structlog.configure, structlog.get_config()
     root = logging.getLogger()
@@ -53,7 +53,7 @@ def _logs_of_the_process(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def _this_machine_alone(monkeypatch):
+def _restrict_to_loopback(monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", loopback.connect)
     for name, value in loopback.environment().items():
         monkeypatch.setenv(name, value)

@@ -43,7 +43,7 @@ def test_nothing_searches_the_message_of_a_problem(nodes):
     assert [place for place, node in nodes if is_search(node) and MESSAGE.search(ast.unparse(node))] == []
 
 
-def test_a_rejection_that_names_a_flag_also_has_it_as_its_setting(nodes):
+def test_rejection_that_mentions_a_flag_sets_the_setting_field(nodes):
     missing = [
         place
         for place, node in nodes

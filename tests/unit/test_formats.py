@@ -1,6 +1,6 @@
-"""Formats of what is stored and of what replicas send: every version reads what the others have written.
+"""Tests the backward and forward compatibility of the storage and replication formats.
 
-``tests/fixtures/format-1`` has what the first released version wrote of the samples in ``format_samples``.
+``tests/fixtures/format-1`` contains the samples from ``format_samples`` as the first release wrote them.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ def golden(name: str) -> bytes:
 # --- the first released version --------------------------------------------------------------------------
 
 
-# An export is ASCII, which the released version reads and does not write: see test_records_command.py.
+# Exports now escape non-ASCII characters, so their bytes differ from those of the first release, which can
+# still read them. See test_records_command.py.
 @pytest.mark.parametrize("name", sorted(format_samples.files().keys() - {"records.jsonl"}))
-def test_the_released_version_can_read_what_is_written(name):
-    # It has written the very same bytes.
+def test_output_is_byte_identical_to_the_first_release(name):
     assert format_samples.files()[name] == golden(name)
 
 
-def test_what_the_released_version_has_written_is_read_whole():
+def test_files_from_the_first_release_are_decoded_completely():
     assert snapshot_format.decode_snapshot(golden("snapshot")) == (HEADER, LEASES, PODS)
     assert journal_format.decode_journal(golden("journal-7")) == (REMOVED, 0)
     sent = msgspec.msgpack.decode(golden("peer-messages"), type=list[bytes])
@@ -74,7 +74,7 @@ def test_what_the_released_version_has_written_is_read_whole():
     )
 
 
-def test_configurations_are_read_whole():
+def test_stored_configurations_are_decoded_completely():
     exported = parse_export(golden("configs.jsonl")).records
     records, unreadable = RECORD_CODEC.decode_records(KeyChange(*record) for record in exported.items())
     assert (sorted(records, key=str), unreadable) == (sorted(CONFIG_CHANGES, key=str), [])
@@ -85,7 +85,7 @@ def test_configurations_are_read_whole():
     assert catalog.restore_version(HistoryKey(CONFIG, FORMAL, 2)).content == b"stock: 2\n"
 
 
-async def test_its_store_opens_unchanged(tmp_path):
+async def test_database_from_the_first_release_opens_unchanged(tmp_path):
     path = shutil.copy(FIXTURES / "rulings.db", tmp_path)
     found = []
     store = SqliteStore(tmp_path / path)
@@ -94,7 +94,7 @@ async def test_its_store_opens_unchanged(tmp_path):
     assert sorted(found) == sorted(format_samples.changes())
 
 
-def test_its_data_directory_is_loaded_without_a_complaint(tmp_path):
+def test_data_directory_from_the_first_release_loads_without_problems(tmp_path):
     for name in ("snapshot", "journal-7"):
         shutil.copy(FIXTURES / name, tmp_path)
     loaded = SnapshotDirectory(tmp_path).load_files(HEADER.saved + 10)
@@ -112,30 +112,31 @@ def test_its_data_directory_is_loaded_without_a_complaint(tmp_path):
         (Check, "type path port interval timeout failures successes"),
     ],
 )
-def test_what_the_released_version_reads_without_unknown_fields_has_none(type_, fields):
-    # It would close a peer's connection. See docs/development/replication.md for how to add a field.
+def test_structs_that_the_first_release_decodes_strictly_have_no_new_fields(type_, fields):
+    # The first release closes a peer connection if these structs contain an unknown field. See
+    # docs/development/replication.md for how to add a field.
     assert list(type_.__struct_fields__) == fields.split()
 
 
-# --- a later version, and an earlier one -----------------------------------------------------------------
+# --- newer and older versions ------------------------------------------------------------------------------
 
 
-def rebuilt(value, struct):
-    """Return a value with each struct in it replaced by what a function makes of it and its fields."""
+def map_structs(value, struct):
+    """Recursively replace each struct in a value with the result of ``struct(original, fields)``."""
     match value:
         case msgspec.Struct():
-            return struct(value, {f: rebuilt(getattr(value, f), struct) for f in value.__struct_fields__})
+            return struct(value, {f: map_structs(getattr(value, f), struct) for f in value.__struct_fields__})
         case tuple(_fields=_):
-            return type(value)(*(rebuilt(each, struct) for each in value))
+            return type(value)(*(map_structs(each, struct) for each in value))
         case list() | tuple():
-            return type(value)(rebuilt(each, struct) for each in value)
+            return type(value)(map_structs(each, struct) for each in value)
         case dict():
-            return {key: rebuilt(each, struct) for key, each in value.items()}
+            return {key: map_structs(each, struct) for key, each in value.items()}
     return value
 
 
-def spelled(value, fields):
-    """Return a struct as it is written, with these fields."""
+def to_wire_form(value, fields):
+    """Return the list or dictionary that would represent a struct with these fields on the wire."""
     config = value.__struct_config__
     if config.array_like:
         return list(fields.values())
@@ -143,37 +144,40 @@ def spelled(value, fields):
     return ({config.tag_field: config.tag} if config.tag_field else {}) | present
 
 
-def as_later(value):
-    """Return what a version writes that has a field more in every struct."""
-    return rebuilt(
-        value, lambda one, fields: spelled(one, fields | {"later": {"deep": [1, None, {"er": 2}]}})
+def add_unknown_fields(value):
+    """Simulate the output of a newer version by adding an unknown field to every struct."""
+    return map_structs(
+        value,
+        lambda original, fields: to_wire_form(original, fields | {"later": {"deep": [1, None, {"er": 2}]}}),
     )
 
 
-def lacking(type_, name):
-    """Return what writes like a version that does not have a field."""
+def omit_field(type_, name):
+    """Return a transform that simulates an older version by omitting a field."""
 
-    def struct(one, fields):
-        return spelled(one, {f: v for f, v in fields.items() if (type(one), f) != (type_, name)})
+    def struct(original, fields):
+        return to_wire_form(
+            original, {f: v for f, v in fields.items() if (type(original), f) != (type_, name)}
+        )
 
-    return lambda value: rebuilt(value, struct)
-
-
-def defaulting(type_, name):
-    """Return what gives a field its default."""
-
-    def struct(one, fields):
-        given = {f: v for f, v in fields.items() if (type(one), f) != (type_, name)}
-        return type(one)(**given)
-
-    return lambda value: rebuilt(value, struct)
+    return lambda value: map_structs(value, struct)
 
 
-def written(module, encoder, write, spell):
-    """Have a format written as another version does."""
+def reset_field(type_, name):
+    """Return a transform that resets a field to its default."""
+
+    def struct(original, fields):
+        given = {f: v for f, v in fields.items() if (type(original), f) != (type_, name)}
+        return type(original)(**given)
+
+    return lambda value: map_structs(value, struct)
+
+
+def write_transformed(module, encoder, write, transform):
+    """Call ``write`` with the module's encoder patched to transform each value first."""
 
     def encode(value):
-        return msgspec.msgpack.encode(spell(value))
+        return msgspec.msgpack.encode(transform(value))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, encoder, SimpleNamespace(encode=encode) if encoder == "_encoder" else encode)
@@ -183,50 +187,50 @@ def written(module, encoder, write, spell):
 FORMATS = {
     "snapshot": (
         (HEADER, LEASES, PODS),
-        lambda spell: written(
+        lambda transform: write_transformed(
             snapshot_format,
             "_encoder",
             lambda: b"".join(snapshot_format.encode_snapshot(HEADER, leases=LEASES, pods=PODS)),
-            spell,
+            transform,
         ),
         snapshot_format.decode_snapshot,
     ),
     "journal": (
         REMOVED,
-        lambda spell: written(
+        lambda transform: write_transformed(
             journal_format,
             "_encoder",
             lambda: (
                 journal_format.JOURNAL_HEADER + b"".join(map(journal_format.encode_journal_entry, REMOVED))
             ),
-            spell,
+            transform,
         ),
         lambda data: journal_format.decode_journal(data).entries,
     ),
     "peer messages": (
         MESSAGES,
-        lambda spell: [msgspec.msgpack.encode(spell(message)) for message in MESSAGES],
+        lambda transform: [msgspec.msgpack.encode(transform(message)) for message in MESSAGES],
         lambda sent: [messages.decode_peer_message(data) for data in sent],
     ),
     "the sidecar's lists": (
         LISTS,
-        lambda spell: written(
-            cache_file, "_msgpack_encode", lambda: cache_file.encode_cache_file(LISTS), spell
+        lambda transform: write_transformed(
+            cache_file, "_msgpack_encode", lambda: cache_file.encode_cache_file(LISTS), transform
         ),
         cache_file.decode_cache_file,
     ),
     "records": (
         RECORD_CHANGES,
-        lambda spell: [
-            KeyChange(change.key, msgspec.json.encode(spell(record)))
+        lambda transform: [
+            KeyChange(change.key, msgspec.json.encode(transform(record)))
             for change, (_, record) in zip(format_samples.changes(), RECORD_CHANGES, strict=True)
         ],
         lambda changes: RECORD_CODEC.decode_records(changes)[0],
     ),
     "configurations": (
         CONFIG_CHANGES,
-        lambda spell: [
-            KeyChange(change.key, msgspec.json.encode(spell(record)))
+        lambda transform: [
+            KeyChange(change.key, msgspec.json.encode(transform(record)))
             for change, (_, record) in zip(format_samples.config_changes(), CONFIG_CHANGES, strict=True)
         ],
         lambda changes: RECORD_CODEC.decode_records(changes)[0],
@@ -235,23 +239,23 @@ FORMATS = {
 
 
 def optional_fields(sample):
-    """Return the fields that another version may lack, of all structs in a sample."""
+    """Return a ``(struct type, field name)`` pair for each field that an older version could omit."""
     found = {}
 
-    def struct(one, fields):
-        optional = [f.name for f in msgspec.structs.fields(type(one)) if not f.required]
-        # Of an array only the last can be lacking.
-        found[type(one)] = optional[-1:] if one.__struct_config__.array_like else optional
-        return one
+    def struct(original, fields):
+        optional = [f.name for f in msgspec.structs.fields(type(original)) if not f.required]
+        # A struct that is encoded as an array can omit only its last field.
+        found[type(original)] = optional[-1:] if original.__struct_config__.array_like else optional
+        return original
 
-    rebuilt(sample, struct)
+    map_structs(sample, struct)
     return [(type_, name) for type_, names in found.items() for name in names]
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_field_more_is_passed_over_at_any_depth(name):
+def test_unknown_field_is_ignored_at_any_depth(name):
     sample, write, read = FORMATS[name]
-    assert read(write(as_later)) == sample
+    assert read(write(add_unknown_fields)) == sample
 
 
 @pytest.mark.parametrize(
@@ -260,41 +264,46 @@ def test_a_field_more_is_passed_over_at_any_depth(name):
         pytest.param(name, type_, field, id=f"{name}-{type_.__name__}-{field}")
         for name, (sample, _, _) in FORMATS.items()
         for type_, field in optional_fields(sample)
-        # A record's key names its instance, too. A gray version always has a rule.
+        # Skip fields that must match the record's key, and the rule that every gray release requires.
         if not (name == "records" and field in {"namespace", "group", "cluster"})
         and not (type_ is ConfigRecord and field == "rule")
     ],
 )
-def test_a_field_less_has_its_default(name, type_, field):
+def test_missing_field_takes_its_default(name, type_, field):
     sample, write, read = FORMATS[name]
-    assert read(write(lacking(type_, field))) == defaulting(type_, field)(sample)
+    assert read(write(omit_field(type_, field))) == reset_field(type_, field)(sample)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     [
         peer_handshake.HandshakeChallenge(nonce=b"n"),
         peer_handshake.HandshakeGreeting(ordinal=1, boot="b", nonce=b"n", proof=b"p", certificate=b"c"),
         peer_handshake.HandshakeAnswer(ordinal=1, boot="b", proof=b"p", refused="r", detail="d"),
     ],
-    ids=lambda said: type(said).__name__,
+    ids=lambda message: type(message).__name__,
 )
-def test_so_it_is_in_the_handshake_of_peers(said):
-    assert peer_handshake.decode_handshake_message(msgspec.msgpack.encode(as_later(said)), type(said)) == said
+def test_unknown_field_is_ignored_in_the_peer_handshake(message):
+    assert (
+        peer_handshake.decode_handshake_message(
+            msgspec.msgpack.encode(add_unknown_fields(message)), type(message)
+        )
+        == message
+    )
 
 
-def test_an_item_more_in_a_tuple_is_passed_over_too():
+def test_extra_tuple_item_is_ignored():
     digest = {"t": "digest", "boot": "b", "visible": 1, "streams": {1: ["b", 2, 3, "later"]}}
     assert messages.decode_peer_message(msgspec.msgpack.encode(digest)).streams == {
         1: messages.StreamDigest("b", 2, 3)
     }
 
 
-def test_a_known_field_with_a_wrong_value_is_an_error_and_named():
-    said = as_later(MESSAGES[3])
-    said["writes"][0]["put"][0]["entry"]["port"] = "8080"
+def test_invalid_value_of_a_known_field_is_reported_with_its_path():
+    message = add_unknown_fields(MESSAGES[3])
+    message["writes"][0]["put"][0]["entry"]["port"] = "8080"
     with pytest.raises(Problem) as caught:
-        messages.decode_peer_message(msgspec.msgpack.encode(said))
+        messages.decode_peer_message(msgspec.msgpack.encode(message))
     assert (caught.value.code, caught.value.field) == ("bad_frame", "writes[0].put[0].entry.port")
 
 
@@ -314,29 +323,29 @@ def test_a_known_field_with_a_wrong_value_is_an_error_and_named():
         (golden("lists"), cache_file.decode_cache_file, r"unsupported format version 2 \(expected 1\)"),
     ],
 )
-def test_a_format_that_an_older_version_would_misunderstand_is_refused_by_its_number(data, read, message):
+def test_file_with_a_newer_format_version_is_rejected(data, read, message):
     newer = data[:8] + b"\x00\x02" + data[10:]
     with pytest.raises((UnusableFileError, CorruptCacheError), match=message):
         read(newer)
 
 
-def test_so_is_a_record():
+def test_record_with_a_newer_format_version_is_unreadable():
     key, value = format_samples.changes()[0]
     found = RECORD_CODEC.decode_record(KeyChange(key, b'{"format":2,' + value[1:]))
     assert found.reason is codec.UnreadableReason.FUTURE
     assert RECORD_CODEC.decode_record(KeyChange(key, b'{"format":1,' + value[1:])) == RECORD_CHANGES[0]
 
 
-# --- records that are changed --------------------------------------------------------------------------
+# --- record updates ----------------------------------------------------------------------------------------
 
 
 def later_record(index):
     """Return a record as a later version writes it."""
     change = format_samples.changes()[index]
-    return KeyChange(change.key, msgspec.json.encode(as_later(RECORD_CHANGES[index][1])))
+    return KeyChange(change.key, msgspec.json.encode(add_unknown_fields(RECORD_CHANGES[index][1])))
 
 
-def test_a_changed_record_keeps_the_fields_of_a_later_version():
+def test_updated_record_keeps_unknown_fields():
     ref, definition = RECORD_CHANGES[0]
     _, before = later_record(0)
     lighter = msgspec.structs.replace(
@@ -348,31 +357,31 @@ def test_a_changed_record_keeps_the_fields_of_a_later_version():
     assert RECORD_CODEC.decode_record(after) == PersistentInstanceChange(ref, lighter)
 
 
-def test_what_is_replaced_as_a_whole_keeps_none():
-    # The unknown field may say how the old hash was made, or what the old check sends.
+def test_replaced_nested_struct_drops_unknown_fields():
+    # The unknown field could describe the old value, such as how the old hash was computed.
     name, user = RECORD_CHANGES[4]
     _, before = later_record(4)
-    anew = msgspec.structs.replace(
+    updated = msgspec.structs.replace(
         user, password=msgspec.structs.replace(user.password, salt=b"another salt")
     )
-    now = msgspec.json.decode(RECORD_CODEC.encode_record(UserChange(name, anew), previous=before).value)
+    now = msgspec.json.decode(RECORD_CODEC.encode_record(UserChange(name, updated), previous=before).value)
     assert "later" in now
     assert "later" not in now["password"]
 
 
-def test_in_a_map_of_records_each_is_replaced_by_itself():
+def test_only_unchanged_map_entries_keep_unknown_fields():
     before = b'{"gone":{"later":1},"same":{"type":"none","later":1},"changed":{"later":1}}'
     after = b'{"new":{},"same":{"type":"none"},"changed":{"port":1}}'
     kept = b'{"new":{},"same":{"type":"none","later":1},"changed":{"port":1}}'
     assert RECORD_CODEC._keep_unknown_fields(before, after, dict[str, Check]) == kept
 
 
-def test_without_unknown_fields_a_changed_record_is_written_as_ever():
+def test_update_without_unknown_fields_uses_the_normal_encoding():
     for record_change, (_, value) in zip(RECORD_CHANGES, format_samples.changes(), strict=True):
         assert RECORD_CODEC.encode_record(record_change, previous=value).value == value
 
 
-def test_two_records_are_the_same_only_with_the_same_unknown_fields():
+def test_record_comparison_includes_unknown_fields():
     key, value = format_samples.changes()[3]
     explicit = b'{"title":"Shop",  "description":"what it is","max_instances":50,"max_services":5}'
     assert RECORD_CODEC.is_same_record(key, value, explicit)
@@ -384,8 +393,8 @@ def test_two_records_are_the_same_only_with_the_same_unknown_fields():
 # --- digests -------------------------------------------------------------------------------------------
 
 
-def test_replicas_that_do_not_know_a_field_find_the_same_digest():
-    # As if "silent" and "kubernetes" had come later: who does not know them has their defaults.
+def test_digest_is_the_same_on_replicas_that_lack_a_newer_field():
+    # Pretend that "silent" and "kubernetes" are new fields, so an older replica has only their defaults.
     digested = {
         type_: " ".join(set(names.split()) - {"silent", "kubernetes"})
         for type_, names in digest_encoding.DIGESTED_FIELDS.items()

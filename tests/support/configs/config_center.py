@@ -1,4 +1,4 @@
-"""A configuration center over a store, without ports."""
+"""Opens a configuration center directly on a store, without a server."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def open_config_center(directory, *, store=None, wall=time.time, **setting
 
 @contextlib.asynccontextmanager
 async def open_replica(directory, url, **settings):
-    """A replica's configuration center over etcd."""
+    """Open one replica's configuration center, backed by etcd."""
     directory.mkdir(exist_ok=True)
     store = EtcdStore(
         EtcdAccess(endpoints=(url,)),
@@ -49,7 +49,7 @@ async def open_replica(directory, url, **settings):
 
 
 class RecordingListener(ConfigListener):
-    """Keeps what it was notified of."""
+    """Records the configuration from each notification."""
 
     def __init__(self, client=ANY_CLIENT) -> None:
         super().__init__(client)

@@ -1,4 +1,4 @@
-"""A registry with sample data, and pages in the system's Chromium, for tests of the console."""
+"""Launches the system's Chromium and registers sample data for the console tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from playwright.async_api import async_playwright
 from rollbook.model import Entry
 from rollbook_registry.naming.leases import LeaseKind
 
-# Nothing but this machine exists for the browser.
+# Prevent the browser from reaching any host other than localhost.
 CHROMIUM_OPTIONS = (
     "--no-sandbox",
     "--no-proxy-server",
@@ -24,12 +24,12 @@ HTML = {"Accept": "text/html"}
 
 
 def find_chromium():
-    """Return the browser's path, or nothing."""
+    """Return the browser's path, or ``None`` if it is not installed."""
     return next(filter(None, map(shutil.which, CHROMIUM_NAMES)), None)
 
 
 async def register(registry, service, *, port=8080, ip="10.0.0.7", namespace="public", **fields):
-    """Register an instance over HTTP; return its key."""
+    """Register an instance over HTTP and return its key."""
     path = f"/services/{service}/instances?namespace={namespace}"
     status, body, _ = await registry.request("POST", path, json={"ip": ip, "port": port, **fields})
     assert status == 201, body
@@ -37,7 +37,7 @@ async def register(registry, service, *, port=8080, ip="10.0.0.7", namespace="pu
 
 
 async def fill_with_samples(registry):
-    """Register what a small shop has, healthy and not."""
+    """Register the services of a small shop, including some unhealthy instances."""
     for n in range(4):
         zone = "zone-a" if n % 2 else "zone-b"
         metadata = {"version": "2.1" if n else "2.2", "team": "shop"}
@@ -50,7 +50,10 @@ async def fill_with_samples(registry):
 
 
 def fill_with_pods(registry):
-    """Register pods as an operator and their sidecars do: one is not ready, one is silent, one terminates."""
+    """Register five pods the way the operator and the sidecars would.
+
+    One pod is not ready, one has no sidecar session, and one is terminating.
+    """
     core = registry.server.registry
     core.apply(
         lambda c, now: c.registrations.attach_lease(
@@ -68,10 +71,12 @@ def fill_with_pods(registry):
             owner=uid,
             metadata={"version": "1.4.2" if n < 3 else "1.5.0", "region": "north"},
         )
-        told = msgspec.structs.replace(
+        reported = msgspec.structs.replace(
             entry, kubernetes=f"shop/worker-{n % 3}", ready=n != 3, probed=True, beats_required=True
         )
-        core.apply(lambda c, now, told=told: c.registrations.register_entries("operator", [told], now))
+        core.apply(
+            lambda c, now, reported=reported: c.registrations.register_entries("operator", [reported], now)
+        )
         if n == 4:
             continue
         core.apply(
@@ -85,7 +90,7 @@ def fill_with_pods(registry):
 
 @contextlib.asynccontextmanager
 async def browser():
-    """Yield a Chromium."""
+    """Launch Chromium and close it on exit."""
     async with async_playwright() as playwright:
         running = await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_OPTIONS)
         try:

@@ -1,4 +1,4 @@
-"""A person with a browser without JavaScript: opens pages of the console, and fills in forms."""
+"""Simulates a browser without JavaScript that opens console pages and submits forms."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class _Forms(HTMLParser):
         self.forms: list[dict] = []
         self._select = ""
         self._lines = ""
-        # Fields may be outside of their form, and name it.
+        # A field outside its form refers to the form by ID.
         self._fields_by_id: dict[str, dict] = {}
 
     def handle_starttag(self, tag, attrs):
@@ -57,7 +57,7 @@ class _Forms(HTMLParser):
 
 
 class Visitor:
-    """The page that is open is in ``path``, ``status`` and ``text``."""
+    """A browsing session. ``path``, ``status`` and ``text`` describe the current page."""
 
     def __init__(self, url, http):
         self.url = url
@@ -72,13 +72,13 @@ class Visitor:
         return self.text
 
     def form(self, action=""):
-        """Return the fields of the page's form with this address."""
+        """Return the fields of the form that has this ``action`` attribute."""
         parser = _Forms()
         parser.feed(self.text)
         return next(form["fields"] for form in parser.forms if form["action"] == action)
 
     async def submit(self, action="", /, **typed):
-        """Send the page's form with some fields filled in; ``None`` leaves one out."""
+        """Submit a form with the given field values. A value of ``None`` omits the field."""
         fields = {**self.form(action), **{name.replace("__", "."): value for name, value in typed.items()}}
         data = {name: value for name, value in fields.items() if value is not None}
         await self._send("POST", action or self.path, data=data)
@@ -92,7 +92,7 @@ class Visitor:
         headers = {"Accept": "text/html", **(headers or {})}
         if method == "POST":
             headers["Origin"] = self.url
-        # Redirects are followed here, so that none can lead to another host.
+        # Follow redirects manually to ensure that they stay on this host.
         address = URL(self.url + path, encoded="%" in path)
         async with self.http.request(
             method, address, headers=headers, allow_redirects=False, **options
@@ -103,12 +103,12 @@ class Visitor:
             location = self.headers["Location"]
             assert location.startswith("/"), location
             assert not location.startswith("//"), location
-            # Browsers send Sec-Fetch-Site again.
+            # Browsers repeat the Sec-Fetch-Site header after a redirect.
             await self._send("GET", location, headers if method == "GET" else None)
 
 
 @contextlib.asynccontextmanager
 async def visitor(registry):
-    """Yield a visitor of a registry, who has no cookies yet."""
+    """Yield a browsing session with an empty cookie jar."""
     async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as http:
         yield Visitor(registry.url, http)

@@ -1,4 +1,4 @@
-// Returns a sentence for each fault of an open page: WCAG 2.2 AA, and targets of 40 px where fingers are used.
+// Returns a description of each accessibility problem, based on WCAG 2.2 AA and 40 px targets on small screens.
 () => {
   const faults = [];
   const describe = (node) => {

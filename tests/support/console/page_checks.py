@@ -1,4 +1,4 @@
-"""Finds what is hard to read or to touch on an open page: low contrast, overflow, small targets."""
+"""Checks a page for accessibility problems such as low contrast, overflow, and small touch targets."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ _SCRIPT = Path(__file__).with_suffix(".js").read_text()
 
 
 async def find_faults(page):
-    """Return a sentence for each fault."""
+    """Return a description of each problem."""
     return await page.evaluate(_SCRIPT)

@@ -1,4 +1,4 @@
-"""Fills a registry as a shop would: pods, Nacos clients, databases, odd names, configurations, users."""
+"""Sample data for an online shop: pods, Nacos clients, databases, configurations, and users."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SETTINGS = {
     "remove_after": 6000.0,
     "check_deny": ("0.0.0.0/0", "::/0"),
 }
-"""No sample sends heartbeats, and the registry connects to none of their addresses."""
+"""Keeps the samples healthy without heartbeats, and stops the registry from probing their addresses."""
 
 DEPLOYMENTS = {
     "public": "audit-log cart catalog checkout coupons currencies feature-flags gateway images inventory "
@@ -76,7 +76,7 @@ def fill_with_services(registry):
                 }
                 register("operator", msgspec.structs.replace(entry, **operated, ready=not fails))
                 if (service, n) == ("orders", 5):
-                    continue  # its sidecar has not arrived yet
+                    continue  # this pod's sidecar has not connected yet
                 attach(f"pod {number}", LeaseKind.SESSION)
                 register(f"pod {number}", msgspec.structs.replace(entry, alive=service != "reports"))
                 if (service, n) == ("orders", 6):
@@ -115,7 +115,7 @@ def fill_with_services(registry):
 
 
 def fill_with_outage(registry):
-    """Play through 45 minutes of health history that end with the loss of the ``invoices-pdf`` service."""
+    """Simulate 45 minutes of health history, ending with an outage of the ``invoices-pdf`` service."""
     core = registry.server.registry
 
     def register(service, n, *, alive=True):
@@ -130,7 +130,7 @@ def fill_with_outage(registry):
 
 
 def lose_service(registry, service, *, ip="10.0.9.1", namespace="public"):
-    """Register the only instance of a service, and end its pod without deregistering it."""
+    """Register the only instance of a service, then delete its pod without deregistering it."""
     core = registry.server.registry
     uid = f"{namespace}-{service}"
     entry = Entry(service=service, namespace=namespace, ip=ip, port=8080, owner=uid)
@@ -201,7 +201,7 @@ CONFIGS = {
 
 
 async def fill_with_configs(registry, token):
-    """Publish texts of each type, with versions, gray versions and differences between namespaces."""
+    """Publish configurations of every type, with history, gray releases, and per-namespace differences."""
 
     async def write(method, path, text=None):
         status, answer, _ = await registry.request(method, path, data=text and text.encode(), token=token)

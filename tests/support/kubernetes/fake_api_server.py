@@ -1,4 +1,4 @@
-"""An emulated API server for Rollbook's parts: lists, watches and objects; and pods for it."""
+"""A fake Kubernetes API server, and a factory for test pods."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ async def until(condition, timeout=60.0):
     deadline = time.monotonic() + timeout
     while not (value := condition()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"never: {condition.__code__.co_name} {condition.__code__.co_firstlineno}")
+            raise AssertionError(
+                f"timed out: {condition.__code__.co_name} {condition.__code__.co_firstlineno}"
+            )
         await asyncio.sleep(0.005)
     return value
 
 
 def make_pod(name="orders-1", *, namespace="shop", uid=None, annotations=None, labels=None, **more):
-    """Return a running, ready pod that asks to be registered."""
+    """Return a running, ready pod that is annotated for registration."""
     given = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": "8080"}
     pod = {
         "apiVersion": "v1",
@@ -58,7 +60,7 @@ def make_pod(name="orders-1", *, namespace="shop", uid=None, annotations=None, l
 
 
 class FakeKube:
-    """Lists, watches, gets and patches, with selectors, pages and resource versions."""
+    """Serves list, watch, get, and patch requests, with label selectors, paging, and resource versions."""
 
     def __init__(self):
         self.version = 100
@@ -81,7 +83,7 @@ class FakeKube:
         self.page_size = None
         self.until = until
 
-    # --- for tests ---
+    # --- test controls ---
 
     def put(self, pod, *, silently=False):
         pod = copy.deepcopy(pod)
@@ -91,7 +93,7 @@ class FakeKube:
         pod["metadata"]["resourceVersion"] = str(self.version)
         self.pods[key] = pod
         if not silently:
-            self._tell(old, pod)
+            self._notify_watchers(old, pod)
         return pod
 
     def put_config_map(self, config_map):
@@ -104,12 +106,12 @@ class FakeKube:
             "metadata": {**metadata, "resourceVersion": str(self.version)},
         }
         old, self.config_maps[key] = self.config_maps.get(key), new
-        self._tell(old, new)
+        self._notify_watchers(old, new)
 
     def delete_config_map(self, namespace, name):
         self.version += 1
         old = self.config_maps.pop((namespace, name))
-        self._tell(old, None, old)
+        self._notify_watchers(old, None, old)
 
     def delete(self, namespace, name, *, silently=False):
         old = self.pods.pop((namespace, name))
@@ -117,10 +119,10 @@ class FakeKube:
         gone = copy.deepcopy(old)
         gone["metadata"]["resourceVersion"] = str(self.version)
         if not silently:
-            self._tell(old, None, gone)
+            self._notify_watchers(old, None, gone)
 
     def restore(self, version):
-        """Continue from an older backup. Watches of later versions receive no events until then."""
+        """Simulate restoring a backup. Existing watches stay open but receive no more events."""
         self.version = version
         self.history.clear()
         for pod in self.pods.values():
@@ -128,7 +130,7 @@ class FakeKube:
         self.silence_watches()
 
     def silence_watches(self):
-        """Keep all current watches open, but send them nothing any more."""
+        """Stop sending events to the existing watches without closing them."""
         self.silent = list(self.watchers)
 
     def end_watches(self):
@@ -136,7 +138,7 @@ class FakeKube:
             queue.put_nowait(None)
 
     def expire_watches(self, code=410):
-        """End all watches with an error."""
+        """Close all watches with an error event."""
         status = {"kind": "Status", "code": code, "reason": "Expired", "message": "as the test wanted"}
         self.history.clear()
         for queue, _ in self.watchers:
@@ -148,7 +150,7 @@ class FakeKube:
 
     # --- internals ---
 
-    def _tell(self, old, new, gone=None):
+    def _notify_watchers(self, old, new, gone=None):
         self.history.append((self.version, old, new, gone))
         for queue, wants in self.watchers:
             event = self._event(old, new, gone, wants)
@@ -209,7 +211,7 @@ class FakeKube:
             return self._status(failures.pop(0), "Broken", "as the test wanted")
         return self._answer(request, path, body)
 
-    def _answer(self, request, path, body):  # noqa: PLR0911  # one answer a kind of object
+    def _answer(self, request, path, body):  # noqa: PLR0911  # one response per resource kind
         discovery = self._discovery(path)
         if path == "/apis":
             discovery["groups"] += self.custom.api_groups()
@@ -245,7 +247,7 @@ class FakeKube:
             items = [self.config_maps[key]] if key in self.config_maps else []
         return [item for item in items if wants(item)]
 
-    def _object(self, request, path, body):  # noqa: PLR0911  # one answer a method
+    def _object(self, request, path, body):  # noqa: PLR0911  # one response per method
         """Handle any other object: leases, secrets, webhook configurations."""
         if request.method == "POST":
             path = f"{path}/{body['metadata']['name']}"
@@ -301,7 +303,7 @@ class FakeKube:
             if version > since and (event := self._event(old, new, gone, wants)):
                 queue.put_nowait(event)
         self.watchers.append((queue, wants))
-        # Like an API server without bookmarks.
+        # Close the watch after its timeout, without sending a bookmark.
         ends = asyncio.get_running_loop().call_later(
             float(request.query.get("timeoutSeconds") or 3600), queue.put_nowait, None
         )

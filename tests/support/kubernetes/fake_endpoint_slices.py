@@ -52,14 +52,14 @@ class SliceKube(FakeKube):
         item["metadata"]["resourceVersion"] = str(self.version)
         old, self.stored[_key(item)] = self.stored.get(_key(item)), item
         if not silently:
-            self._tell(old, item)
+            self._notify_watchers(old, item)
         return item
 
     def remove(self, item, *, silently=False):
         self.version += 1
         old = self.stored.pop(_key(item))
         if not silently:
-            self._tell(old, None, old)
+            self._notify_watchers(old, None, old)
 
     def slices(self, service="orders"):
         return [

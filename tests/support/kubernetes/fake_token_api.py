@@ -1,6 +1,4 @@
-"""An emulated API server for service account tokens: keys, discovery and TokenReview, and tokens that it
-signs.
-"""
+"""Issues service account tokens and fakes the Kubernetes discovery, JWKS, and TokenReview endpoints."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ class Key:
         self, *, uid="u", pod="orders-1", account="shop/default", expires=3600.0, audience="rollbook",
         issuer=ISSUER, kid=None, now=None, drop=(), algorithm="RS256",
     ) -> str:  # fmt: skip
-        """Sign a token like the API server's for a projected volume."""
+        """Return a signed token in the format of a projected service account token."""
         namespace, name = account.split("/")
         now = time.time() if now is None else now
         claims = {
@@ -50,14 +48,14 @@ class Key:
 
 
 class ApiServer:
-    """The API server. Its attributes switch faults on."""
+    """A fake API server. Set its attributes to inject faults."""
 
     def __init__(self, *keys: Key) -> None:
         self.keys = [k.public() for k in keys]
         self.keys_broken = False
         self.reviews_broken = False
         self.silent = False
-        """Whether it accepts requests for its keys and never answers."""
+        """Whether discovery requests hang without a response."""
         self.issuer = ISSUER
         self.known: dict[str, dict] = {}
         """The result of TokenReview for each token."""
@@ -93,8 +91,8 @@ class ApiServer:
         self.reviewed.append(body)
         if self.reviews_broken:
             return web.json_response({"reason": "InternalError", "message": "no"}, status=500)
-        said = self.known.get(body["spec"]["token"], {"authenticated": False, "error": "unknown token"})
-        return web.json_response({**body, "status": said})
+        status = self.known.get(body["spec"]["token"], {"authenticated": False, "error": "unknown token"})
+        return web.json_response({**body, "status": status})
 
 
 def vouched(*, uid="u", account="shop:default", audiences=("rollbook",)) -> dict:

@@ -1,4 +1,4 @@
-"""Pods as they are created, and the webhook's patches applied to them."""
+"""Builds pods for admission requests and applies the webhook's patches to them."""
 
 import copy
 
@@ -31,7 +31,7 @@ def apply(pod, patch):
 
 
 def fresh(pod, **more):
-    """A pod as it is created: no UID, no status, no node, no label of ours."""
+    """Return a pod as the webhook receives it, without a UID, status, node, or Rollbook label."""
     made = pod("orders-1", labels={"app": "x"}, **more)
     del made["status"], made["metadata"]["uid"], made["spec"]["nodeName"]
     return made

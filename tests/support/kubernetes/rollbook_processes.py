@@ -1,4 +1,4 @@
-"""Rollbook's parts as processes with an emulated API server."""
+"""Runs Rollbook's components as processes against a fake Kubernetes API server."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ TIMES = ("--beat-interval", "1s", "--unhealthy-after", "3s", "--remove-after", "
 
 
 async def until(look, condition, what, seconds=60.0):
-    """Poll until a value is as expected, and return it."""
+    """Poll ``look`` until its result satisfies the condition, and return that result."""
     deadline = time.monotonic() + seconds
     while not condition(seen := await look()):
-        assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}; the last seen: {seen}"
+        assert time.monotonic() < deadline, f"timed out after {seconds:g} s waiting for: {what}; got {seen}"
         await asyncio.sleep(0.05)
     return seen
 
@@ -54,7 +54,7 @@ class Application:
 
 
 class Sidecar(LoggedProcess):
-    """A sidecar process, which ends with the ``async with`` block."""
+    """A sidecar process that is stopped when the ``async with`` block exits."""
 
     def __init__(self, registry, http, **variables):
         self.port = free_port()
@@ -66,7 +66,7 @@ class Sidecar(LoggedProcess):
         )
 
     async def instances(self, service):
-        """Return the sidecar's list; ``None`` if it has none or does not answer yet."""
+        """Return the service's instances, or ``None`` if the lookup fails."""
         with contextlib.suppress(aiohttp.ClientError):
             async with self._http.get(f"http://127.0.0.1:{self.port}/services/{service}") as response:
                 if response.ok:
@@ -85,7 +85,7 @@ class Sidecar(LoggedProcess):
 
 
 class World:
-    """An API server and the parts that a test starts; they end with the test."""
+    """Starts components against a fake API server and stops them after the test."""
 
     def __init__(self, directory, stack, kube, http):
         self.kube = kube
@@ -129,9 +129,7 @@ class World:
         )
 
     async def webhook(self, registry):
-        """Start a webhook. Returns a function that creates pods like the API server, with the webhook's
-        changes.
-        """
+        """Start the webhook, and return a function that submits a pod to it and applies the patch."""
         hook = {"name": "inject.rollbook.io", "clientConfig": {"service": {"name": "rollbook-webhook"}}}
         self.kube.objects[CONFIGURATION] = {
             "metadata": {"name": "rollbook-webhook", "resourceVersion": "1"},
@@ -213,5 +211,5 @@ def sidecar_variables(pod):
         else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
         for each in sidecar["env"]
     }
-    # In a pod, volumes contain these files.
+    # Omit the paths of volumes, which exist only inside a pod.
     return {name: value for name, value in found.items() if name not in {"TOKEN_FILE", "CACHE_DIR"}}

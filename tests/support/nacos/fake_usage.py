@@ -1,4 +1,4 @@
-"""The endpoints of the fake Nacos server that show who uses it."""
+"""The endpoints of the fake Nacos server that report its users, clients, and subscriptions."""
 
 from __future__ import annotations
 

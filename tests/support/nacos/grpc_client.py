@@ -1,4 +1,4 @@
-"""A raw client of Nacos' gRPC protocol. It sends nothing by itself, so tests control every message."""
+"""A low-level Nacos gRPC client. It sends nothing automatically, so tests control every message."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ TIMEOUT = 10.0
 
 
 def wire(kind, client_ip="", **body):
-    """Return an envelope with a JSON object."""
+    """Encode a Nacos payload with a JSON body."""
     return payload.encode_payload(Payload(kind, json.dumps(body).encode(), client_ip=client_ip))
 
 
 def unwire(data):
-    """Return an envelope's type and body."""
+    """Decode a Nacos payload into its type and body."""
     found = payload.decode_payload(data)
     return found.type, json.loads(found.body)
 
@@ -34,7 +34,7 @@ class Raw:
     """One HTTP/2 connection, with at most one stream."""
 
     def __init__(self, port, host="127.0.0.1", authority=None):
-        # gRPC would share one connection between two channels to the same address.
+        # By default, gRPC channels to the same address share a connection.
         where = {"target": f"{host}:{port}", "options": [("grpc.use_local_subchannel_pool", 1)]}
         if authority is None:
             self.channel = grpc.aio.insecure_channel(**where)
@@ -46,7 +46,7 @@ class Raw:
         self.call = None
 
     async def send(self, data):
-        """Send bytes as a request. Returns the response's type and body."""
+        """Send raw bytes as a request, and return the response's type and body."""
         return unwire(await self._request(data, timeout=TIMEOUT))
 
     async def ask(self, kind, **body):
@@ -77,7 +77,7 @@ class Raw:
         )
 
     async def subscribe(self, service="orders", clusters="", *, subscribe=True, first=True):
-        """Subscribe or unsubscribe. By default it also reads the first push."""
+        """Subscribe or unsubscribe. Unless ``first`` is false, subscribing also consumes the first push."""
         answer = await self.about("SubscribeServiceRequest", service, subscribe=subscribe, clusters=clusters)
         if subscribe and first and answer[0] == "SubscribeServiceResponse":
             info = await self.pushed()
@@ -91,13 +91,13 @@ class Raw:
         return call
 
     async def set_up(self, **fields):
-        """Open the stream and set the connection up. Returns the server's message."""
+        """Open the stream, send the setup request, and return the server's reply."""
         self.call = await self.stream()
         await self.call.write(wire("ConnectionSetupRequest", abilityTable={}, **fields))
         return await self.hear()
 
     async def hear(self, kind=None):
-        """Return the next message of the stream: its type and body."""
+        """Return the type and body of the next message on the stream."""
         async with asyncio.timeout(TIMEOUT):
             data = await self.call.read()
         assert data is not grpc.aio.EOF, "the stream has ended"
@@ -109,7 +109,7 @@ class Raw:
         await self.call.write(wire(kind, **body))
 
     async def pushed(self, *, acknowledge=True):
-        """Return the list of the next push, and acknowledge it."""
+        """Return the ``serviceInfo`` of the next push, acknowledging the push by default."""
         _, body = await self.hear("NotifySubscriberRequest")
         if acknowledge:
             await self.acknowledge(body["requestId"])
@@ -132,7 +132,7 @@ class Raw:
 
 @contextlib.asynccontextmanager
 async def connected(port, authority=None, **fields):
-    """Yield a client that has set its connection up; with TLS if there is an authority."""
+    """Yield a client that has completed connection setup. Passing a CA enables TLS."""
     raw = Raw(port, authority=authority)
     try:
         await raw.set_up(**fields)

@@ -1,4 +1,4 @@
-"""A client of Nacos' HTTP APIs."""
+"""A client for the Nacos HTTP APIs."""
 
 from __future__ import annotations
 
@@ -22,12 +22,7 @@ class Answer(NamedTuple):
 
 
 class Nacos:
-    """A client of a registry.
-
-    Args:
-        registry: the registry.
-        version: the path prefix after ``/nacos``.
-    """
+    """Sends Nacos HTTP requests to a registry. ``version`` is the path prefix after ``/nacos``."""
 
     def __init__(self, registry, version="v1"):
         self._url = f"{registry.url}/nacos/{version}"
@@ -53,7 +48,7 @@ class Nacos:
             return Answer(response.status, parse_body(body, media), media)
 
     async def ok(self, method, path, **options):
-        """Send a request that must succeed, and return the body; for v2 and v3 the data of the envelope."""
+        """Send a request that must succeed, and return its body without the v2 or v3 envelope."""
         status, body, _ = await self.ask(method, path, **options)
         assert status == 200, body
         if isinstance(body, dict) and body.get("message") == "success":
@@ -89,7 +84,7 @@ class Counted(dict):
 
 
 def parse_body(body, media):
-    # Some texts of Nacos' say that they are JSON.
+    # Nacos labels some plain-text responses as JSON.
     if "json" in media:
         with contextlib.suppress(ValueError):
             return json.loads(body)

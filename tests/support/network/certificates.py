@@ -19,38 +19,34 @@ LOOPBACK = ("127.0.0.1", "localhost")
 
 
 class Authority:
-    """Signs certificates.
-
-    Args:
-        directory: for its files.
-        name: of the authority and its file.
-    """
+    """A self-signed CA whose certificate is written to ``<directory>/<name>.pem``."""
 
     def __init__(self, directory: Path, name: str = "authority") -> None:
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _name(name)
-        self.certificate = _built(self._name, self._name, self._key.public_key(), days=30, ca=True).sign(
-            self._key, hashes.SHA256()
-        )
+        self.certificate = _make_builder(
+            self._name, self._name, self._key.public_key(), days=30, ca=True
+        ).sign(self._key, hashes.SHA256())
         self.pem = self.certificate.public_bytes(serialization.Encoding.PEM).decode()
         self.file = directory / f"{name}.pem"
         self.file.write_text(self.pem)
 
     def issue(self, *names: str, days: float = 10, into: Path | None = None) -> tuple[Path, Path]:
-        """Write a certificate and its key under Kubernetes' file names. Returns their paths.
+        """Write a new certificate and key to ``tls.crt`` and ``tls.key``, and return their paths.
 
         Args:
-            names: DNS names and addresses; by default those of loopback.
-            days: its validity; below 0 it has expired.
-            into: the directory; by default one of the authority's.
+            names: The DNS names and IP addresses to certify. Defaults to loopback.
+            days: The remaining validity. A negative value produces an expired certificate.
+            into: The output directory. Defaults to the CA's directory.
         """
         into = into or self._directory
         into.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = _built(_name("registry"), self._name, key.public_key(), days=days, ca=False)
+        builder = _make_builder(_name("registry"), self._name, key.public_key(), days=days, ca=False)
         builder = builder.add_extension(
-            x509.SubjectAlternativeName([_general(name) for name in names or LOOPBACK]), critical=False
+            x509.SubjectAlternativeName([_parse_alternative_name(name) for name in names or LOOPBACK]),
+            critical=False,
         )
         signed = builder.sign(self._key, hashes.SHA256())
         certificate_file, key_file = into / "tls.crt", into / "tls.key"
@@ -64,33 +60,33 @@ class Authority:
         return certificate_file, key_file
 
     def settings(self, *names: str) -> dict[str, Path]:
-        """Return a registry's settings for a new certificate."""
+        """Issue a certificate and return the registry settings that use it."""
         certificate_file, key_file = self.issue(*names)
         return {"tls_certificate_file": certificate_file, "tls_key_file": key_file}
 
     def trusted(self) -> ssl.SSLContext:
-        """Return a client's TLS context that trusts only this authority."""
+        """Return a client TLS context that trusts only this CA."""
         return ssl.create_default_context(cadata=self.pem)
 
 
 def _replace(path: Path, content: bytes) -> None:
-    beside = path.with_suffix(".new")
-    beside.write_bytes(content)
-    beside.replace(path)
+    temporary = path.with_suffix(".new")
+    temporary.write_bytes(content)
+    temporary.replace(path)
 
 
 def _name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _general(name: str) -> x509.GeneralName:
+def _parse_alternative_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
         return x509.DNSName(name)
 
 
-def _built(
+def _make_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, *, days: float, ca: bool
 ) -> x509.CertificateBuilder:
     now = dt.datetime.now(dt.UTC)

@@ -1,7 +1,7 @@
-"""Keeps tests on this machine: connections to other addresses fail at once, as without a network.
+"""Makes connections to non-loopback addresses fail immediately during tests.
 
-Registries check persistent instances, and those of tests have addresses that may be anybody's. In network
-namespaces that a test has made everything is allowed.
+The registry health-checks persistent instances, and the made-up addresses in tests could belong to real
+hosts. The restriction does not apply inside network namespaces that a test creates.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 NETWORK = "TEST_NETWORK"
-"""The variable with the network namespace that is restricted."""
+"""The environment variable that identifies the restricted network namespace."""
 
 _connect = socket.socket.connect
 
@@ -27,24 +27,24 @@ def _network() -> str:
 
 
 def environment() -> dict[str, str]:
-    """Return the variables with which a Python process keeps to it, too; see at_start/sitecustomize.py."""
+    """Return environment variables that restrict a subprocess through ``at_start/sitecustomize.py``."""
     path = [str(HERE / "at_start"), str(HERE.parents[2]), os.environ.get("PYTHONPATH", "")]
     return {"PYTHONPATH": os.pathsep.join(filter(None, path)), NETWORK: _network()}
 
 
 def connect(self: socket.socket, address: object) -> None:
-    """Connect, unless that would leave this machine."""
+    """Like ``socket.connect``, but raise ``ENETUNREACH`` for addresses on other machines."""
     if (
         self.family in {socket.AF_INET, socket.AF_INET6}
         and isinstance(address, tuple)
         and os.environ.get(NETWORK, _network()) == _network()
-        and not _is_here(str(address[0]))
+        and not _is_local(str(address[0]))
     ):
-        raise OSError(errno.ENETUNREACH, f"tests connect to this machine alone, not to {address[0]}")
+        raise OSError(errno.ENETUNREACH, f"tests can connect only to loopback, not to {address[0]}")
     _connect(self, address)
 
 
-def _is_here(host: str) -> bool:
+def _is_local(host: str) -> bool:
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:

@@ -10,13 +10,13 @@ import socket
 import tempfile
 from pathlib import Path
 
-# Below the ephemeral ports (Linux from 32768, others from 49152), so that no outgoing connection takes a port
-# before its server binds it.
+# Stay below the ephemeral range (32768 and up on Linux, 49152 elsewhere), so that an outgoing connection
+# cannot take a port before the server binds it.
 _RANGE = range(20_000, 32_000)
 _RNG = random.SystemRandom()
 
-# Other test processes, and this one, may choose a port before the server binds it. So a chosen port is
-# reserved until this process ends, by a lock on the byte with its number, which the kernel releases.
+# Reserve each port so that another test cannot pick it before the server binds it. A reservation locks the
+# byte at the port's offset in a shared file. The kernel releases the lock when this process exits.
 _CHOSEN: set[int] = set()
 _CLAIMS = os.open(
     Path(tempfile.gettempdir()) / f"rollbook-test-ports-{os.getuid()}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
@@ -24,20 +24,20 @@ _CLAIMS = os.open(
 
 
 def free_port(*offsets: int) -> int:
-    """Return a free port of loopback that no other test or outgoing connection gets.
+    """Reserve and return a free loopback port.
 
     Args:
-        offsets: the ports at these distances must be free too.
+        offsets: Also reserve the ports at these offsets from the returned port.
     """
     for port in _RNG.sample(_RANGE, 200):
         ports = {port + offset for offset in (0, *offsets)}
         if all(p in _RANGE and is_free(p) and _claim(p) for p in ports):
             return port
-    raise RuntimeError("200 ports of loopback are taken")
+    raise RuntimeError("no free loopback port found after 200 attempts")
 
 
 def is_free(port: int) -> bool:
-    """Return whether a port of loopback is free."""
+    """Return whether the port can be bound on loopback."""
     with socket.socket() as probe, contextlib.suppress(OSError):
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind(("127.0.0.1", port))

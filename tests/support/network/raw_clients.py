@@ -1,4 +1,4 @@
-"""Raw clients that can be slow, silent or wrong, and data for their tests."""
+"""Socket-level HTTP clients for testing slow, stalled, and malformed requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Raw:
             await self.writer.drain()
 
     async def answer(self):
-        """Read a response. Returns its status, its body and whether it closes the connection."""
+        """Read a response, and return its status, its body, and whether it closes the connection."""
         head = (await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), 10)).decode()
         length = int(head.lower().split("content-length: ")[1].split("\r\n")[0])
         body = await asyncio.wait_for(self.reader.readexactly(length), 10)
@@ -42,7 +42,7 @@ class Raw:
         return details, last
 
     async def closed(self, timeout=10.0):
-        """Wait until the other side has closed the connection, and return the bytes before that."""
+        """Read until the server closes the connection, and return the data."""
         try:
             return await asyncio.wait_for(self.reader.read(), timeout)
         except ConnectionError:
@@ -69,7 +69,7 @@ def fill(registry, instances=500):
 
 @contextlib.asynccontextmanager
 async def connector(authority=None):
-    """Yield a function that opens connections, with TLS if there is an authority. They end with the block."""
+    """Yield a function that opens connections, and close them on exit. Passing a CA enables TLS."""
     opened = []
 
     async def connect(port, **options):

@@ -1,4 +1,4 @@
-"""WebSockets without a network: a client's frames as bytes, and both sides of a connection as lists."""
+"""A frame encoder and fake connections for testing WebSockets without a network."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ UPGRADE = (
 
 
 def said(opcode, payload, *, final=True, reserved=0):
-    """Return a client's frame, masked with zeros to keep it readable."""
+    """Encode a client frame. The mask is all zeros, so the payload stays readable."""
     head = bytes([(0x80 if final else 0) | reserved | opcode])
     size = len(payload)
     if size < 126:
@@ -25,7 +25,7 @@ def said(opcode, payload, *, final=True, reserved=0):
 
 
 class Transport:
-    """The calls that a WebSocket makes on its connection."""
+    """A fake transport that records written data and flow control state."""
 
     def __init__(self):
         self.written = b""
@@ -60,7 +60,7 @@ class Transport:
 
 
 class Connection:
-    """The calls that aiohttp's side receives."""
+    """A fake aiohttp protocol that records the names of the methods called on it."""
 
     writing_paused = False
 
@@ -77,7 +77,7 @@ class Connection:
     def set_parser(self, parser):
         if self._read_already:
             parser.feed_data(self._read_already)
-        # It paused reading when its buffer was full.
+        # aiohttp resumes reading here if a full buffer had paused it.
         if self.transport is not None and not self.transport.reading:
             self.transport.resume_reading()
 

@@ -10,15 +10,15 @@ import tempfile
 from pathlib import Path
 
 
-class NoPackage(Exception):  # noqa: N818  # a state of the machine, not a mistake
-    """The package is unavailable. The text has the reason."""
+class NoPackage(Exception):  # noqa: N818  # describes the environment rather than a bug
+    """The package is unavailable. The message explains why."""
 
 
 def unpacked(package: str) -> Path:
-    """Return the directory with a package's files, as they would be under ``/``. It is downloaded once.
+    """Return the root directory of the extracted package, downloading it on first use.
 
     Raises:
-        NoPackage: the download failed.
+        NoPackage: The download failed.
     """
     cache = Path(os.environ.get("ROLLBOOK_CACHE") or Path.home() / ".cache/rollbook") / package
     cache.mkdir(parents=True, exist_ok=True)
@@ -32,7 +32,7 @@ def unpacked(package: str) -> Path:
 
 def _fetch(package: str, cache: Path) -> None:
     if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
-        raise NoPackage(f"{package} is not installed, and this is no Debian to fetch it from")
+        raise NoPackage(f"{package} is not installed, and downloading it requires apt-get and dpkg-deb")
     with tempfile.TemporaryDirectory(dir=cache) as name:
         here = Path(name)
         download = ("apt-get", "download", package)

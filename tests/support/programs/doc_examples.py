@@ -36,7 +36,7 @@ _ASSIGNMENT = re.compile(r"[A-Z_]+=")
 
 
 class Block(NamedTuple):
-    """A code block; ``output`` is the text block after a program."""
+    """A code block. For a Python program, ``output`` holds the text block that follows it."""
 
     where: str
     language: str
@@ -88,10 +88,7 @@ class Command(NamedTuple):
 
 
 def commands(block: Block) -> list[Command]:
-    """Return the commands of a block: those after prompts, or those of a script.
-
-    The following indented lines belong to a command.
-    """
+    """Split a console session or shell script into commands. Indented lines continue a command."""
     if block.language == "sh":
         text = re.sub(r"^#.*\n", "", block.text, flags=re.MULTILINE)
         return [Command(part, "") for part in re.split(r"\n(?! )", text.strip())]
@@ -133,7 +130,7 @@ _LOCAL = re.compile(r"localhost|127\.[0-9.]+|[a-z]+\.rollbook")
 
 
 def names_other_hosts(command: str) -> bool:
-    """Return whether it connects to other machines."""
+    """Return whether the command refers to a host other than this machine."""
     return not all(_LOCAL.fullmatch(host) for host in _HOST.findall(command))
 
 
@@ -169,7 +166,7 @@ class Reader:
         self._running: list[LoggedProcess] = []
         self._last = "{}"
         directory.mkdir(exist_ok=True)
-        # The documented sample applications.
+        # Create the sample files that the examples refer to.
         (directory / "items").write_text("[]")
         shutil.copytree(ROOT / "examples/greeter", directory / "examples/greeter", dirs_exist_ok=True)
 
@@ -182,11 +179,11 @@ class Reader:
         assert not exited, f"a long-running program exited early: {exited}"
 
     def here(self, text: str) -> str:
-        """Replace the ports in a text by this reader's."""
+        """Adapt an example to this run by replacing the documented ports with the reserved ports."""
         text = re.sub(r"--registry localhost(?!:)", "--registry localhost:7848", text)
         # Otherwise, pages that are tested in parallel could all choose the first free port after 8080.
         text = re.sub(r"^rollbook dev (?!.*--port )", "rollbook dev --port 8080 ", text)
-        # This machine may be busy.
+        # Extend deadlines so that the examples pass on a busy machine.
         text = re.sub(r"(?<=X-Rollbook-Deadline: )\d+ms", "15s", text)
         ports = "|".join(map(str, _PORTS))
         return re.sub(rf"(?<![\d.])({ports})(?!\d)", lambda found: str(self._ports[int(found[1])]), text)
@@ -199,13 +196,13 @@ class Reader:
             await self._start(command)
         elif example := _EXAMPLE_INSTALL.fullmatch(command.text):
             flags = "--quiet --no-deps --no-build-isolation --no-index --target packages"
-            await self._type(Command(f"pip install {flags} {shlex.quote(str(ROOT / example[1]))}", ""))
+            await self._run_command(Command(f"pip install {flags} {shlex.quote(str(ROOT / example[1]))}", ""))
         elif command.program == "echo" and "|" not in command.text:
-            # Writing a file needs no registry, and it may prepare for the page's own.
-            await self._type(command)
+            # Skip the default setup, because the file may be for a registry that the page starts later.
+            await self._run_command(command)
         else:
             await self._ensure_setup()
-            await (self._start if command.program in _READY else self._type)(command)
+            await (self._start if command.program in _READY else self._run_command)(command)
 
     async def _ensure_setup(self) -> None:
         if not self._running:
@@ -220,32 +217,32 @@ class Reader:
         if ready := _READY[command.program]:
             await process.says("application_up" if "--register" in words else ready.format(words=words), 60)
 
-    async def _type(self, command: Command) -> None:
+    async def _run_command(self, command: Command) -> None:
         """Run a command. It must succeed and eventually print the documented output."""
         text = re.sub(r"\b10(\.\d+\.\d+\.\d+)", r"127\1", self.here(command.text))
         if command.program == "export":
             self._variables |= dict(word.split("=", 1) for word in shlex.split(text)[1:])
             return
-        # A shortened key in the page stands for the one in the previous output.
+        # Replace an abbreviated key with the full key from the previous command's output.
         text = re.sub(r'"key":"[^"]*…"', lambda _: f'"key":"{json.loads(self._last)["key"]}"', text)
         async with asyncio.timeout(20):
             while True:
-                status, said = await self._run("bash", "-ec", _CURL + text)
-                assert status == 0, f"{text}\nends with {status}: {said}"
-                if _alike(self.here(command.output), said):
+                status, output = await self._run("bash", "-ec", _CURL + text)
+                assert status == 0, f"{text}\nexited with status {status}: {output}"
+                if _output_matches(self.here(command.output), output):
                     break
-                print(f"{text}\nprints {said!r}, not yet {command.output!r}")
+                print(f"{text}\nprints {output!r}, waiting for {command.output!r}")
                 await asyncio.sleep(0.1)
-        self._last = said
+        self._last = output
 
     async def run(self, block: Block) -> None:
         """Run a Python program. It must print the documented output."""
-        # The HTTP port also accepts sessions. From it the client finds the API, as with the default ports.
+        # Use the HTTP port, which also accepts sessions, so that the client can find the HTTP API.
         program = re.sub(r"\b7848\b", str(self._ports[8848]), block.text)
         await self._ensure_setup()
         (self._directory / "program.py").write_text(program)
-        status, said = await self._run(sys.executable, "program.py")
-        assert (status, said) == (0, block.output), f"it ends with {status} and prints {said!r}"
+        status, output = await self._run(sys.executable, "program.py")
+        assert (status, output) == (0, block.output), f"exited with status {status} and printed {output!r}"
 
     async def _run(self, *words: str) -> tuple[int, str]:
         process = await asyncio.create_subprocess_exec(
@@ -256,16 +253,16 @@ class Reader:
         )
         try:
             async with asyncio.timeout(20):
-                said, _ = await process.communicate()
+                output, _ = await process.communicate()
         except TimeoutError:
             process.kill()
-            said, _ = await process.communicate()
-            raise AssertionError(f"{' '.join(words)} hangs; so far: {said.decode()}") from None
-        return process.returncode or 0, said.decode()
+            output, _ = await process.communicate()
+            raise AssertionError(f"{' '.join(words)} timed out; output: {output.decode()}") from None
+        return process.returncode or 0, output.decode()
 
 
-def _alike(expected: str, said: str) -> bool:
+def _output_matches(expected: str, output: str) -> bool:
     """Return whether the output matches the page: the same JSON fields, or the same words."""
     if expected.startswith("{"):
-        return {*re.findall(r'"(\w+)":', expected)} <= {*re.findall(r'"(\w+)":', said)}
-    return not expected or expected.replace("laptop", socket.gethostname()).split() == said.split()
+        return {*re.findall(r'"(\w+)":', expected)} <= {*re.findall(r'"(\w+)":', output)}
+    return not expected or expected.replace("laptop", socket.gethostname()).split() == output.split()

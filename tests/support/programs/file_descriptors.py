@@ -1,4 +1,4 @@
-"""Uses up this process' descriptors."""
+"""Simulates file descriptor exhaustion."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import resource
 
 @contextlib.contextmanager
 def no_descriptors():
-    """Until the block ends, this process can open no file and no socket."""
+    """Use up all file descriptors until the block exits."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.ExitStack() as stack:
         resource.setrlimit(resource.RLIMIT_NOFILE, (64, hard))

@@ -28,7 +28,7 @@ from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
 CONTEXT = multiprocessing.get_context("forkserver")
-# By names that the server can import, because the tests' own directories are not on its path.
+# Preload only installed modules, because the test directories are not on the fork server's path.
 CONTEXT.set_forkserver_preload(
     [
         "rollbook_registry.storage.sqlite.store",
@@ -39,30 +39,30 @@ CONTEXT.set_forkserver_preload(
 
 
 def lives(directory, doing, *, count, seed, after=lambda told: None):
-    """Run a function in a process, kill it at a random moment, and repeat.
+    """Repeatedly run a function in a subprocess and kill it at a random time.
 
     Args:
-        directory: for its files.
-        doing: called in each process with the directory, the process' number and a function that reports.
-        count: the number of processes.
-        seed: of the moments.
-        after: called after each kill with that process' reports.
+        directory: The directory that the function writes to.
+        doing: The function. It receives the directory, the run number, and a callback to report progress.
+        count: The number of runs.
+        seed: The random seed for the timing of the kills.
+        after: Called after each kill with the reports from that run.
     """
-    print("seed of the kills:", seed)
-    moments = random.Random(seed)
+    print("kill timing seed:", seed)
+    rng = random.Random(seed)
     for life in range(count):
         ours, theirs = CONTEXT.Pipe(duplex=False)
-        process = CONTEXT.Process(target=_live, args=(doing, directory, life, theirs), daemon=True)
+        process = CONTEXT.Process(target=_run_writer, args=(doing, directory, life, theirs), daemon=True)
         process.start()
         theirs.close()
-        told = [ours.recv() for _ in range(moments.randrange(1, 40))]
-        # Not always right after a report.
-        if moments.random() < 0.7:
-            process.join(moments.random() * 0.01)
+        told = [ours.recv() for _ in range(rng.randrange(1, 40))]
+        # Usually wait a little, so that the kill does not always directly follow a report.
+        if rng.random() < 0.7:
+            process.join(rng.random() * 0.01)
         process.kill()
         process.join()
-        assert process.exitcode == -9, f"seed {seed}: it ended by itself"
-        # The pipe's contents were sent before the process was killed.
+        assert process.exitcode == -9, f"seed {seed}: the writer exited before it was killed"
+        # Collect the reports that are still in the pipe.
         while True:
             try:
                 told.append(ours.recv())
@@ -71,12 +71,12 @@ def lives(directory, doing, *, count, seed, after=lambda told: None):
         after(told)
 
 
-def _live(doing, directory, life, pipe):
+def _run_writer(doing, directory, life, pipe):
     doing(Path(directory), life, pipe.send)
 
 
 def write_batches(directory, life, tell):
-    """Write batches by three writers. Each has two new records and a changed marker that belong together."""
+    """Write from three concurrent tasks. Each batch adds two records and moves a marker."""
 
     async def write(store, writer):
         for n in range(1_000_000):
@@ -113,7 +113,7 @@ def _report(doing, arguments, pipe):
 
 
 def write_on_a_small_disk(directory):
-    """Write until the file size limit is reached, then raise it. Returns the result of each write."""
+    """Write past a file size limit, then lift it. Return each write's outcome and the committed records."""
     limit = 300_000
 
     async def main():
@@ -137,7 +137,6 @@ def write_on_a_small_disk(directory):
 
 
 def make_snapshot_manager(catalog, directory, **options):
-    """A keeper of a catalog."""
     defaults = {
         "interval": 3600.0,
         "boot": "boot",
@@ -150,18 +149,15 @@ def make_snapshot_manager(catalog, directory, **options):
 
 
 def save_and_remove(directory, life, tell):
-    """Fill a catalog, and remove instances while snapshots are saved.
-
-    It reports each completed snapshot and each acknowledged removal.
-    """
-    chance = random.Random(life)
+    """Register and remove instances while saving snapshots. Report each completed save and removal."""
+    rng = random.Random(life)
     catalog = Catalog(ExpiryTimings())
-    keeper = make_snapshot_manager(catalog, directory)
+    manager = make_snapshot_manager(catalog, directory)
 
     def done():
         for event in catalog.take_events():
-            keeper.record_catalog_event(event)
-        keeper.flush_journal()
+            manager.record_catalog_event(event)
+        manager.flush_journal()
 
     def fill(lease):
         id_ = LeaseId(lease)
@@ -176,7 +172,7 @@ def save_and_remove(directory, life, tell):
 
     async def save():
         for n in itertools.count():
-            assert await keeper.save_snapshot()
+            assert await manager.save_snapshot()
             tell(("saved", n, []))
 
     async def remove():
@@ -184,14 +180,14 @@ def save_and_remove(directory, life, tell):
             lease = f"{life}-{n}"
             fill(lease)
             await asyncio.sleep(0)
-            old = f"{life}-{n - chance.randrange(1, 4)}"
+            old = f"{life}-{n - rng.randrange(1, 4)}"
             held = catalog.get_lease(LeaseId(old))
             if held is None:
                 continue
             refs = list(held.entries)
-            what = chance.choice(["entries", "lease", "pod"])
+            what = rng.choice(["entries", "lease", "pod"])
             if what == "entries":
-                gone = chance.sample(refs, len(refs) // 2)
+                gone = rng.sample(refs, len(refs) // 2)
                 catalog.registrations.deregister_entries(held.id, gone, 0.0)
             elif what == "lease":
                 gone = refs
@@ -204,7 +200,7 @@ def save_and_remove(directory, life, tell):
             await asyncio.sleep(0)
 
     async def main():
-        saved = await keeper.load_state()
+        saved = await manager.load_state()
         catalog.restoration.restore_leases(saved.writes, saved.pods, 0.0)
         done()
         await asyncio.gather(save(), remove())
@@ -213,7 +209,7 @@ def save_and_remove(directory, life, tell):
 
 
 def check_batches(records, told):
-    """Check that each acknowledged batch is complete, and that no other is partial."""
+    """Check that no acknowledged batch was lost and that no batch was partially applied."""
     found: dict[str, dict[str, set[int]]] = {}
     for key in records:
         life, writer, name = key.split("/")
@@ -230,7 +226,7 @@ def check_batches(records, told):
 
 
 def check_life(directory, told):
-    """Check that there is a readable snapshot without removed instances."""
+    """Check that the saved state is readable and contains none of the removed instances."""
     found = SnapshotDirectory(directory).load_files(time.time())
     assert {note.event for note in found.problems} <= {SnapshotEvent.JOURNAL_TORN}
     there = {(r.entry.service, r.entry.port) for _, w in found.state.writes for r in w.put}

@@ -1,4 +1,4 @@
-"""Rollbook's parts as processes, with access to their memory, log and metrics."""
+"""Runs Rollbook's components as subprocesses and exposes their logs, metrics, and memory usage."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 
 class LoggedProcess:
-    """A process that logs JSON, and ends with the ``async with`` block.
+    """A subprocess whose JSON log is captured. It is stopped when the ``async with`` block exits.
 
     Args:
-        argv: the command.
-        variables: additional environment variables.
+        argv: The command line.
+        variables: Additional environment variables.
     """
 
     def __init__(self, *argv: str, **variables: str) -> None:
@@ -34,7 +34,7 @@ class LoggedProcess:
         self.process: asyncio.subprocess.Process
 
     async def __aenter__(self):
-        # Rollbook's variables in the tests' own environment must not affect it.
+        # Do not inherit Rollbook settings from the test runner's environment.
         environment = {k: v for k, v in os.environ.items() if not k.startswith("ROLLBOOK_")}
         self.process = await asyncio.create_subprocess_exec(
             *self._argv,
@@ -46,12 +46,12 @@ class LoggedProcess:
 
     async def __aexit__(self, *exc: object) -> None:
         if exc[0] is not None:
-            print(f"{self._argv[-1]} ended with {self.process.returncode}; the last that it logged:")
+            print(f"{self._argv[-1]} has exit status {self.process.returncode}; last log entries:")
             print(*self.log[-40:], sep="\n")
         await self.end()
 
     async def end(self) -> None:
-        """Send SIGTERM, and wait until it has ended."""
+        """Send SIGTERM and wait for the process to exit. Kill it if that takes more than a minute."""
         with contextlib.suppress(ProcessLookupError):
             self.process.send_signal(signal.SIGCONT)
             self.process.terminate()
@@ -70,7 +70,7 @@ class LoggedProcess:
                 self.log.append({"event": line.decode(errors="replace"), "level": "error"})
 
     def said(self, event: str) -> list[dict]:
-        """Return its log entries with this event name."""
+        """Return the log entries with this event name."""
         return [entry for entry in self.log if entry.get("event") == event]
 
     async def says(self, event: str, seconds: float = 120) -> dict:
@@ -85,12 +85,12 @@ class LoggedProcess:
 
 
 class RegistryProcess(LoggedProcess):
-    """One registry process, which ends with the ``async with`` block.
+    """A registry process that listens on free ports.
 
     Args:
-        directory: for its files.
-        flags: in addition to the ports, which it chooses itself.
-        authority: issues its certificate; without one it has no TLS.
+        directory: The parent of the data directory.
+        flags: Additional command-line flags.
+        authority: The CA that issues the registry's certificate, or ``None`` to disable TLS.
     """
 
     def __init__(self, directory: Path, *flags: str, authority: Authority | None = None) -> None:
@@ -134,15 +134,14 @@ class RegistryProcess(LoggedProcess):
         return self.process.returncode is None
 
     def complaints(self) -> list[dict]:
-        """Return its logged errors."""
+        """Return the log entries at error level or above."""
         return [e for e in self.log if e.get("level") in {"error", "critical"}]
 
     def stop(self) -> None:
-        """Stop it with SIGSTOP."""
+        """Suspend the process with SIGSTOP."""
         os.kill(self.pid, signal.SIGSTOP)
 
     def kill(self) -> None:
-        """End it with SIGKILL."""
         self.process.kill()
 
     def go_on(self) -> None:
@@ -161,7 +160,7 @@ class RegistryProcess(LoggedProcess):
             return response.status, await response.read()
 
     async def metric(self, name: str, **labels: str) -> float:
-        """Return a metric's value; 0 if it does not exist."""
+        """Return the sum of the matching samples, or 0 if there are none."""
         text = (await self.get("/metrics"))[1].decode()
         wanted = {f'{k}="{v}"' for k, v in labels.items()}
         total = 0.0

@@ -1,6 +1,6 @@
-"""Real Prometheus.
+"""Runs a real Prometheus server.
 
-Debian would start an installed one as a service on port 9090, but the tests need only the program.
+The Debian package is only extracted, because installing it would start a service on port 9090.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from tests.support.programs.debian_packages import unpacked
 
 
 def program() -> Path:
-    """Return the program from the PATH or from Debian's package.
+    """Return the Prometheus binary from ``PATH``, falling back to the Debian package.
 
     Raises:
-        NoPackage: there is neither.
+        NoPackage: Prometheus is not installed and could not be downloaded.
     """
     installed = shutil.which("prometheus")
     return Path(installed) if installed is not None else unpacked("prometheus") / "usr/bin/prometheus"
 
 
 class Prometheus:
-    """A running Prometheus."""
+    """A client for a running Prometheus server."""
 
     def __init__(self, url: str, http: aiohttp.ClientSession) -> None:
         self._url = url
@@ -38,7 +38,7 @@ class Prometheus:
             return (await response.json())["data"]
 
     async def targets(self) -> dict[str, dict[str, str]]:
-        """Return the discovered targets' labels before relabelling, by address."""
+        """Return the labels of each discovered target before relabeling, keyed by address."""
         found = await self.get("/api/v1/targets")
         everything = [*found["activeTargets"], *found["droppedTargets"]]
         return {t["discoveredLabels"]["__address__"]: t["discoveredLabels"] for t in everything}
@@ -53,7 +53,7 @@ class Prometheus:
 
 @contextlib.asynccontextmanager
 async def running(binary: Path, directory: Path, *scrapes: dict):
-    """Run a Prometheus with these scrape configurations until the block ends."""
+    """Run Prometheus with these scrape configurations until the block exits."""
     port = free_port()
     config = directory / "prometheus.yml"
     config.write_text(yaml.safe_dump({"scrape_configs": list(scrapes)}))

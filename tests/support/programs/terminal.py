@@ -1,4 +1,4 @@
-"""A program in a pseudo-terminal, whose screen a test reads."""
+"""Runs a program in a pseudo-terminal so that tests can read its screen."""
 
 from __future__ import annotations
 
@@ -16,11 +16,7 @@ _HOME = "\x1b[H"
 
 
 class TerminalProcess:
-    """Use it as an async context manager.
-
-    Attributes:
-        output: everything that the program has written.
-    """
+    """An async context manager that runs a program and collects everything it writes in ``output``."""
 
     def __init__(self, *argv: str, columns: int = 100, lines: int = 20, **variables: str) -> None:
         self._argv = argv
@@ -56,7 +52,7 @@ class TerminalProcess:
     def _read(self) -> None:
         try:
             data = os.read(self._master, 65536)
-        except OSError:  # the program has ended
+        except OSError:  # the program has exited
             data = b""
         if not data:
             asyncio.get_running_loop().remove_reader(self._master)
@@ -69,18 +65,18 @@ class TerminalProcess:
         return _SEQUENCE.sub("", self.output.rpartition(_HOME)[2]).splitlines()
 
     async def shows(self, *texts: str) -> list[str]:
-        """Wait until the screen has all texts, and return it."""
+        """Wait until the screen contains all of these strings, and return its lines."""
         return await self.until(lambda screen: all(text in "\n".join(screen) for text in texts), str(texts))
 
-    async def until(self, condition, expected: str = "what is expected", seconds: float = 60) -> list[str]:
-        """Wait until the screen fulfills a condition, and return it."""
+    async def until(self, condition, expected: str = "the condition", seconds: float = 60) -> list[str]:
+        """Wait until the screen satisfies a condition, and return its lines."""
         try:
             async with asyncio.timeout(seconds):
                 while not condition(self.screen):
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            raise AssertionError(f"not {expected}: {self.screen}") from None
+            raise AssertionError(f"timed out waiting for {expected}: {self.screen}") from None
         return self.screen
 
     def type(self, keys: str) -> None:

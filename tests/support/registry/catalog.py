@@ -44,7 +44,7 @@ def a_ref(port: int = 8080, **fields) -> EntryRef:
 
 
 def tried(command):
-    """Return a command's result, or the error code if it was refused."""
+    """Return ``(result, None)`` if the command succeeds, or ``(None, error code)`` if it is rejected."""
     try:
         return command(), None
     except Problem as problem:
@@ -52,7 +52,7 @@ def tried(command):
 
 
 def a_write(*entries, lease="a", term=1, n=1, order=1, **fields):
-    """Return another replica's complete record of a lease."""
+    """Return a full lease record as another replica would send it."""
     put = [EntryRecord(entry=e, order=order + i, since=order + i, term=term) for i, e in enumerate(entries)]
     return LeaseWrite(
         **{
@@ -69,7 +69,7 @@ def a_write(*entries, lease="a", term=1, n=1, order=1, **fields):
 
 
 class Patient(Subscriber):
-    """A subscriber that receives nothing by itself. A test takes the pending frames when it wants."""
+    """A blocked subscriber whose frames stay pending until the test takes them."""
 
     def __init__(self, subscriptions, codec, **limits):
         super().__init__(codec, **limits)
@@ -77,7 +77,7 @@ class Patient(Subscriber):
         self._subscriptions = subscriptions
 
     def take(self):
-        """Yield the pending frames, each created when it is requested."""
+        """Return an iterator that builds the pending frames lazily."""
         self._subscriptions.send_pending(1000)
         return self._pending_frames()
 
@@ -89,14 +89,14 @@ class Patient(Subscriber):
 
 
 class Disk:
-    """A perfect disk: the complete record of each lease, and the ended pods."""
+    """An in-memory disk that stores leases and terminated pods and never loses a write."""
 
     def __init__(self) -> None:
         self.leases: dict[LeaseId, tuple[int, LeaseWrite]] = {}
         self._pods: dict[str, tuple[float, PodRecord]] = {}
 
     def write(self, origin: int, write: LeaseWrite) -> None:
-        """Take a lease's complete record, or apply a difference to the stored one."""
+        """Store a full lease record, or apply a delta to the stored record."""
         if write.ended:
             self.leases.pop(write.id, None)
             return
@@ -118,7 +118,7 @@ class Disk:
 
 
 class SimulatedCatalog:
-    """A catalog with a controlled clock, and the lists of a perfect subscriber."""
+    """A catalog with a manual clock. ``mirror`` holds the view of a subscriber that receives every change."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class SimulatedCatalog:
         self.now = now
         self.disk = Disk()
         self.timer_wheel: TimerWheel[LeaseId] = TimerWheel(self.now, tick=TICK)
-        # Self-preservation is off by default, because most tests are about one silent client.
+        # Disable self-preservation by default, because most tests let a single client time out.
         self.protection = SelfPreservation(protected or SelfPreservationLimits(share=1.0), random.Random(1))
         self.expiry = LeaseExpiry(self.catalog.expiry, self.timer_wheel, self.protection)
         self.events: list = []
@@ -145,7 +145,7 @@ class SimulatedCatalog:
     # --- commands ---
 
     def do(self, command):
-        """Run a command of the catalog, and take its events. Errors are raised."""
+        """Run a catalog command and process its events, even if it raises."""
         try:
             return command(self.catalog, self.now)
         finally:
@@ -168,7 +168,7 @@ class SimulatedCatalog:
                 self.writes.append(event)
 
     def _apply(self, change: ServiceChanged) -> None:
-        # A service that was deleted when empty starts again at base 0.
+        # The base version restarts at 0 after an empty service is deleted.
         known = self.numbers.get(change.service, 0)
         assert change.base_version in {known, 0}
         listed = self.mirror.setdefault(change.service, {})
@@ -176,7 +176,7 @@ class SimulatedCatalog:
             assert not listed
         assert change.version > known
         for instance in change.put:
-            assert listed.get(instance.key) != instance, "a change tells what is different, only"
+            assert listed.get(instance.key) != instance, "a change must omit unchanged instances"
             listed[instance.key] = instance
         for key in change.drop:
             del listed[key]
@@ -195,7 +195,7 @@ class SimulatedCatalog:
         return self.do(lambda c, now: c.registrations.register_entries(LeaseId(lease), entries, now))
 
     def enter(self, lease, *entries, operator=False, epoch=0):
-        """Attach if need be, and register."""
+        """Register entries, first attaching the lease if it does not exist."""
         if self.catalog.get_lease(LeaseId(lease)) is None:
             self.attach(lease, operator=operator, epoch=epoch)
         return self.register(lease, *entries)
@@ -252,7 +252,7 @@ class SimulatedCatalog:
     # --- other replicas ---
 
     def apply_write(self, write: LeaseWrite, origin: int = 1) -> str:
-        """Take another replica's write."""
+        """Apply a write from another replica and return the outcome."""
         (taken,) = self.do(
             lambda c, now: c.replicated_writes.apply_lease_writes([write], origin=origin, now=now)
         )
@@ -271,7 +271,7 @@ class SimulatedCatalog:
         self.do(lambda c, now: c.orphans.hide_leases([LeaseId(i) for i in ids], origin=origin, now=now))
 
     def restore(self, disk: Disk) -> None:
-        """Start with a disk's contents."""
+        """Restore the leases and pods that are stored on a disk."""
         self.do(lambda c, now: c.restoration.restore_leases(list(disk.leases.values()), disk.pods(now), now))
 
     # --- time ---
@@ -282,7 +282,7 @@ class SimulatedCatalog:
         self.do(lambda _, now: list(self.expiry.expiry_steps(now)))
 
     def wait(self, seconds: float, *beating: str) -> None:
-        """Let time pass. The named leases send a heartbeat every 5 s, starting now."""
+        """Advance the clock. The given leases send a heartbeat immediately and then every 5 seconds."""
         end = self.now + seconds
         started = self.now
         while True:
@@ -297,7 +297,7 @@ class SimulatedCatalog:
     # --- results ---
 
     def listed_instances(self) -> dict[ServiceKey, dict[InstanceKey, Instance]]:
-        """Return all listed instances."""
+        """Return the instances of every nonempty service."""
         return {s.key: self.shown(s.key) for s in self.catalog.services if s.instances}
 
     def shown(self, service: ServiceKey = ORDERS) -> dict[InstanceKey, Instance]:

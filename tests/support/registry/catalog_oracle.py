@@ -1,9 +1,8 @@
-"""An oracle: the expected contents of the registry, derived from the history of commands as simply as
-possible.
+"""A simple reference model that computes the expected catalog contents from a sequence of commands.
 
-It follows the rules in ``docs/concepts`` and shares no code with the catalog. All inputs are in
-one dictionary, and the visible instances are computed from them on each request, without incremental updates.
-So a mistake in the merge, the catalog or the expiry shows as a difference.
+The model follows the rules in ``docs/concepts`` and shares no code with the catalog. It keeps all
+registrations in one dictionary and recomputes the visible instances on every query, so bugs in the catalog's
+incremental merging or expiry show up as differences.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ SESSION, HTTP, OPERATOR, CHECKER = "session", "http", "operator", "checker"
 
 
 @dataclasses.dataclass
-class Said:
-    """One publisher's input for one endpoint."""
+class Registration:
+    """One publisher's registration of one endpoint."""
 
     lease: str
     kind: str
@@ -39,7 +38,7 @@ class Said:
 
     @property
     def timings(self) -> tuple[float, float]:
-        """Seconds of silence until it is unhealthy, and until it is removed."""
+        """The seconds without a heartbeat before the entry becomes unhealthy, and before it is removed."""
         if self.kind == OPERATOR:
             return 15.0, 600.0
         given = self.entry.metadata
@@ -50,7 +49,7 @@ class Said:
 
     @property
     def at(self) -> tuple[str, int]:
-        """Its address."""
+        """The IP address and port."""
         return self.entry.ip, self.entry.port
 
     @property
@@ -60,23 +59,23 @@ class Said:
 
 
 def group_of(entry: Any) -> Any:
-    """The key of the entries that are merged: those of a pod, or those at an endpoint without one."""
+    """Return the key by which entries are merged: the owning pod, or the endpoint if there is no pod."""
     e = entry
     return e.owner or (e.namespace, e.group, e.service, e.ip, e.port, e.cluster)
 
 
 class Oracle:
-    """All publishers' inputs, and the resulting instances."""
+    """Tracks every publisher's registrations and derives the visible instances from them."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.said: dict[tuple[str, Any], Said] = {}
+        self.said: dict[tuple[str, Any], Registration] = {}
         self.holders: dict[str, object] = {}
-        """The session of each lease that has one."""
+        """The session that holds each attached lease."""
         self.kinds: dict[str, tuple[str, int]] = {}
         """Kind and epoch of each lease that is attached or has instances."""
         self.misinformed: set[str] = set()
-        """The leases that have lost an instance without their publishers' knowledge since they attached."""
+        """Leases that have lost an instance since they were attached, without the publisher requesting it."""
         self.ended_pods: set[str] = set()
         self.overrides: dict[Any, Any] = {}
         self.definitions: dict[Any, Any] = {}
@@ -84,10 +83,10 @@ class Oracle:
 
     # --- commands ---
 
-    def of(self, lease: str) -> list[Said]:
+    def of(self, lease: str) -> list[Registration]:
         return [s for s in self.said.values() if s.lease == lease]
 
-    def hear(self, said: list[Said]) -> None:
+    def record_heartbeat(self, said: list[Registration]) -> None:
         for s in said:
             s.heard, s.silent = self.now, False
 
@@ -95,19 +94,19 @@ class Oracle:
         self.holders[lease] = holder
         self.misinformed.discard(lease)
         self.kinds[lease] = (kind, epoch)
-        self.hear(self.of(lease))
+        self.record_heartbeat(self.of(lease))
 
     def detach(self, lease: str, holder: object) -> None:
         if self.holders.get(lease) == holder:
             del self.holders[lease]
-            self.tidy()
+            self.drop_unused_leases()
 
     def register(self, lease: str, entries: list[Any]) -> None:
         kind, epoch = self.kinds[lease]
         for entry in entries:
             self.order += 1
             before = self.said.get((lease, entry.ref))
-            said = Said(
+            said = Registration(
                 lease=lease,
                 kind=kind,
                 epoch=epoch,
@@ -129,14 +128,14 @@ class Oracle:
                     )
                 )
         if kind != HTTP:
-            self.hear(self.of(lease))
+            self.record_heartbeat(self.of(lease))
 
     def register_http(self, lease: str, entry: Any) -> None:
         self.kinds[lease] = (HTTP, 0)
         self.register(lease, [entry])
 
     def beat(self, lease: str, down: set[Any]) -> None:
-        self.hear(self.of(lease))
+        self.record_heartbeat(self.of(lease))
         for s in self.of(lease):
             is_down = s.entry.ref in down
             if s.down != is_down:
@@ -144,7 +143,7 @@ class Oracle:
 
     def beat_http(self, lease: str, ref: Any) -> None:
         said = self.said[lease, ref]
-        self.hear([said])
+        self.record_heartbeat([said])
         if said.down:
             said.down, said.proven = False, True
 
@@ -152,10 +151,10 @@ class Oracle:
         if not requested:
             self.misinformed |= {s.lease for s in self.said.values() if which(s)}
         self.said = {name: s for name, s in self.said.items() if not which(s)}
-        self.tidy()
+        self.drop_unused_leases()
 
-    def tidy(self) -> None:
-        """A lease without a session and without instances is deleted, except the registry's own."""
+    def drop_unused_leases(self) -> None:
+        """Delete leases that have no session and no instances, except for the health checker's lease."""
         speaking = {s.lease for s in self.said.values()} | set(self.holders)
         self.kinds = {id_: kind for id_, kind in self.kinds.items() if id_ in speaking or kind[0] == CHECKER}
 
@@ -190,14 +189,14 @@ class Oracle:
         self.drop(lambda s: s.entry.owner == uid)
 
     def fence(self, uid: str, ips: list[str]) -> None:
-        """Only the first report of a pod's end decides about its addresses."""
+        """Remove a deleted pod and the entries at its unused IPs. Applies only to the pod's first report."""
         self.close(uid)
         for ip in ips:
             if not any(s.entry.ip == ip and s.entry.owner for s in self.said.values()):
                 self.drop(lambda s, ip=ip: s.entry.ip == ip and s.kind != CHECKER)
 
     def restart(self) -> None:
-        """All sessions are detached, and get a full grace period."""
+        """Detach all sessions and give every lease a full grace period."""
         self.holders.clear()
         self.misinformed.clear()
         speaking = {s.lease for s in self.said.values()}
@@ -206,11 +205,11 @@ class Oracle:
             s.heard = self.now
 
     def speaking(self) -> set[str]:
-        """The leases with instances that expire by silence."""
+        """Return the leases whose instances expire without heartbeats."""
         return {s.lease for s in self.said.values() if s.kind != CHECKER}
 
     def new(self, lease: str, entries: list[Any]) -> tuple[set[Any], set[Any]]:
-        """Return the services and keys of new instances, to count them."""
+        """Return the instances that registering these entries would add, and their services."""
         instances, names = set(), set()
         for e in entries:
             there = [
@@ -236,11 +235,11 @@ class Oracle:
 
     # --- time ---
 
-    def overdue(self) -> list[Said]:
+    def overdue(self) -> list[Registration]:
         return [s for s in self.said.values() if s.kind != CHECKER and self.now - s.heard >= s.timings[1]]
 
     def turn(self, now: float, *, kept: set[str] = frozenset()) -> None:
-        """Let time pass. The named leases are overdue, but kept by self-preservation."""
+        """Advance the clock and expire overdue leases, except those that self-preservation has ``kept``."""
         self.now = now
         overdue = self.overdue()
         for s in self.said.values():
@@ -256,7 +255,7 @@ class Oracle:
 
     def shown(self) -> dict[tuple[Any, str], dict[str, Any]]:
         """Return all visible instances by service and key."""
-        groups: dict[Any, list[Said]] = {}
+        groups: dict[Any, list[Registration]] = {}
         for s in self.said.values():
             groups.setdefault(group_of(s.entry), []).append(s)
         for ref in self.definitions:
@@ -274,18 +273,18 @@ class Oracle:
                         seen["weight"] = override.weight
         return found
 
-    def _pod(self, said: list[Said]) -> dict[tuple[Any, str], dict[str, Any]]:
+    def _pod(self, said: list[Registration]) -> dict[tuple[Any, str], dict[str, Any]]:
         publishers = sorted((s for s in said if s.kind != OPERATOR), key=lambda s: s.order)
-        told = {}
+        from_operator = {}
         for s in sorted((s for s in said if s.kind == OPERATOR), key=lambda s: (s.epoch, s.order)):
-            told[s.entry.service_key, s.at] = s
-        if not told:
-            # Without an operator's input, the newest of the sidecars' settings applies.
-            return {_name(s): _seen(s, alive=s.alive) for s in publishers}
-        ips = {s.entry.ip for s in told.values()}
+            from_operator[s.entry.service_key, s.at] = s
+        if not from_operator:
+            # If the operator has not registered the pod, the newest sidecar registration wins.
+            return {_instance_key(s): _describe_instance(s, alive=s.alive) for s in publishers}
+        ips = {s.entry.ip for s in from_operator.values()}
         publishers = [s for s in publishers if s.entry.ip in ips]
         found = {}
-        for s in told.values():
+        for s in from_operator.values():
             same = [p for p in publishers if p.at == s.at]
             if same:
                 newest = same[-1]
@@ -299,23 +298,23 @@ class Oracle:
                 continue
             else:
                 alive = not s.down
-            seen = _seen(s, alive=alive, ready=s.entry.ready is not False)
+            seen = _describe_instance(s, alive=alive, ready=s.entry.ready is not False)
             seen["unconfirmed"] = not publishers and s.silent
-            found[_name(s)] = seen
+            found[_instance_key(s)] = seen
         return found
 
-    def _endpoint(self, group: Any, said: list[Said]) -> dict[tuple[Any, str], dict[str, Any]]:
+    def _endpoint(self, group: Any, said: list[Registration]) -> dict[tuple[Any, str], dict[str, Any]]:
         found: dict[tuple[Any, str], dict[str, Any]] = {}
         for ref, definition in self.definitions.items():
             if group_of(ref) == group:
                 verdicts = sorted((s for s in said if s.kind == CHECKER), key=lambda s: s.order)
                 alive = not verdicts[-1].down if verdicts else definition.entry.alive is not False
-                defined = Said("", "", 0, definition.entry, 0, 0, 0.0, down=not alive, proven=True)
-                found[_name(defined)] = _seen(defined, alive=alive)
+                defined = Registration("", "", 0, definition.entry, 0, 0, 0.0, down=not alive, proven=True)
+                found[_instance_key(defined)] = _describe_instance(defined, alive=alive)
         for s in sorted((s for s in said if s.kind != CHECKER), key=lambda s: (s.since, s.lease)):
-            seen = _seen(s, alive=s.alive)
+            seen = _describe_instance(s, alive=s.alive)
             if seen not in found.values():
-                service, key = _name(s)
+                service, key = _instance_key(s)
                 found[
                     (service, f"{key}~{xxhash.xxh64_hexdigest(s.lease.encode())}")
                     if found
@@ -324,12 +323,12 @@ class Oracle:
         return found
 
 
-def _name(s: Said) -> tuple[Any, str]:
+def _instance_key(s: Registration) -> tuple[Any, str]:
     e = s.entry
     return e.service_key, ":".join([e.ip, str(e.port), e.cluster, *([e.owner] if e.owner else [])])
 
 
-def _seen(s: Said, *, alive: bool, ready: bool = True) -> dict[str, Any]:
+def _describe_instance(s: Registration, *, alive: bool, ready: bool = True) -> dict[str, Any]:
     e = s.entry
     return {
         "ip": e.ip,

@@ -1,4 +1,4 @@
-"""Fixtures for tests with registries in their own process. A ``conftest.py`` imports them."""
+"""Fixtures for tests that use in-process registries. Import them in a ``conftest.py``."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ LOOPS = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 
 def pytest_asyncio_loop_factories(config, item):
-    """Run a module's tests on the event loops in its ``LOOPS``, which differ below TLS."""
+    """Run a module's tests on each event loop in its ``LOOPS``, because the loops handle TLS differently."""
     return {name: LOOPS[name] for name in getattr(item.module, "LOOPS", ("asyncio",))}
 
 
 def pytest_generate_tests(metafunc):
-    """Run a module's tests with TLS too if it has ``TLS_TOO = True``."""
+    """Run a module's tests both with and without TLS if it sets ``TLS_TOO = True``."""
     if "tls" in metafunc.fixturenames and getattr(metafunc.module, "TLS_TOO", False):
         both = [pytest.param(False, id="plain"), pytest.param(True, id="tls", marks=pytest.mark.thorough)]
         metafunc.parametrize("tls", both, indirect=True)
@@ -36,25 +36,25 @@ def pytest_generate_tests(metafunc):
 
 @pytest.fixture
 def tls(request, tmp_path):
-    """The authority of the test's registry; ``None`` for no TLS."""
+    """The CA for the test's registries, or ``None`` if TLS is disabled."""
     return Authority(tmp_path) if getattr(request, "param", False) else None
 
 
 @pytest.fixture
 async def start(tmp_path, tls):
-    """Start registries in this process. They end with the test."""
+    """A function that starts in-process registries, which are stopped after the test."""
     async with starter(tmp_path, tls) as start:
         yield start
 
 
 @pytest.fixture
 async def registry(start):
-    """A registry in this process with default settings."""
+    """An in-process registry with default settings."""
     return await start()
 
 
 @pytest.fixture
 async def connect(tls):
-    """Open raw connections. They end with the test."""
+    """A function that opens raw connections, which are closed after the test."""
     async with connector(tls) as connect:
         yield connect

@@ -1,4 +1,4 @@
-"""A registry's logins without HTTP, with a real store, cheap password hashes and a controlled clock."""
+"""Runs the login service without HTTP, using a real store, cheap password hashes, and a manual clock."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECRET = "correct horse"
 
 
 class Rig:
-    """A registry's logins. Opening it again on the same directory simulates a restart."""
+    """A login service and its dependencies. Create another on the same directory to simulate a restart."""
 
     def __init__(self, directory: Path, **options) -> None:
         self.wall = 1_800_000_000.0
@@ -67,7 +67,7 @@ class Rig:
 
 
 async def start_with_users(start):
-    """Start a registry that asks for logins, with the administrator ``root`` and the user ``ann``."""
+    """Start a registry that requires logins, with the administrator ``root`` and the user ``ann``."""
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)

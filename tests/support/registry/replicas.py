@@ -1,4 +1,4 @@
-"""Several registries in this process that replicate over loopback sockets."""
+"""In-process registry replicas that communicate over loopback."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Replica(Registry):
         await self.life.aclose()
 
     def fall_silent(self):
-        """Stop replicating without telling the peers, as if the process had died."""
+        """Stop replicating without notifying the peers, as if the process had crashed."""
         for task in asyncio.all_tasks():
             frame = task.get_coro().cr_frame
             if frame is not None and task.get_name() in {"replication", "peers"}:
@@ -54,18 +54,18 @@ class Replica(Registry):
         return (await self.request("GET", "/cluster"))[1]
 
     def ports(self, service="orders"):
-        """Return the ports of this replica's list."""
+        """Return the sorted ports of the service's instances on this replica."""
         found = self.catalog.get_service(key_of(service))
         return sorted(i.port for i in found.instances.values()) if found is not None else []
 
 
 class Replicas:
-    """Replicas with fixed addresses that can be started and stopped.
+    """A group of replicas that keep their peer addresses across restarts.
 
     Args:
-        directory: for their files.
-        count: their number.
-        settings: of all of them.
+        directory: The parent of their data directories.
+        count: The number of replicas.
+        settings: Registry settings that apply to every replica.
     """
 
     def __init__(self, directory, count, stack, **settings):
@@ -106,14 +106,14 @@ class Replicas:
         return replica
 
     async def ready(self, *ordinals, **settings):
-        """Start the given replicas (default: all), and wait until they answer."""
+        """Start the given replicas, or all replicas by default, and wait until they are ready."""
         started = [await self.start(n, **settings) for n in ordinals or range(self.count)]
         for replica in started:
             await replica.replication.ready.wait()
         return started
 
     async def equal(self, *replicas, timeout=10.0):
-        """Wait until all have the same contents, and return them."""
+        """Wait until the replicas have converged."""
 
         def same():
             views = [r.replication.describe_cluster() for r in replicas or self.running.values()]
@@ -126,6 +126,6 @@ class Replicas:
 
 @contextlib.asynccontextmanager
 async def replicas(directory, count=3, **settings):
-    """Yield replicas that are not started yet. All end with the block."""
+    """Yield a group of unstarted replicas, and stop any that are running on exit."""
     async with contextlib.AsyncExitStack() as stack:
         yield Replicas(directory, count, stack, **settings)

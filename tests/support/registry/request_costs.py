@@ -1,7 +1,7 @@
 """Measures what one request costs a registry that has been filled to a fraction of its default limits.
 
 The stall is the longest CPU time between two event loop iterations, so other processes on the machine do not
-affect it. The client shares the registry's event loop and heap, which adds a little to both figures.
+affect it. The client shares the registry's event loop and heap, which adds a little to both results.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Registries on real sockets, and their clients."""
+"""In-process registries that listen on real sockets, and clients for them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rollbook_registry.runtime.metrics import MetricsRegistry
 async def until(condition, timeout=10.0):
     deadline = time.monotonic() + timeout
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"never at line {condition.__code__.co_firstlineno}"
+        assert time.monotonic() < deadline, f"timed out waiting at line {condition.__code__.co_firstlineno}"
         await asyncio.sleep(0.005)
     return value
 
@@ -68,7 +68,7 @@ class Speaker:
 
 
 class Registry:
-    """A running registry, and its addresses."""
+    """A running registry, with helpers for sending requests to it."""
 
     def __init__(self, server, http, stack, tls=None):
         self.server = server
@@ -81,7 +81,7 @@ class Registry:
         self._stack = stack
 
     async def request(self, method, path, *, json=None, data=None, headers=None, token=None):
-        """Send a request. Returns status, body and headers."""
+        """Send a request and return the status, decoded JSON body, and headers."""
         headers = dict(headers or {})
         if token:
             headers["Authorization"] = f"Bearer {token}"
@@ -91,7 +91,7 @@ class Registry:
             return response.status, msgspec.json.decode(text) if text else None, response.headers
 
     async def exchange(self, method, path, *, data=None, headers=None):
-        """Send a request. Returns status, body as bytes, and headers."""
+        """Send a request and return the status, raw body, and headers."""
         async with self._http.request(method, self.url + path, data=data, headers=headers) as response:
             return response.status, await response.read(), response.headers
 
@@ -129,11 +129,11 @@ class Registry:
 
 @contextlib.asynccontextmanager
 async def starter(directory, authority=None):
-    """Yield a function that starts registries in this process. They end with the block.
+    """Yield a function that starts in-process registries, and stop them on exit.
 
     Args:
-        directory: for their files.
-        authority: issues their certificates; without one they have no TLS.
+        directory: The default data directory.
+        authority: The CA that issues their certificates, or ``None`` to disable TLS.
     """
     tls = authority.trusted() if authority is not None else None
     async with contextlib.AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Lists for the sidecar's cache file, and a process that saves them continuously."""
+"""Sample instance lists for the sidecar's cache file, and a writer for crash tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def a_list(name: str = "orders", *ports: int, heard: float = 0.0) -> SavedList:
 
 
 class Lists:
-    """The lists that a cache file saves."""
+    """A fixed source of instance lists for ``CacheFile.save_lists``."""
 
     def __init__(self, *lists: SavedList) -> None:
         self.lists = list(lists)
@@ -30,12 +30,12 @@ class Lists:
 
 
 def names(life: int, n: int) -> list[str]:
-    """Return the service names of one save."""
+    """Return the service names that the given run writes in its ``n``-th save."""
     return [f"of-{life}-{n}-{i}" for i in range(30)]
 
 
 def check_copy(directory, told) -> None:
-    """Check that the file has one complete copy: the last saved one, or the one being saved at the end."""
+    """Check that the file holds either the last reported save or the save that was in progress."""
     kept = CacheFile(directory / "lists", interval=0.1).load_lists()
     assert kept is not None
     life, n = told[-1]

@@ -28,11 +28,12 @@ def port_of(caller) -> int:
 
 
 class Backend:
-    """An upstream that sends prepared bytes.
+    """An upstream server that sends scripted responses.
 
     Args:
-        script: the responses in order: bytes, ``None`` to close the connection, or a function of the headers,
-            the reader and the writer that returns one of these; the last one is repeated.
+        script: The responses in order, of which the last repeats. Each is the bytes to send, ``None`` to
+            close the connection, or a coroutine function that takes the request head, reader, and writer and
+            returns one of those values.
     """
 
     def __init__(self, *script) -> None:
@@ -81,12 +82,12 @@ class Backend:
                 head = await reader.readuntil(b"\r\n\r\n")
                 self.heads.append(head)
                 self.changed.set()
-                said = self._script.pop(0) if len(self._script) > 1 else self._script[0]
-                if callable(said):
-                    said = await said(head, reader, writer)
-                if said is None:
+                response = self._script.pop(0) if len(self._script) > 1 else self._script[0]
+                if callable(response):
+                    response = await response(head, reader, writer)
+                if response is None:
                     break
-                writer.write(said)
+                writer.write(response)
                 await writer.drain()
         writer.close()
         self._writers.discard(writer)
@@ -112,7 +113,7 @@ class Client:
         return head, await asyncio.wait_for(self.reader.readexactly(int(lengths[0][15:])), 10)
 
     async def rest(self) -> bytes:
-        """Return all further bytes until the connection is closed."""
+        """Read until the connection is closed, and return the data."""
         try:
             return await asyncio.wait_for(self.reader.read(), 10)
         except ConnectionError:
@@ -121,7 +122,7 @@ class Client:
 
 @contextlib.asynccontextmanager
 async def connected(port: int):
-    """Connect a client until the block ends."""
+    """Yield a connected client, and abort its connection on exit."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         yield Client(reader, writer)

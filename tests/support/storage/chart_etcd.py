@@ -61,7 +61,7 @@ class Members:
         return tuple(f"https://127.0.1.{n}:{self.ports['client']}" for n in range(self.count))
 
     async def prepare(self, ordinal):
-        """Prepare a member's start. Returns the output."""
+        """Run ``rollbook-etcd member`` for one member and return its standard error."""
         process = await asyncio.create_subprocess_exec(
             *(
                 sys.executable,
@@ -85,7 +85,7 @@ class Members:
         return self.directory / f"data-{ordinal}"
 
     async def start(self, *ordinals):
-        """Prepare and start the given members at once. Returns the output of each."""
+        """Prepare and start members concurrently, and return the output of each preparation."""
 
         async def one(ordinal):
             output = await self.prepare(ordinal)
@@ -161,7 +161,7 @@ class Members:
 
 
 async def write_with_retries(store, change):
-    """Write until it is acknowledged, because the leader may just have died."""
+    """Retry a write until it succeeds, because a leader election may be in progress."""
     async with asyncio.timeout(60):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""Kills a registry process during writes, and checks which writes it has kept."""
+"""Kills a registry process during writes and checks that every acknowledged write survives."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ PORTS = (1, 2, 3)
 
 
 class Record:
-    """A durable record, and the values that it may have.
+    """Tracks the possible values of a durable record.
 
-    While a write is pending, both the old and the new value are possible; after its response only the new
-    one.
+    While a write is in flight, the record can hold either the old or the new value. Once the write is
+    acknowledged, it must hold the new value.
     """
 
     def __init__(self, writer: int, kind: str, port: int = 0) -> None:
@@ -36,15 +36,15 @@ class Record:
         instance = f"{service}/instances/10.0.0.1:{self.port}"
         return instance if self.kind == "instance" else f"{instance}/override"
 
-    def write(self, value: float | None, chance: random.Random):
-        """Return the request that writes a value: method, path, body."""
+    def write(self, value: float | None, rng: random.Random):
+        """Return the method, path, and body of a request that writes the value."""
         if value is None:
             return "DELETE", self.path, None
         if self.kind == "settings":
             return "PUT", self.path, {"metadata": {"n": str(value)}}
         if self.kind == "override":
             return "PUT", self.path, {"weight": value}
-        if None not in self.possible and chance.random() < 0.3:
+        if None not in self.possible and rng.random() < 0.3:
             return "PATCH", self.path, {"weight": value}
         body = {"ip": "10.0.0.1", "port": self.port, "weight": value, "ephemeral": False}
         return "POST", f"/services/s{self.writer}/instances", {**body, "check": {"type": "none"}}
@@ -62,13 +62,13 @@ class Record:
 
 
 async def killed_and_back(directory, *, rounds: int, seed: int) -> int:
-    """Kill a registry right after a response and restart it, repeatedly.
+    """Repeatedly kill a registry right after a response, restart it, and verify its records.
 
     Returns:
-        The number of acknowledged writes, all of which were kept.
+        The number of acknowledged writes.
     """
-    chance = random.Random(seed)
-    # An override of the same instance would hide the written weight, so this one is for another.
+    rng = random.Random(seed)
+    # Overrides use separate ports, because an override would mask the instance's own weight.
     records = [
         [
             *(Record(w, "instance", port) for port in PORTS),
@@ -77,29 +77,29 @@ async def killed_and_back(directory, *, rounds: int, seed: int) -> int:
         ]
         for w in range(WRITERS)
     ]
-    answered = 0
+    acknowledged = 0
     for life in range(rounds + 1):
         async with _registry(directory) as (process, url), aiohttp.ClientSession() as http:
             for record in (r for mine in records for r in mine):
                 found = await record.read(http, url)
-                assert found in record.possible, f"seed {seed}, life {life}: {record.path} is {found}"
+                assert found in record.possible, f"seed {seed}, run {life}: {record.path} is {found}"
                 record.possible = {found}
             if life == rounds:
                 break
-            answered += await _write_until_killed(process, http, url, records, chance)
-    return answered
+            acknowledged += await _write_until_killed(process, http, url, records, rng)
+    return acknowledged
 
 
-async def _write_until_killed(process, http, url, records, chance) -> int:
-    fatal = chance.randrange(1, 200)
-    answered = 0
+async def _write_until_killed(process, http, url, records, rng) -> int:
+    kill_after = rng.randrange(1, 200)
+    acknowledged = 0
 
-    async def write(mine, chance):
-        nonlocal answered
+    async def write(mine, rng):
+        nonlocal acknowledged
         for n in range(10_000):
-            record = chance.choice(mine)
-            value = None if chance.random() < 0.3 else float(n % 9_000 + 1)
-            method, path, body = record.write(value, chance)
+            record = rng.choice(mine)
+            value = None if rng.random() < 0.3 else float(n % 9_000 + 1)
+            method, path, body = record.write(value, rng)
             before, record.possible = record.possible, record.possible | {value}
             async with http.request(method, url + path, json=body) as response:
                 status, text = response.status, await response.read()
@@ -109,17 +109,17 @@ async def _write_until_killed(process, http, url, records, chance) -> int:
             else:
                 assert status in {200, 201, 204}, f"{method} {path}: {text}"
                 record.possible = {value}
-            answered += 1
-            if answered == fatal:
+            acknowledged += 1
+            if acknowledged == kill_after:
                 process.kill()
 
-    writers = [asyncio.create_task(write(mine, random.Random(chance.random()))) for mine in records]
+    writers = [asyncio.create_task(write(mine, random.Random(rng.random()))) for mine in records]
     outcomes = await asyncio.gather(*writers, return_exceptions=True)
     for outcome in outcomes:
         if not isinstance(outcome, aiohttp.ClientError | OSError):
             raise outcome
     assert await process.wait() == -9
-    return answered
+    return acknowledged
 
 
 @contextlib.asynccontextmanager
@@ -130,15 +130,15 @@ async def _registry(directory):
         "--nacos-grpc", "false", "--data-dir", str(directory), "--http-port", "0", "--session-port", "0",
         "--log-level", "info", env=environment, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
-    said = []
+    log = []
     try:
         async with asyncio.timeout(30):
-            while not said or said[-1].get("event") != "serving":
+            while not log or log[-1].get("event") != "serving":
                 line = await process.stderr.readline()
-                assert line, f"it ended: {said}"
-                said.append(json.loads(line))
+                assert line, f"the registry exited during startup: {log}"
+                log.append(json.loads(line))
         reading = asyncio.create_task(process.stderr.read())
-        yield process, f"http://127.0.0.1:{said[-1]['http']}"
+        yield process, f"http://127.0.0.1:{log[-1]['http']}"
         await _end(process)
         await reading
     finally:

@@ -1,6 +1,6 @@
-"""Real etcd with one member or three, which can be killed, stopped and restarted.
+"""Real etcd clusters whose members can be killed, suspended, and restarted.
 
-The members are on loopback, or on emulated hosts (see ``tests/replicas/fleet``).
+The members run on loopback or on emulated hosts (see ``tests/replicas/fleet``).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 @functools.cache
 def program() -> Path:
-    """Return the test cluster's etcd. The first call may build it, which takes minutes."""
+    """Return the test cluster's etcd binary. The first call may build it, which takes minutes."""
     return Testbed().etcd()
 
 
@@ -51,7 +51,7 @@ def install_etcdctl() -> Path:
 
 
 class Member:
-    """One member: a process with its own directory."""
+    """An etcd process with its own data directory."""
 
     def __init__(
         self,
@@ -75,12 +75,12 @@ class Member:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self, cluster: str) -> None:
-        """Start the process. :meth:`ready` waits for it."""
+        """Start the process. Use :meth:`ready` to wait until it serves requests."""
         flags = [f"--{flag}={path}" for flag, path in self._tls.items() if flag != "ca"]
         if "trusted-ca-file" in self._tls:
             flags.append("--client-cert-auth")
         self.directory.mkdir(parents=True, exist_ok=True)
-        # Under another name, because the test cluster ends stray processes with its own programs' names.
+        # Run etcd through a symlink, so that the test cluster does not kill it as one of its own strays.
         etcd = self.directory / "etcd"
         if not etcd.is_symlink():
             etcd.symlink_to(program())
@@ -91,13 +91,13 @@ class Member:
                 f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}",
                 f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}",
                 f"--initial-cluster={cluster}", "--heartbeat-interval=50", "--election-timeout=500",
-                # SIGKILL ends the process but not the machine, so its files need no sync.
+                # The page cache survives SIGKILL, so fsync is unnecessary.
                 "--unsafe-no-fsync", "--log-level=warn", *flags, *self._flags,
                 stdout=log, stderr=log, env={"PATH": os.environ.get("PATH", ""), "HOME": str(self.directory)},
             )  # fmt: skip
 
     async def kill(self) -> None:
-        """End it with SIGKILL."""
+        """Send SIGKILL and wait for the process to exit."""
         if self._process is not None:
             with contextlib.suppress(ProcessLookupError):
                 self._process.kill()
@@ -109,7 +109,7 @@ class Member:
         return self._process is not None
 
     def freeze(self) -> None:
-        """Stop it with SIGSTOP. Its connections stay open."""
+        """Suspend the process with SIGSTOP. Its connections stay open."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
 
@@ -118,7 +118,7 @@ class Member:
         self._process.send_signal(signal.SIGCONT)
 
     async def ready(self, session: aiohttp.ClientSession) -> None:
-        """Wait until it answers a request that needs a majority."""
+        """Wait until the member serves a request that requires a quorum."""
         async with asyncio.timeout(30):
             while True:
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError):
@@ -127,7 +127,7 @@ class Member:
                         data=b'{"key":"AA=="}',
                         timeout=aiohttp.ClientTimeout(total=3),
                     ) as answer:
-                        # With authentication enabled, a refusal is a response too.
+                        # An authentication error also shows that the member is ready.
                         if answer.status == 200 or b"user name is empty" in await answer.read():
                             return
                 assert self._process is None or self._process.returncode is None, self.tail()
@@ -138,15 +138,15 @@ class Member:
 
 
 class Etcd:
-    """A cluster of members.
+    """An etcd cluster.
 
     Args:
-        directory: for their files.
-        members: their number.
-        tls: files by etcd's flags (``cert-file``, ``key-file``, ``trusted-ca-file``).
-        context: for this module's own requests.
-        flags: of each member.
-        hosts: the emulated host of each; by default all are on loopback.
+        directory: The parent of the members' directories.
+        members: The number of members.
+        tls: File paths, keyed by etcd flag (``cert-file``, ``key-file``, ``trusted-ca-file``).
+        context: The TLS context for the requests that this class sends.
+        flags: Additional flags for every member.
+        hosts: An emulated host for each member. By default, all members run on loopback.
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class Etcd:
         await self.http.close()
 
     async def start(self, *members: Member) -> None:
-        """Start the given members (default: all), and wait until they answer."""
+        """Start the given members, or all members by default, and wait until they are ready."""
         cluster = ",".join(f"{member.name}={member.peer_url}" for member in self.members)
         chosen = members or tuple(self.members)
         await asyncio.gather(*(member.start(cluster) for member in chosen))
@@ -191,11 +191,11 @@ class Etcd:
                 found = await answer.json(content_type=None)
             if answer.status == 200:
                 return found
-            # After an election a member may refuse one request.
+            # Retry only requests that failed because of a leader change.
             assert "leader changed" in found.get("message", ""), found
 
     async def leader(self) -> Member:
-        """Return the leader, or ``None`` during an election."""
+        """Wait until a leader has been elected, and return it."""
         async with asyncio.timeout(60):
             while True:
                 for number, member in enumerate(self.members):
@@ -207,7 +207,7 @@ class Etcd:
 
 
 def certificates(directory: Path) -> dict[str, Path]:
-    """Create a CA, and its certificates for a server on 127.0.0.1 and for a client."""
+    """Create a CA, a server certificate for 127.0.0.1, and a client certificate."""
     now = dt.datetime.now(dt.UTC)
     made = {}
     authority = None

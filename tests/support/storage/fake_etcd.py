@@ -1,7 +1,6 @@
-"""An emulated etcd with faults: it closes connections, hangs, repeats, forgets and refuses.
+"""A fake of the etcd JSON gateway with fault injection.
 
-It has one member's view of one history: revisions, transactions, ranges of past revisions, watches,
-compaction and logins, in the JSON gateway's encoding.
+It supports revisions, transactions, historical range reads, watches, compaction, and authentication.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ def data(encoded: str) -> bytes:
 
 
 class ScriptedEtcd:
-    """The history, and the members that serve it.
+    """A revision history that one or more fake members serve.
 
     Attributes:
-        faults: by path, what is done about the next requests instead of an answer, in their order:
-            ``"cut"`` closes the connection before anything is done, ``"lose"`` after it, ``"hang"`` does not
-            answer, and ``(status, code, message)`` is an error.
-        asked: paths that were asked for.
+        faults: A queue of faults for the next requests to each path. ``"cut"`` closes the connection before
+            the request is processed, and ``"lose"`` closes it afterward. ``"hang"`` never responds, and a
+            ``(status, code, message)`` tuple returns that error.
+        asked: The member name and path of each request.
     """
 
     def __init__(self) -> None:
@@ -70,7 +69,7 @@ class ScriptedEtcd:
         return found
 
     def commit(self, changes: dict[bytes, bytes | None]) -> int:
-        """Commit a change of another replica."""
+        """Commit changes directly, as if another replica had written them."""
         there = self.at()
         changes = {key: value for key, value in changes.items() if value is not None or key in there}
         if changes:
@@ -87,7 +86,7 @@ class ScriptedEtcd:
         self.compacted = self.revision
 
     def release(self) -> None:
-        """Answer all hanging requests."""
+        """Unblock all hanging requests."""
         self._released.set()
 
     def cut_watches(self) -> None:
@@ -97,7 +96,7 @@ class ScriptedEtcd:
     # --- responses ---
 
     def application(self, name: str = "m") -> web.Application:
-        async def answer(request: web.Request) -> web.StreamResponse:  # noqa: PLR0911  # what it may do
+        async def answer(request: web.Request) -> web.StreamResponse:  # noqa: PLR0911  # one per fault
             if request.path == "/v3/maintenance/status":
                 return web.json_response({"header": self._header(), "dbSizeQuota": str(2**31)})
             self.asked.append((name, request.path))
@@ -164,7 +163,7 @@ class ScriptedEtcd:
         return {"header": self._header(), **answer}
 
     def _transact(self, asked: dict, there: dict[bytes, Revised], changes: dict) -> dict:
-        """Add a transaction's changes to others'. All conditions are compared with the earlier state."""
+        """Add a transaction's writes to ``changes``, evaluating its conditions against the prior state."""
 
         def holds(compare: dict) -> bool:
             known = there.get(data(compare["key"]))
@@ -217,7 +216,7 @@ class ScriptedEtcd:
         await self._changed.wait()
 
     async def watched(self) -> None:
-        """Wait until there is a watch."""
+        """Wait until at least one watch is open."""
         async with asyncio.timeout(WAIT):
             while not self.watches:
                 self._watched.clear()
@@ -248,7 +247,7 @@ class Watch:
 
     async def say(self, **result) -> None:
         line = web.json_response({"result": {"header": self._etcd._header(), **result}}).body + b"\n"
-        # In pieces that don't end with a line.
+        # Split the line to test that the client reassembles it.
         for piece in (line[:7], line[7:]):
             await self._response.write(piece)
 
@@ -282,7 +281,7 @@ def events(news: list[Revised]) -> list[dict]:
 
 @contextlib.asynccontextmanager
 async def serve_scripted_etcd():
-    """Serve a new history; returns it and its address."""
+    """Start an empty fake etcd, and yield it together with its URL."""
     etcd = ScriptedEtcd()
     runner = web.AppRunner(etcd.application(), shutdown_timeout=0.1)
     await runner.setup()

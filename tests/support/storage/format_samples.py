@@ -1,8 +1,8 @@
-"""One sample of everything that is stored or sent between replicas, with every field set.
+"""A sample of every structure that is stored or sent between replicas, with every field set.
 
-``python -m tests.support.storage.format_samples DIRECTORY`` writes the samples with the code that is on the
-path. The first released version wrote ``tests/fixtures/format-1`` like that, and the first one with
-configurations ``configs.jsonl``.
+``python -m tests.support.storage.format_samples DIRECTORY`` writes the samples using the version of Rollbook
+on the Python path. The files in ``tests/fixtures/format-1`` were written this way by the first release,
+except for ``configs.jsonl``, which comes from the first version that supported configurations.
 """
 
 from __future__ import annotations
@@ -289,17 +289,17 @@ MESSAGES = [
 
 
 def changes() -> list:
-    """Return the durable records as the store has them."""
+    """Return the durable records in their stored encoding."""
     return [RECORD_CODEC.encode_record(change) for change in RECORD_CHANGES]
 
 
 def config_changes() -> list:
-    """Return the records of configurations and roles as the store has them."""
+    """Return the configuration and role records in their stored encoding."""
     return [RECORD_CODEC.encode_record(change) for change in CONFIG_CHANGES]
 
 
 def files() -> dict[str, bytes]:
-    """Return what each file holds, by name."""
+    """Return the content of each sample file, keyed by file name."""
     return {
         "snapshot": b"".join(snapshot_format.encode_snapshot(HEADER, leases=LEASES, pods=PODS)),
         "journal-7": journal_format.JOURNAL_HEADER

@@ -1,15 +1,15 @@
-"""Whether a history of operations on one record could have come about one operation after the other.
+"""Checks whether the history of operations on a record is linearizable.
 
-Each answered operation took place at one moment between its call and its answer; one that was never answered
-at some moment after its call, or never. The search is Wing and Gong's (1993): take any operation that could
-have been next, and go back where that leads nowhere. As Lowe found (2017), it need not be in one place twice:
-what has taken place, and what the record is then, is all that matters for what follows.
+A completed operation must take effect at a single point between its call and its response. An operation
+without a response can take effect at any time after its call, or never. The checker uses the backtracking
+search of Wing and Gong (1993) with the memoization of Lowe (2017): it skips a state if it has already visited
+one with the same completed steps and the same record value.
 
-Beside the operations that are linearizable there are those that only *follow*: a replica's copy of the record
-may be old, but it never goes back, and has all that this replica has acknowledged. So what such a copy showed
-must fit in the same order of all writes, after whatever was answered at the same place before.
+Reads from a replica's local copy have a weaker guarantee. They can be stale, but they are monotonic and
+reflect every write that the replica has acknowledged. Such a read must fit into the global order of writes,
+after all operations that had already completed on the same replica.
 
-Records are independent of each other (linearizability is local), so each has a history of its own.
+Linearizability is a local property, so each record's history is checked separately.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
 IMPOSSIBLE: Final = object()
-"""Returned by an effect if the response is impossible with this record."""
+"""Returned by an effect if the observed response is impossible for the given record value."""
 
 UNANSWERED: Final = math.inf
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class Operation:
-    """One operation.
+    """An operation in a history.
 
     Attributes:
-        name: for people.
-        called: when it was sent, by the one clock of all who wrote the history down.
-        returned: when it was answered; :data:`UNANSWERED` if it never was.
-        site: where it was sent to; a place whose memory began anew is another one.
-        effect: given what the record is, returns what it is afterwards, or :data:`IMPOSSIBLE`; ``None``: it
-            has none, and only looks at its site's copy.
-        showed: given what the copy at its site is, says whether that is what the answer showed; ``None``: it
-            showed nothing. Of an operation with an effect the copy is one that has it.
+        name: A description for failure messages.
+        called: When the request was sent, on a clock that all clients share.
+        returned: When the response arrived, or :data:`UNANSWERED` if it never did.
+        site: The replica that received the request. A replica that has lost its state is a new site.
+        effect: Maps the record's value to its new value or to :data:`IMPOSSIBLE`. ``None`` for an operation
+            that only reads the site's local copy.
+        showed: Returns whether a value of the local copy matches the response, or is ``None`` if the response
+            contained no value. The copy already includes the operation's own effect.
     """
 
     name: str
@@ -52,13 +52,13 @@ class Operation:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Contradiction:
-    """Why a history is impossible, as far as can be told: the longest part of it that is not.
+    """Explains why a history is not linearizable, using the longest valid prefix that was found.
 
     Attributes:
-        order: the operations that could have taken place, in this order.
-        record: what the record is after them.
-        stuck: the answered operations of which none can have been next.
-        unanswered: the others that have not taken place until then.
+        order: The operations in that prefix.
+        record: The record's value after the prefix.
+        stuck: The completed operations that are due next but cannot be applied.
+        unanswered: The eligible operations that received no response and are not in the prefix.
     """
 
     order: list[Operation]
@@ -69,63 +69,63 @@ class Contradiction:
     def __str__(self) -> str:
         return "\n".join(
             [
-                "no order of these operations explains their answers; the longest that explains some:",
-                *(f"  {_line(operation)}" for operation in self.order),
+                "the history is not linearizable; the longest valid prefix is:",
+                *(f"  {_format_operation(operation)}" for operation in self.order),
                 f"then the record is {self.record!r}, and none of these can be next:",
-                *(f"  {_line(operation)}" for operation in self.stuck),
-                "these were never answered, and have not taken place:",
-                *(f"  {_line(operation)}" for operation in self.unanswered),
+                *(f"  {_format_operation(operation)}" for operation in self.stuck),
+                "these operations received no response and are not in the prefix:",
+                *(f"  {_format_operation(operation)}" for operation in self.unanswered),
             ]
         )
 
 
-def _line(operation: Operation) -> str:
+def _format_operation(operation: Operation) -> str:
     end = "never" if operation.returned == UNANSWERED else f"{operation.returned:.4f}"
     return f"{operation.called:.4f} to {end} at {operation.site}: {operation.name}"
 
 
 def contradiction(history: Iterable[Operation], initial: Hashable = None) -> Contradiction | None:
-    """Return why a history is not linearizable; ``None``: it is.
+    """Return the reason that a history is not linearizable, or ``None`` if it is linearizable.
 
     Args:
-        history: of one record, in any order.
-        initial: what the record was before it.
+        history: The operations on one record, in any order.
+        initial: The record's initial value.
     """
-    # What was answered first is tried first, and what never was last: most of it did not happen.
-    steps = _steps(sorted(history, key=lambda operation: operation.returned))
+    # Try operations in order of completion. Those without a response come last, because most had no effect.
+    steps = _build_steps(sorted(history, key=lambda operation: operation.returned))
     wanted = sum(1 << n for n, step in enumerate(steps) if step.operation.returned != UNANSWERED)
-    farthest = beginning = _looked(steps, _Place(done=0, record=initial))
+    farthest = beginning = _apply_reads(steps, _SearchState(done=0, record=initial))
     seen: set[tuple[int, Hashable]] = set()
-    ways = [iter([beginning])]
-    while ways:
-        place = next(ways[-1], None)
-        if place is None:
-            ways.pop()
+    stack = [iter([beginning])]
+    while stack:
+        state = next(stack[-1], None)
+        if state is None:
+            stack.pop()
             continue
-        if (place.done, place.record) in seen:
+        if (state.done, state.record) in seen:
             continue
-        seen.add((place.done, place.record))
-        if place.done & wanted == wanted:
+        seen.add((state.done, state.record))
+        if state.done & wanted == wanted:
             return None
-        if (place.done & wanted).bit_count() > (farthest.done & wanted).bit_count():
-            farthest = place
-        ways.append(_onward(steps, place))
+        if (state.done & wanted).bit_count() > (farthest.done & wanted).bit_count():
+            farthest = state
+        stack.append(_next_states(steps, state))
     return Contradiction(
         order=[steps[n].operation for n in farthest.order()],
         record=farthest.record,
-        stuck=[step.operation for n, step in _open(steps, farthest) if wanted >> n & 1],
-        unanswered=[step.operation for n, step in _open(steps, farthest) if not wanted >> n & 1],
+        stuck=[step.operation for n, step in _eligible_steps(steps, farthest) if wanted >> n & 1],
+        unanswered=[step.operation for n, step in _eligible_steps(steps, farthest) if not wanted >> n & 1],
     )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Step:
-    """What takes place at one moment: an operation's effect, or what its answer showed.
+    """An atomic part of an operation: either its effect or its read of the local copy.
 
     Attributes:
-        operation: whose.
-        acts: whether it is the effect.
-        before: a bit for each step that took place earlier.
+        operation: The operation that the step belongs to.
+        acts: Whether the step is the effect.
+        before: A bitmask of the steps that must precede this step.
     """
 
     operation: Operation
@@ -134,31 +134,31 @@ class _Step:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class _Place:
-    """Where the search is.
+class _SearchState:
+    """A node in the search tree.
 
     Attributes:
-        done: a bit for each step that has taken place.
-        record: what the record is.
-        last: the step that led here; -1: this is the beginning.
-        came_from: the place before it.
+        done: A bitmask of the completed steps.
+        record: The record's current value.
+        last: The index of the most recent step, or -1 at the root.
+        came_from: The parent node.
     """
 
     done: int
     record: Hashable
     last: int = -1
-    came_from: _Place | None = None
+    came_from: _SearchState | None = None
 
     def order(self) -> list[int]:
         """Return the steps that led here."""
-        place, steps = self, []
-        while place.came_from is not None:
-            steps.append(place.last)
-            place = place.came_from
+        state, steps = self, []
+        while state.came_from is not None:
+            steps.append(state.last)
+            state = state.came_from
         return steps[::-1]
 
 
-def _steps(history: Sequence[Operation]) -> list[_Step]:
+def _build_steps(history: Sequence[Operation]) -> list[_Step]:
     acting = [operation for operation in history if operation.effect is not None]
     kinds = [(o, True) for o in acting] + [(o, False) for o in history if o.showed is not None]
 
@@ -176,31 +176,33 @@ def _steps(history: Sequence[Operation]) -> list[_Step]:
     return steps
 
 
-def _open(steps: Sequence[_Step], place: _Place) -> Iterator[tuple[int, _Step]]:
-    """Yield the steps before which nothing is missing."""
+def _eligible_steps(steps: Sequence[_Step], state: _SearchState) -> Iterator[tuple[int, _Step]]:
+    """Yield the remaining steps whose predecessors are all complete."""
     for n, step in enumerate(steps):
-        if not place.done >> n & 1 and not step.before & ~place.done:
+        if not state.done >> n & 1 and not step.before & ~state.done:
             yield n, step
 
 
-def _looked(steps: Sequence[_Step], place: _Place) -> _Place:
-    """Take all that only looks and can be next: it changes nothing, so the sooner the better."""
+def _apply_reads(steps: Sequence[_Step], state: _SearchState) -> _SearchState:
+    """Apply every eligible read that matches the record. Reads have no effect, so being greedy is safe."""
     found = True
     while found:
         found = False
-        for n, step in _open(steps, place):
+        for n, step in _eligible_steps(steps, state):
             showed = step.operation.showed
-            if not step.acts and showed is not None and showed(place.record):
-                place = _Place(done=place.done | 1 << n, record=place.record, last=n, came_from=place)
+            if not step.acts and showed is not None and showed(state.record):
+                state = _SearchState(done=state.done | 1 << n, record=state.record, last=n, came_from=state)
                 found = True
-    return place
+    return state
 
 
-def _onward(steps: Sequence[_Step], place: _Place) -> Iterator[_Place]:
-    """Yield the places to which one step that acts leads."""
-    for n, step in _open(steps, place):
+def _next_states(steps: Sequence[_Step], state: _SearchState) -> Iterator[_SearchState]:
+    """Yield the states that can be reached by applying one effect."""
+    for n, step in _eligible_steps(steps, state):
         effect = step.operation.effect
         if step.acts and effect is not None:
-            record = effect(place.record)
+            record = effect(state.record)
             if record is not IMPOSSIBLE:
-                yield _looked(steps, _Place(done=place.done | 1 << n, record=record, last=n, came_from=place))
+                yield _apply_reads(
+                    steps, _SearchState(done=state.done | 1 << n, record=record, last=n, came_from=state)
+                )

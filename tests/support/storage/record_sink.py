@@ -6,7 +6,7 @@ import asyncio
 
 
 class RecordSink(dict):
-    """Keeps the records, and each call."""
+    """Holds the current records, and logs each batch of changes in ``calls``."""
 
     def __init__(self, *, timeout: float = 10) -> None:
         self.calls: list[dict[str, bytes | None]] = []

@@ -149,7 +149,7 @@ async def test_shutdown_does_not_hang_on_unresponsive_sides(sides):
         registry.go_on()
 
 
-async def test_a_port_that_is_in_use_is_named(tmp_path):
+async def test_port_in_use_error_names_the_flag(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         flags = ("--host=127.0.0.1", f"--port={taken.getsockname()[1]}")
         status, _, errors = await run_to_completion(*COMMAND, *Sides(tmp_path).flags, *flags)

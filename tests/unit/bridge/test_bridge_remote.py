@@ -131,7 +131,7 @@ async def test_a_push_is_attributed_to_the_right_namespace(open_rollbook):
     await until(lambda: lists == {ORDERS: [1], other: [2]})
 
 
-async def test_more_calls_and_bytes_than_the_server_accepts_at_once(open_rollbook):
+async def test_requests_beyond_the_stream_and_flow_control_limits_succeed(open_rollbook):
     remote = await open_rollbook()
     link = await remote.connect("naming")
     keys = [ORDERS._replace(name=f"service-{n}") for n in range(1100)]
@@ -454,7 +454,7 @@ async def test_a_truncated_listing_is_an_error(fake_nacos, remote):
     assert "incomplete" in (await failure_of(remote.list_services("public"))).detail
 
 
-async def test_nacos_3_without_a_login_lists_the_known_groups_and_says_so(fake_nacos, open_remote):
+async def test_nacos_3_without_a_login_lists_the_known_groups_with_a_warning(fake_nacos, open_remote):
     fake_nacos.version = 3
     for service in (ORDERS, STOCK, STOCK._replace(group="UNKNOWN")):
         fake_nacos.register(service, instances(1))

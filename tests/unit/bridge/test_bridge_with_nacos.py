@@ -54,9 +54,7 @@ async def test_the_history_names_the_bridge_as_the_author(sides, nacos, flags):
 
 
 @pytest.mark.thorough
-async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_copies_expire(
-    sides, nacos, flags
-):
+async def test_surviving_replica_corrects_stale_copies_before_they_expire(sides, nacos, flags):
     await sides.local.end()
     await sides.start_registry("local", "--unhealthy-after=10s", "--remove-after=25s")
     east = await sides.client(sides.local)
@@ -74,9 +72,7 @@ async def test_the_survivor_cleans_up_after_a_killed_replica_long_before_its_cop
 
 
 @pytest.mark.thorough
-async def test_a_dry_run_and_a_real_run_respect_the_direction_the_patterns_and_the_namespaces(
-    sides, nacos, flags
-):
+async def test_dry_run_and_real_run_respect_direction_patterns_and_namespaces(sides, nacos, flags):
     east, orders, stock = await sides.client(sides.local), nacos.service(), nacos.service("stock", "shop")
     east.put(Entry(service="orders", ip=IP, port=1), Entry(group="shop", service="stock", ip=IP, port=2))
     await nacos.register(orders, [host(3), host(4, cluster_name="not_valid")])

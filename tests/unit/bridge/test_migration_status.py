@@ -104,7 +104,7 @@ async def test_clients_and_configurations_are_reported_until_they_have_moved(cli
     await cli.wait_for(nacos, set(), mapping)
 
 
-async def test_the_manifests_carry_over_what_is_missing_and_keep_rollbooks_own_settings(cli, nacos):
+async def test_manifests_add_missing_records_and_preserve_rollbook_settings(cli, nacos):
     service, port = nacos.service("db", "storage"), free_port()
     await nacos.create_service(service, 0.5, metadata={"namespaceId": "kept as it is"})
     fields = {"clusterName": "address", "weight": 2, "enabled": False, "metadata": {"role": "primary"}}

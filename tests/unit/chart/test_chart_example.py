@@ -1,4 +1,4 @@
-"""The sample application: what its manifests promise, and that its two programs do what they say."""
+"""Tests the manifests and programs of the sample application in ``examples/orders``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def pod(name):
     return OBJECTS["Deployment", name]["spec"]["template"]
 
 
-def test_orders_has_nothing_but_its_annotation():
+def test_orders_needs_only_the_register_annotation():
     assert pod("orders")["metadata"]["annotations"] == {"rollbook.io/register": "true"}
     assert OBJECTS["Deployment", "orders"]["spec"]["replicas"] == 3
     (container,) = pod("orders")["spec"]["containers"]
@@ -38,12 +38,12 @@ def test_orders_has_nothing_but_its_annotation():
     assert "lifecycle" not in container
 
 
-def test_the_caller_only_asks_for_a_sidecar():
+def test_caller_has_only_the_inject_annotation():
     assert pod("caller")["metadata"]["annotations"] == {"rollbook.io/inject": "true"}
 
 
 @pytest.mark.parametrize("name", ["orders", "caller"])
-def test_its_pods_satisfy_the_restricted_standard(name):
+def test_pods_satisfy_the_restricted_pod_security_standard(name):
     spec = pod(name)["spec"]
     assert spec["securityContext"]["runAsNonRoot"] is True
     assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
@@ -56,7 +56,7 @@ def test_its_pods_satisfy_the_restricted_standard(name):
 
 @contextlib.contextmanager
 def running(name: str, directory: Path, **replaced: str):
-    """Run a program of the example as it is in its ConfigMap, at another port; gives its URL and process."""
+    """Run a program from the example's ConfigMap on a free port, and yield its URL and process."""
     port = free_port()
     text = OBJECTS["ConfigMap", name]["data"][f"{name}.py"].replace('("", 8080)', f'("127.0.0.1", {port})')
     for old, new in replaced.items():
@@ -79,7 +79,7 @@ def get(url: str):
         return json.load(answer)
 
 
-def test_orders_responds_with_its_pod_and_ends_on_sigterm(tmp_path):
+def test_orders_returns_its_pod_name_and_exits_on_sigterm(tmp_path):
     with running("orders", tmp_path) as (url, process):
         assert get(f"{url}/healthz")["service"] == "orders"
         assert get(f"{url}/x") == {"service": "orders", "pod": socket.gethostname(), "path": "/x"}

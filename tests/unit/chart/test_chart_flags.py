@@ -1,4 +1,4 @@
-"""The chart gives the parts flags that they have, and defaults that are theirs."""
+"""Tests that the chart's flags and defaults match the settings of each component."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rollbook_common.settings.parsing import parse_duration
 CHART = Path(__file__).parents[3] / "charts" / "rollbook"
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 
-PARTS = {
+COMPONENTS = {
     "registry-statefulset.yaml": ("rollbook_registry.app.settings", "RegistrySettings"),
     "operator-deployment.yaml": ("rollbook_operator.settings", "OperatorSettings"),
     "webhook-deployment.yaml": ("rollbook_operator.webhook.settings", "WebhookSettings"),
@@ -24,26 +24,26 @@ PARTS = {
 
 
 def settings(template: str):
-    module, name = PARTS[template]
+    module, name = COMPONENTS[template]
     return {item.flag: item for item in list_settings(getattr(importlib.import_module(module), name))}
 
 
-def given(template: str) -> dict[str, str]:
+def template_flags(template: str) -> dict[str, str]:
     text = (CHART / "templates" / template).read_text()
     return dict(re.findall(r"^ *- (?:{{ printf \")?(--[a-z-]+)=(.*)$", text, re.MULTILINE))
 
 
-@pytest.mark.parametrize("template", PARTS)
+@pytest.mark.parametrize("template", COMPONENTS)
 def test_every_flag_exists(template):
-    flags = given(template)
+    flags = template_flags(template)
     assert len(flags) >= 5
     assert flags.keys() - settings(template).keys() == set()
 
 
-@pytest.mark.parametrize("template", PARTS)
-def test_every_flag_that_must_be_given_is(template):
+@pytest.mark.parametrize("template", COMPONENTS)
+def test_chart_sets_every_required_flag(template):
     needed = {flag for flag, item in settings(template).items() if item.default is ...}
-    assert needed - given(template).keys() == set()
+    assert needed - template_flags(template).keys() == set()
 
 
 @pytest.mark.parametrize(
@@ -54,11 +54,11 @@ def test_every_flag_that_must_be_given_is(template):
         ("removeAfter", "--remove-after"),
     ],
 )
-def test_timings_default_to_the_registrys_own(value, flag):
+def test_timing_defaults_match_the_registry(value, flag):
     assert parse_duration(VALUES["registry"][value]) == settings("registry-statefulset.yaml")[flag].default
 
 
-def test_the_bridges_defaults_are_the_programs_own():
+def test_bridge_defaults_match_the_program():
     bridge, flags = VALUES["bridge"], settings("bridge-deployment.yaml")
     assert parse_duration(bridge["keepFor"]) == flags["--keep-for"].default
     assert bridge["direction"] == flags["--direction"].default
@@ -66,8 +66,8 @@ def test_the_bridges_defaults_are_the_programs_own():
 
 
 @pytest.mark.parametrize("value", ["logLevel", "logFormat"])
-@pytest.mark.parametrize("template", PARTS)
-def test_every_part_takes_the_same_logging(template, value):
+@pytest.mark.parametrize("template", COMPONENTS)
+def test_every_component_accepts_the_default_logging_values(template, value):
     flag = {"logLevel": "--log-level", "logFormat": "--log-format"}[value]
     assert VALUES[value] in settings(template)[flag].meta.choices
 
@@ -79,4 +79,4 @@ def test_every_variable_is_a_setting():
         named |= set(re.findall(r"- name: (ROLLBOOK_[A-Z_]+)$", text, re.MULTILINE))
     assert len(named) >= 8
     known = {item.variable for item in settings("registry-statefulset.yaml").values()}
-    assert named - known == {"ROLLBOOK_AT", "ROLLBOOK_REGISTRY_CA"}, "which are the command line's"
+    assert named - known == {"ROLLBOOK_AT", "ROLLBOOK_REGISTRY_CA"}, "only these two belong to the CLI"

@@ -1,4 +1,4 @@
-"""values.schema.json knows exactly the keys of values.yaml, and refuses all others."""
+"""Tests that ``values.schema.json`` declares exactly the keys of ``values.yaml`` and rejects other keys."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ GROUPS = dict(groups(SCHEMA))
 
 
 @pytest.mark.parametrize("path", GROUPS, ids=lambda path: ".".join(path) or "root")
-def test_the_schema_knows_the_keys_of_the_values(path):
+def test_schema_keys_match_the_values_file(path):
     values = VALUES
     for key in path:
         values = values[key]
@@ -49,7 +49,7 @@ def test_the_schema_knows_the_keys_of_the_values(path):
 
 
 @pytest.mark.parametrize("path", sorted(GROUPS.keys() - OPEN), ids=lambda path: ".".join(path) or "root")
-def test_unknown_keys_are_refused_everywhere(path):
+def test_unknown_keys_are_rejected_at_every_level(path):
     assert GROUPS[path]["additionalProperties"] is False
 
 

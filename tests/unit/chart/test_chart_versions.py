@@ -1,4 +1,4 @@
-"""Chart, images and package are released together, under one version."""
+"""Tests the Dockerfile, and that the chart, images, and Python package share one version."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def test_the_chart_installs_the_images_of_this_version():
     assert chart["appVersion"] == PROJECT["project"]["version"]
 
 
-def test_the_images_are_labelled_with_this_version():
+def test_images_are_labeled_with_the_package_version():
     assert re.findall(r"^ARG VERSION=(.+)$", DOCKERFILE, re.MULTILINE) == [PROJECT["project"]["version"]]
 
 
 @pytest.mark.parametrize("part", ["registry", "sidecar", "operator"])
-def test_an_image_has_only_its_own_part(part):
+def test_image_contains_only_its_own_component(part):
     stage = re.search(rf"^FROM tools AS {part}-build$(.+?)^FROM ", DOCKERFILE, re.MULTILINE | re.DOTALL)[1]
     sources = set(re.findall(r"^COPY (\w+) \./", stage, re.MULTILINE))
     assert sources == {"sdk", "common", "cli", part} | ({"bridge"} if part == "registry" else set())
@@ -38,7 +38,7 @@ def test_an_image_does_not_run_as_root(part):
     assert f'ENTRYPOINT ["rollbook-{part}"]' in stage
 
 
-def test_what_the_images_install_is_pinned_by_hash():
+def test_image_dependencies_are_pinned_by_hash():
     installs = re.findall(
         r"pip (?:--python \S+ )?install (.*?)(?:&&|$)", DOCKERFILE.replace("\\\n", " "), re.MULTILINE
     )

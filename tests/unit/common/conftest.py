@@ -1,4 +1,4 @@
-"""Provides registries that live for one test."""
+"""Provides the in-process registry fixtures."""
 
 from __future__ import annotations
 

@@ -27,5 +27,5 @@ def test_sdk_guide_shows_the_example_strategy(name):
     assert (ROOT / "examples/balancer" / name).read_text() in guide
 
 
-def test_page_has_the_rules_of_ejection():
+def test_default_ejection_rules_match_the_documented_values():
     assert Rules(failures=5, ejection=30.0, longest=300.0, share=0.5) == DEFAULT_OUTLIER_RULES

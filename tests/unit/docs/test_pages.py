@@ -89,7 +89,7 @@ MODULE_ROOTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pyt
 ]
 
 
-def of(*languages):
+def blocks_in(*languages):
     return [pytest.param(block, id=block.where) for block in BLOCKS if block.language in languages]
 
 
@@ -133,9 +133,9 @@ def test_user_pages_are_run_and_developer_pages_are_not():
     assert {"CONTRIBUTING.md", "SECURITY.md", "docs/development/testing.md"} <= {*PAGES} - {*RUNNABLE_PAGES}
 
 
-@pytest.mark.parametrize("block", of("console", "sh"))
+@pytest.mark.parametrize("block", blocks_in("console", "sh"))
 def test_commands_refer_to_things_that_exist(block):
-    """Check programs, flags, make targets, extras, files and modules, also where nothing is executed."""
+    """Check programs, flags, make targets, extras, files and modules, even in commands that are not run."""
     for command in commands(block):
         assert command.program in {*NOT_RUN, *RUN, *(DEVELOPER_TOOLS if is_for_developers(block) else ())}
         for module in re.findall(r"\bpython -m ([\w.]+)", command.text):
@@ -155,7 +155,7 @@ def test_commands_refer_to_things_that_exist(block):
 
 
 def check_call(words):
-    """Check a command line of Rollbook with the program's parser."""
+    """Validate a Rollbook command line with the program's own parser."""
     program = PROGRAMS[words[0]]
     context = program.make_context(words[0], words[1:])
     if isinstance(program, click.Group):
@@ -168,14 +168,14 @@ def nested(path, value):
 
 
 def check_values(values, *, types=True):
-    """Check chart values with the schema; only the names if the types are unknown."""
+    """Validate chart values against the schema. With ``types=False``, check only the key names."""
     schema = json.loads((ROOT / "charts/rollbook/values.schema.json").read_text())
     found = jsonschema.Draft7Validator(schema).iter_errors(values)
     assert [e.message for e in found if types or e.validator == "additionalProperties"] == []
 
 
-@pytest.mark.parametrize("block", of("yaml"))
-def test_yaml_is_what_its_reader_accepts(block):
+@pytest.mark.parametrize("block", blocks_in("yaml"))
+def test_yaml_blocks_are_valid_manifests_or_chart_values(block):
     for item in yaml.safe_load_all(block.text):
         if item.get("kind") == "ConfigMap":
             published = parse_config_map(
@@ -198,8 +198,8 @@ def test_yaml_is_what_its_reader_accepts(block):
             check_values(item)
 
 
-@pytest.mark.parametrize("block", of("toml"))
-def test_toml_is_a_settings_file_that_starts_or_a_package(block, tmp_path):
+@pytest.mark.parametrize("block", blocks_in("toml"))
+def test_toml_blocks_are_valid_settings_or_project_files(block, tmp_path):
     if "project" in tomllib.loads(block.text):
         return
     (tmp_path / "rollbook.toml").write_text(block.text)
@@ -209,7 +209,7 @@ def test_toml_is_a_settings_file_that_starts_or_a_package(block, tmp_path):
     assert RegistrySettings(**given) != RegistrySettings()
 
 
-@pytest.mark.parametrize("block", of("json"))
+@pytest.mark.parametrize("block", blocks_in("json"))
 def test_json_is_a_response_a_role_or_records(block):
     if block.text.startswith('{"key":') and '"value":' in block.text.splitlines()[0]:
         for line in map(json.loads, block.text.splitlines()):
@@ -223,11 +223,11 @@ def test_json_is_a_response_a_role_or_records(block):
         assert parse_export(record.encode()).notes == []
         return
     text = re.sub(r"(?<=[{,])…|,…", "", block.text).replace('"instance":{}', '"instance":null')
-    (fits,) = [type_ for type_ in (ProblemDetails, ServiceList, ExplainedInstance) if is_a(type_, text)]
+    (fits,) = [type_ for type_ in (ProblemDetails, ServiceList, ExplainedInstance) if decodes_as(type_, text)]
     assert fits
 
 
-def is_a(type_, text):
+def decodes_as(type_, text):
     try:
         msgspec.json.decode(text, type=type_)
     except msgspec.ValidationError:
@@ -235,12 +235,12 @@ def is_a(type_, text):
     return True
 
 
-@pytest.mark.parametrize("block", of("python"))
+@pytest.mark.parametrize("block", blocks_in("python"))
 def test_python_is_valid(block):
     compile(block.text, block.where, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-@pytest.mark.parametrize("block", of("text"))
+@pytest.mark.parametrize("block", blocks_in("text"))
 def test_text_contains_no_commands(block):
     """Commands belong in console or sh blocks, where they are run or validated."""
     programs = {"$", *NOT_RUN, *RUN, *DEVELOPER_TOOLS}

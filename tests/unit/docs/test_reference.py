@@ -36,7 +36,7 @@ def test_every_metric_alert_and_setting_has_a_row():
     assert {item.flag for item in settings if not item.meta.hidden} <= rows
 
 
-def test_descriptions_stay_text_in_a_table():
+def test_descriptions_are_escaped_in_tables():
     text = format_text("Use --auth users or 'a*' for <b> and a|b,\nbut not `rollbook get --all`.")
     assert format_table(["A"], [[text]]).splitlines()[-1] == (
         r"| Use `--auth users` or `a*` for &lt;b> and a\|b, but not `rollbook get --all`. |"

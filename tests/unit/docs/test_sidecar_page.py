@@ -44,20 +44,20 @@ def test_the_guide_mentions_only_existing_flags():
     assert flags_in(GUIDE) <= flags_of(main, registry, *subcommands) | other_programs
 
 
-def test_the_command_of_the_unit_is_accepted():
+def test_sidecar_accepts_the_flags_in_the_systemd_unit():
     command = re.search(r"ExecStart=\S+ (.*)", UNIT)[1]
-    # Invalid flags are reported before the help is requested.
+    # The invalid port prevents startup. If it is the reported error, the unit's own flags were accepted.
     result = CliRunner().invoke(main, [*command.split(), "--lookup-port", "70000"])
     assert result.exit_code == 2
     assert "--lookup-port" in result.output.splitlines()[-1]
 
 
-def test_systemd_takes_the_unit(tmp_path):
+def test_systemd_unit_passes_verification(tmp_path):
     analyze = shutil.which("systemd-analyze")
     if analyze is None:
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail("under CI a test must not be skipped: there is no systemd-analyze", pytrace=False)
-        pytest.skip("there is no systemd-analyze (Debian: systemd)")
+            pytest.fail("systemd-analyze is required in CI but is not installed", pytrace=False)
+        pytest.skip("systemd-analyze is not installed (Debian package: systemd)")
     program = Path(sys.executable).parent / "rollbook-sidecar"
     unit = tmp_path / "orders-rollbook.service"
     unit.write_text(

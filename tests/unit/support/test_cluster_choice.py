@@ -1,4 +1,4 @@
-"""The test cluster's driver without a cluster: which one is chosen, which processes are its own."""
+"""Tests the cluster drivers without a cluster, including driver selection and process supervision."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from clusters.machine import Claims, Mount, require_port
 from clusters.recipe import SOURCES, Recipe
 from clusters.tools import CommandError, Kubectl, cache_root, locked, run, tool_env
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="about /proc, which is Linux'")
+linux = pytest.mark.skipif(sys.platform != "linux", reason="requires the Linux /proc file system")
 
 
 @pytest.fixture(autouse=True)
@@ -31,12 +31,12 @@ def private_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("ROLLBOOK_CACHE", str(tmp_path / "cache"))
 
 
-# Which cluster
+# Driver selection
 
 
 @dataclasses.dataclass
 class Machine:
-    """A machine as the choice sees it: a Debian with root and micromamba, unless said otherwise."""
+    """A fake host for driver selection. It defaults to Debian with root privileges and micromamba."""
 
     programs: frozenset[str] = frozenset({"micromamba", "kubectl", "helm"})
     docker: bool = False
@@ -90,13 +90,13 @@ CONFIG = Path("/home/somebody/.kube/config")
         ("kubeconfig", dataclasses.replace(BARE, config=CONFIG), "kubeconfig"),
     ],
 )
-def test_the_cluster_that_is_chosen(wanted, machine, chosen):
+def test_driver_is_chosen_from_the_environment_and_host(wanted, machine, chosen):
     environ = {} if wanted is None else {"ROLLBOOK_CLUSTER": wanted}
     assert choose(environ, machine).name == chosen
 
 
 @pytest.mark.parametrize(
-    ("wanted", "machine", "said"),
+    ("wanted", "machine", "message"),
     [
         ("none", BARE, "the test cluster is disabled by ROLLBOOK_CLUSTER=none"),
         (
@@ -132,14 +132,14 @@ def test_the_cluster_that_is_chosen(wanted, machine, chosen):
         ),
     ],
 )
-def test_what_is_missing_is_said_in_one_line(wanted, machine, said):
+def test_missing_requirements_are_reported_in_one_line(wanted, machine, message):
     with pytest.raises(UnavailableError) as raised:
         choose({"ROLLBOOK_CLUSTER": wanted}, machine)
-    assert said in str(raised.value)
+    assert message in str(raised.value)
     assert "\n" not in str(raised.value)
 
 
-def test_a_value_that_means_nothing_is_an_error_and_not_a_reason_to_skip():
+def test_unknown_cluster_name_fails_instead_of_skipping():
     with pytest.raises(ClusterError) as raised:
         choose({"ROLLBOOK_CLUSTER": "minikube"}, BARE)
     assert not isinstance(raised.value, UnavailableError)
@@ -148,7 +148,7 @@ def test_a_value_that_means_nothing_is_an_error_and_not_a_reason_to_skip():
     )
 
 
-def test_the_cache_is_in_the_home_directory_unless_it_is_put_elsewhere(monkeypatch, tmp_path):
+def test_cache_defaults_to_the_home_directory_and_can_be_overridden(monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("ROLLBOOK_CACHE")
     assert cache_root() == tmp_path / ".cache/rollbook"
@@ -159,7 +159,7 @@ def test_the_cache_is_in_the_home_directory_unless_it_is_put_elsewhere(monkeypat
         cache_root()
 
 
-# Whose process
+# Process supervision
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ def supervisor(tmp_path):
 
 
 @pytest.fixture
-def foreign():
+def unrelated_process():
     with subprocess.Popen(["sleep", "60"]) as process:
         yield process
         process.kill()
@@ -183,11 +183,11 @@ def start(supervisor, name="sleeper", *argv):
 
 
 @linux
-def test_a_daemon_is_found_by_its_record_and_ended(supervisor):
+def test_daemon_is_found_by_its_record_and_stopped(supervisor):
     record = start(supervisor)
     assert record == Supervisor(supervisor.records, supervisor.logs).find("sleeper")
     assert record.recipe == "r1"
-    assert os.getsid(record.pid) == record.pid  # it does not go with our terminal
+    assert os.getsid(record.pid) == record.pid  # detached from the terminal's session
     assert start_time(record.pid) == record.started
     supervisor.stop("sleeper")
     assert start_time(record.pid) is None
@@ -195,35 +195,37 @@ def test_a_daemon_is_found_by_its_record_and_ended(supervisor):
 
 
 @linux
-def test_what_a_daemon_prints_is_in_its_log(supervisor):
+def test_daemon_output_is_written_to_its_log(supervisor):
     start(supervisor, "talker", "sh", "-c", "echo hello; echo trouble >&2")
-    until(lambda: supervisor.find("talker") is None, 5, "it ended")
+    until(lambda: supervisor.find("talker") is None, 5, "the daemon exits")
     assert supervisor.tail("talker").splitlines() == ["hello", "trouble"]
 
 
 @linux
-@pytest.mark.parametrize("lie", ["start time", "boot"])
-def test_a_process_with_a_recorded_id_that_is_not_the_recorded_process_is_left_alone(
-    supervisor, foreign, lie
-):
-    started, boot = start_time(foreign.pid), boot_id()
+@pytest.mark.parametrize("mismatch", ["start time", "boot"])
+def test_process_that_reuses_a_recorded_pid_is_not_killed(supervisor, unrelated_process, mismatch):
+    started, boot = start_time(unrelated_process.pid), boot_id()
     assert started is not None
-    record = Record(foreign.pid, *((started - 1, boot) if lie == "start time" else (started, "another")), "r")
+    record = Record(
+        unrelated_process.pid,
+        *((started - 1, boot) if mismatch == "start time" else (started, "another")),
+        "r",
+    )
     supervisor.records.mkdir()
     path = supervisor.records / "daemon"
     path.write_text(" ".join(map(str, dataclasses.astuple(record))))
     supervisor.stop("daemon")
-    assert foreign.poll() is None
+    assert unrelated_process.poll() is None
     assert not path.exists()
     path.write_text(" ".join(map(str, dataclasses.astuple(record))))
     assert supervisor.find("daemon") is None
     assert supervisor.running() == {}
-    assert foreign.poll() is None
+    assert unrelated_process.poll() is None
 
 
 @linux
 @pytest.mark.parametrize("text", ["", "123", "x 1 boot r", "1 2 3"])
-def test_a_damaged_record_is_no_record(supervisor, text):
+def test_corrupt_record_is_ignored(supervisor, text):
     supervisor.records.mkdir()
     (supervisor.records / "daemon").write_text(text)
     assert supervisor.find("daemon") is None
@@ -231,7 +233,7 @@ def test_a_damaged_record_is_no_record(supervisor, text):
 
 
 @linux
-def test_a_stopped_daemon_is_ended_too(supervisor):
+def test_suspended_daemon_can_be_terminated(supervisor):
     record = start(supervisor)
     os.kill(record.pid, signal.SIGSTOP)
     supervisor.stop("sleeper", grace=5)
@@ -239,15 +241,15 @@ def test_a_stopped_daemon_is_ended_too(supervisor):
 
 
 @linux
-def test_a_daemon_that_ignores_the_request_is_killed(supervisor):
+def test_daemon_that_ignores_sigterm_is_killed(supervisor):
     record = start(supervisor, "stubborn", "sh", "-c", "trap '' TERM; echo ready; while :; do sleep 1; done")
-    until(lambda: "ready" in supervisor.tail("stubborn"), 5, "it ignores TERM")
+    until(lambda: "ready" in supervisor.tail("stubborn"), 5, "the daemon ignores SIGTERM")
     supervisor.stop("stubborn", grace=0.1)
     assert start_time(record.pid) is None
 
 
 @linux
-def test_a_zombie_does_not_run():
+def test_zombie_is_not_considered_running():
     zombie = subprocess.Popen(["true"])
     os.waitid(os.P_PID, zombie.pid, os.WEXITED | os.WNOWAIT)
     try:
@@ -257,24 +259,24 @@ def test_a_zombie_does_not_run():
 
 
 @linux
-def test_a_name_with_parentheses_and_spaces_confuses_nobody(tmp_path):
+def test_process_name_with_parentheses_and_spaces_is_parsed(tmp_path):
     program = tmp_path / "a) Z 1 (b"
     program.symlink_to("/bin/sleep")
     with subprocess.Popen([str(program), "60"]) as process:
-        until(lambda: "a)" in Path(f"/proc/{process.pid}/comm").read_text(), 5, "it runs")
+        until(lambda: "a)" in Path(f"/proc/{process.pid}/comm").read_text(), 5, "the process starts")
         assert isinstance(start_time(process.pid), int)
         process.kill()
 
 
 @linux
-def test_only_processes_that_are_asked_about_again_are_killed(foreign):
-    kill_all([foreign.pid], lambda pid: pid != foreign.pid)
-    assert foreign.poll() is None
-    kill_all([foreign.pid], lambda pid: pid == foreign.pid)
-    assert foreign.wait() == -signal.SIGKILL
+def test_kill_all_rechecks_each_process_before_killing_it(unrelated_process):
+    kill_all([unrelated_process.pid], lambda pid: pid != unrelated_process.pid)
+    assert unrelated_process.poll() is None
+    kill_all([unrelated_process.pid], lambda pid: pid == unrelated_process.pid)
+    assert unrelated_process.wait() == -signal.SIGKILL
 
 
-def test_another_configuration_is_another_fingerprint(tmp_path):
+def test_fingerprint_changes_with_arguments_and_files(tmp_path):
     file = tmp_path / "file"
     file.write_text("a")
     before = fingerprint(["x", "y"], [file])
@@ -285,7 +287,7 @@ def test_another_configuration_is_another_fingerprint(tmp_path):
 
 
 @linux
-def test_a_claim_is_kept_with_its_first_value_for_this_boot_only(tmp_path):
+def test_claim_keeps_its_first_value_until_reboot(tmp_path):
     claims = Claims(tmp_path / "claims.json")
     assert "bridge" not in claims
     claims.add("sysctl", "0")
@@ -301,7 +303,7 @@ def test_a_claim_is_kept_with_its_first_value_for_this_boot_only(tmp_path):
 
 
 @linux
-def test_a_taken_port_is_named_with_its_holder():
+def test_port_conflict_error_names_the_owning_process():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         with pytest.raises(
@@ -319,7 +321,7 @@ def test_a_mount_point_with_a_space_is_read():
 # Locks
 
 
-def test_a_lock_names_its_holder_and_outlives_it_in_what_it_started(tmp_path):
+def test_lock_names_its_holder_and_is_inherited_by_child_processes(tmp_path):
     path = tmp_path / "lock"
     with locked(path, purpose="building", wait=0) as descriptor:
         child = subprocess.Popen(["sleep", "60"], pass_fds=[descriptor])
@@ -351,11 +353,11 @@ def test_a_lock_names_its_holder_and_outlives_it_in_what_it_started(tmp_path):
         ("a/b@sha256:00", "docker.io/a/b@sha256:00"),
     ],
 )
-def test_an_images_full_name_is_the_kubelets(reference, full):
+def test_image_references_are_normalized_like_the_kubelet_does(reference, full):
     assert canonical(reference) == full
 
 
-def test_pip_finds_packages_in_a_build_as_it_does_on_the_machine(tmp_path):
+def test_image_builds_inherit_the_pip_index_settings_of_the_host(tmp_path):
     links, certificate = tmp_path / "wheels", tmp_path / "ca.pem"
     links.mkdir()
     certificate.touch()
@@ -394,7 +396,7 @@ def test_pip_finds_packages_in_a_build_as_it_does_on_the_machine(tmp_path):
     ]
 
 
-def test_another_recipe_is_another_directory(tmp_path):
+def test_recipe_key_changes_with_its_sources(tmp_path):
     sources = tmp_path / "sources"
     for name in ("etcd/go.mod", "image/base.sh"):
         (sources / name).parent.mkdir(parents=True)
@@ -421,7 +423,7 @@ def test_the_tested_etcd_has_the_version_that_the_chart_installs():
 # Programs
 
 
-def test_a_program_that_fails_says_why():
+def test_command_error_includes_the_cause_and_output():
     with pytest.raises(CommandError, match="sh -c echo broken >&2; exit 3: exit status 3: broken"):
         run(["sh", "-c", "echo broken >&2; exit 3"])
     with pytest.raises(CommandError, match="no-such-program: not found"):
@@ -431,7 +433,7 @@ def test_a_program_that_fails_says_why():
     assert run(["cat"], input="through").stdout == "through"
 
 
-def test_waiting_names_what_did_not_happen():
+def test_wait_timeout_names_the_condition():
     assert until(lambda: "done", 0, "nothing") == "done"
     with pytest.raises(ClusterError, match="the sky falls: not within 0 s"):
         until(lambda: False, 0, "the sky falls")
@@ -457,7 +459,7 @@ esac
 
 @pytest.fixture
 def fakes(tmp_path, monkeypatch):
-    """kind, docker, kubectl and helm that write down how they were called."""
+    """Install fake kind, docker, kubectl, and helm, and return a function that drains their call log."""
     programs = tmp_path / "programs"
     programs.mkdir()
     for name in ("kind", "docker", "kubectl", "helm"):
@@ -478,7 +480,7 @@ def fakes(tmp_path, monkeypatch):
     return calls
 
 
-def test_kind_has_a_cluster_and_a_kubeconfig_of_its_own(fakes, tmp_path):
+def test_kind_uses_a_dedicated_cluster_and_kubeconfig(fakes, tmp_path):
     kind = Kind()
     kind.up("node")
     own = f"--name rollbook-test --kubeconfig {kind.kubeconfig}"
@@ -498,7 +500,7 @@ def test_kind_has_a_cluster_and_a_kubeconfig_of_its_own(fakes, tmp_path):
     assert not kind.kubeconfig.exists()
 
 
-def test_a_kind_cluster_that_does_not_come_back_is_made_anew(fakes, tmp_path):
+def test_kind_cluster_is_recreated_if_it_fails_to_restart(fakes, tmp_path):
     kind = Kind()
     kind.up("node")
     (tmp_path / "broken").touch()
@@ -513,7 +515,7 @@ def test_a_kind_cluster_that_does_not_come_back_is_made_anew(fakes, tmp_path):
     ]
 
 
-def test_kinds_processes_are_signalled_in_its_node(fakes, tmp_path):
+def test_kind_sends_signals_inside_the_node_container(fakes, tmp_path):
     kind = Kind()
     kind.up("node")
     status = [{"name": "sidecar", "state": {"running": {}}, "containerID": "containerd://0815"}]
@@ -531,7 +533,7 @@ def test_kinds_processes_are_signalled_in_its_node(fakes, tmp_path):
         kind.node_pid("orders", "sidecar", "shop")
 
 
-def test_a_context_that_was_chosen_stays_when_the_user_switches(fakes, tmp_path):
+def test_chosen_context_is_kept_when_the_user_switches_contexts(fakes, tmp_path):
     (tmp_path / "context").write_text("staging")
     cluster = OwnCluster()
     cluster.up("control")
@@ -547,7 +549,7 @@ def test_a_context_that_was_chosen_stays_when_the_user_switches(fakes, tmp_path)
     assert not any(call.startswith("kubectl") for call in fakes())
 
 
-def test_the_tools_get_the_test_clusters_settings_and_nobody_elses(fakes, tmp_path, monkeypatch):
+def test_tools_are_isolated_from_the_user_environment(fakes, tmp_path, monkeypatch):
     monkeypatch.setenv("HTTPS_PROXY", "http://proxy.invalid")
     cluster = Kind()
     cluster.up("node")
@@ -562,7 +564,7 @@ def test_the_tools_get_the_test_clusters_settings_and_nobody_elses(fakes, tmp_pa
     assert fakes() == [f"kubectl --kubeconfig {cluster.kubeconfig} --namespace shop get pods --output json"]
 
 
-def test_the_command_line_says_what_is_wrong(tmp_path):
+def test_cli_reports_an_invalid_cluster_name(tmp_path):
     repository = Path(__file__).parents[3]
     env = os.environ | {"PYTHONPATH": str(repository / "tests/cluster"), "ROLLBOOK_CLUSTER": "minikube"}
     done = subprocess.run(

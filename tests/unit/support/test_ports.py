@@ -1,4 +1,4 @@
-"""Ports for tests: who chose one keeps it, also from other processes."""
+"""Tests that a reserved port is not handed out again, even to another process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Python imports this module at start if it is on the path, as in tests."""
+"""Restricts test subprocesses to loopback. Python imports this module from ``PYTHONPATH`` at startup."""
 
 import re
 import socket
@@ -6,6 +6,6 @@ import sys
 
 from tests.support.network import loopback
 
-# Only Rollbook's processes, not others such as pip.
+# Restrict only Rollbook's own programs, because tools such as pip need the network.
 if any(re.search(r"rollbook[-_](registry|sidecar|operator|webhook|records)", word) for word in sys.orig_argv):
     socket.socket.connect = loopback.connect

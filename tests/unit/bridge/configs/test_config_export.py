@@ -1,4 +1,4 @@
-"""Configurations between a registry and Nacos, where the bridge must not damage what Nacos stores."""
+"""Tests that synchronizing configurations does not damage the data in Nacos."""
 
 from __future__ import annotations
 

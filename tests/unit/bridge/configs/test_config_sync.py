@@ -1,4 +1,4 @@
-"""Configurations between two registries, with the bridge as real processes."""
+"""Tests configuration synchronization between two registries, using real bridge processes."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_two_replicas_write_each_pushed_change_once_and_in_order(sides, fl
     await wait_for_text(destination, "app", None)
 
 
-async def test_exported_copies_name_their_source_and_only_they_are_overwritten_or_deleted(sides):
+async def test_export_tags_its_copies_and_modifies_nothing_else(sides):
     local, remote = sides.local, sides.remote
     await put(local, "app", "1", type="yaml", tags="a", description="Orders")
     for name in ("same", "differs", "managed"):

@@ -1,4 +1,4 @@
-"""One address moves between the sides in every order, while replicas of the bridge lag or are cut off."""
+"""Simulates an address moving between Rollbook and Nacos while bridge replicas lag or are partitioned."""
 
 from __future__ import annotations
 

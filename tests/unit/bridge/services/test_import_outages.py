@@ -61,7 +61,7 @@ async def sides(tmp_path):
         yield sides
 
 
-async def test_imports_outlast_a_withdrawn_permission_for_keep_for(sides, fake_nacos):
+async def test_imports_survive_a_revoked_permission_until_keep_for_elapses(sides, fake_nacos):
     client = await sides.client(sides.local)
     fake_nacos.register(ORDERS, [host(1)])
     bridge = await sides.bridge(f"--remote={fake_nacos.address}", "--keep-for=3s")

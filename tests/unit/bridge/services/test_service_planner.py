@@ -59,7 +59,7 @@ def exports(remote, *local):
     return list(remote.select_exports(local, name="east").values())
 
 
-def test_a_copy_has_the_values_of_its_instance_and_nothing_specific_to_a_pod_or_a_replica():
+def test_copy_omits_pod_specific_and_replica_specific_fields():
     values = {"cluster": "zone-a", "weight": 3.0, "enabled": False}
     kept = {"v": "1", "preserved.register.source": "SPRING_CLOUD"}
     dropped = {"preserved.ip.delete.timeout": "5", "preserved.instance.id.generator": "snowflake"}
@@ -125,7 +125,7 @@ def test_a_copy_from_nacos_sync_is_imported_unless_it_came_from_here():
     assert exports(listing(), make(1, metadata=NACOS_SYNC)) == []
 
 
-def test_a_copy_from_nacos_sync_does_not_bring_back_the_instance_that_it_was_made_from():
+def test_nacos_sync_copy_does_not_resurrect_its_original():
     remote = listing(make(1, metadata=NACOS_SYNC))
     assert imports(remote, make(1)) == exports(remote, make(1)) == []
     assert imports(remote) == []
@@ -140,7 +140,7 @@ def test_the_last_known_health_applies_while_the_protection_threshold_is_reached
     assert imports(remote, previous=[down]) == imports(remote, down) == [down, make(2, "west")]
 
 
-def test_instances_are_retained_after_a_reconnection_until_they_return_or_their_time_runs_out():
+def test_instances_are_retained_after_reconnecting_until_seen_or_expired():
     remote = listing(make(1), make(2))
     remote.retain(until=45)
     remote.update([make(1, weight=2.0)])
@@ -186,7 +186,7 @@ def test_repairs_that_help_only_for_a_moment_stop_without_affecting_other_copies
     assert publication.start_repair(2011 + STABLE_TIME)
 
 
-def test_repairs_resume_only_when_a_copy_is_published_anew():
+def test_repairs_resume_only_when_a_copy_is_republished():
     publication, wanted = Publication(), by_key(make(1, "east"))
     publication.copies = wanted
     publication.record_drift(find_drift(wanted, [], "east"), 0)

@@ -1,4 +1,4 @@
-"""Services cross real bridge processes, to a second Rollbook or to a fake Nacos."""
+"""Tests service synchronization through real bridge processes, with a second Rollbook or a fake Nacos."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def restart(sides, side, *flags):
     await sides.start_registry(side, *flags)
 
 
-async def test_two_replicas_copy_both_ways_and_one_can_stop_without_a_trace(sides):
+async def test_two_replicas_sync_both_ways_and_stopping_one_causes_no_disruption(sides):
     east, west = await sides.client(sides.local), await sides.client(sides.remote)
     east.put(entry(1), entry(3))
     west.put(entry(2), entry(3))
@@ -123,7 +123,7 @@ async def test_two_replicas_copy_both_ways_and_one_can_stop_without_a_trace(side
     assert disruptions == ([], [])
 
 
-async def test_nacos_rejects_hides_loses_and_protects_instances(local_only, nacos):
+async def test_bridge_handles_rejected_hidden_lost_and_protected_instances(local_only, nacos):
     east = await local_only.client(local_only.local)
     east.put(entry(1), entry(2, metadata={"methods": "x" * 1024}), entry(3), entry(9, STOCK))
     nacos.persistent.add(STOCK)
@@ -143,7 +143,7 @@ async def test_nacos_rejects_hides_loses_and_protects_instances(local_only, naco
     await wait_listed(east, {1: True, 2: True, 3: True, 4: True, 5: False, 7: True}, field="healthy")
     await bridge.wait_for_metric("rollbook_bridge_skipped", 1)
 
-    # The server forgets the bridge's batch, and tells nobody.
+    # The server drops the bridge's batch without notifying subscribers.
     nacos.batches[ORDERS] = {None: nacos.batches[ORDERS][None]}
     await wait_listed(nacos, {1: "east", 2: "east", 3: "east", 4: "", 5: "", 7: ""})
 
@@ -207,7 +207,7 @@ async def test_copies_outlast_a_restart_of_their_side_but_not_a_long_outage(side
 
 
 @pytest.mark.thorough
-async def test_more_services_and_instances_than_one_session_allows(sides):
+async def test_bridge_syncs_more_than_the_limits_of_one_session_allow(sides):
     for side in "local", "remote":
         await restart(sides, side, "--max-entries=5", "--max-subscriptions=4")
     keys = [ServiceKey("public", "DEFAULT_GROUP", f"s{n}") for n in range(7)]

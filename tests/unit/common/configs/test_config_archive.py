@@ -1,4 +1,4 @@
-"""Zip files with configurations: both formats, files from other systems, and damaged ones."""
+"""Tests configuration archives in both formats, including repacked and corrupt zip files."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_round_trip_keeps_everything(wanted):
 
 
 @hypothesis.given(ARCHIVES)
-def test_old_format_keeps_texts_and_applications(wanted):
+def test_legacy_format_preserves_content_and_application_names(wanted):
     archive = ConfigArchive(write_config_archive(wanted.values(), old_format=True))
     found = {config[:2]: (config.app, content) for config, content in contents_of(archive).items()}
     assert found.keys() == wanted.keys()
@@ -77,7 +77,7 @@ def test_a_line_break_in_an_application_name_does_not_corrupt_the_legacy_format(
     assert [config.app for config in archive.configs] == ["shop east"]
 
 
-def test_types_are_guessed_where_the_file_has_none():
+def test_type_is_inferred_without_metadata():
     archive = ConfigArchive(zip_of({"G/a.yml": "a: 1", "G/b.JSON": "1", "G/c": "x"}))
     assert [config.type for config in archive.configs] == ["yaml", "json", "text"]
 
@@ -85,7 +85,7 @@ def test_types_are_guessed_where_the_file_has_none():
 METADATA = "metadata:\n- dataId: a.conf\n  group: G\n  type: toml\n- dataId: gone\n  group: G\n  type: text\n"
 
 
-def test_files_without_an_entry_are_configurations_and_entries_without_a_file_are_not():
+def test_unlisted_files_are_imported_and_missing_files_are_reported():
     archive = ConfigArchive(
         zip_of(
             {"G/a.conf": "a=1", ".metadata.yml": METADATA, "G/new.yaml": "b: 1", "x/y/z": "", "README": ""}
@@ -97,7 +97,7 @@ def test_files_without_an_entry_are_configurations_and_entries_without_a_file_ar
 
 @pytest.mark.parametrize("folder", ["", "nacos_config_export_20261220083129/", "./", "a/b/"])
 @pytest.mark.parametrize("has_metadata", [True, False])
-def test_files_that_were_unpacked_and_packed_again_by_another_system(folder, has_metadata):
+def test_archive_repacked_on_another_system_is_readable(folder, has_metadata):
     files = {"G/a.conf": "a=1", "G/.DS_Store": "x", "H/Ünicode": "", "H/b.yaml": "b: 1"}
     files |= {".metadata.yml": METADATA} if has_metadata else {}
     packed = {folder + unicodedata.normalize("NFD", name): text for name, text in files.items()}
@@ -156,8 +156,8 @@ def test_an_archive_whose_writer_failed_lists_no_files():
     assert zipfile.ZipFile(output).namelist() == []
 
 
-def test_a_small_file_may_have_the_record_of_large_ones():
-    """As ``zip -fz`` writes it."""
+def test_small_archive_can_have_a_zip64_end_record():
+    """``zip -fz`` writes such archives."""
     data = zip_of({"G/a.yaml": "a: 1"})
     start = data.rfind(b"PK\5\6")
     size, offset = struct.unpack_from("<2L", data, start + 12)
@@ -169,7 +169,7 @@ def test_a_small_file_may_have_the_record_of_large_ones():
 
     assert [config.data_id for config in ConfigArchive(add_record(1)).configs] == ["a.yaml"]
     assert [config.data_id for config in ConfigArchive(add_record(2**40)).configs] == ["a.yaml"]
-    assert "is corrupt" in refused(data[:start] + locator + data[start:]).detail
+    assert "is corrupt" in expect_rejection(data[:start] + locator + data[start:]).detail
 
 
 def test_metadata_may_be_saved_in_another_encoding():
@@ -184,7 +184,7 @@ def test_backslashes_are_separators():
     assert config[:2] == ("G", "a.yaml")
 
 
-def test_paths_that_lead_elsewhere_are_no_configurations():
+def test_absolute_and_parent_paths_are_not_imported():
     archive = ConfigArchive(
         zip_of({"../a.yaml": "", "/etc/passwd": "", "G/..": "", "../../a": "", "C:/a b": ""})
     )
@@ -192,54 +192,54 @@ def test_paths_that_lead_elsewhere_are_no_configurations():
     assert len(archive.losses) == 5
 
 
-def refused(data, **limits):
+def expect_rejection(data, **limits):
     with pytest.raises(Problem) as error:
         contents_of(ConfigArchive(data, limits=ArchiveLimits(**limits)))
     assert error.value.field == "file"
     return error.value
 
 
-def test_a_bomb_is_refused_before_anything_is_unpacked():
+def test_zip_bomb_is_rejected_before_extraction():
     data = zip_of({f"G/{i}": bytes(1_000_000) for i in range(6)}, compression=zipfile.ZIP_DEFLATED)
     assert len(data) < 10_000
-    problem = refused(data, unpacked_bytes=5_000_000)
+    problem = expect_rejection(data, unpacked_bytes=5_000_000)
     assert (problem.code, "6000000 bytes" in problem.detail) == ("too_large", True)
 
 
-def test_a_file_that_says_a_smaller_size_than_it_has_is_refused():
+def test_entry_that_understates_its_size_is_rejected():
     data = zip_of({"G/a": bytes(3_000_000)}, compression=zipfile.ZIP_DEFLATED)
     lie = data.replace(struct.pack("<L", 3_000_000), struct.pack("<L", 10))
     tracemalloc.start()
     try:
-        assert refused(lie).code == "bad_value"
+        assert expect_rejection(lie).code == "bad_value"
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()
 
 
-def test_too_large_texts_and_too_many_files_are_refused():
-    assert refused(zip_of({"G/a": bytes(MAX_CONFIG_BYTES + 1)})).code == "too_large"
+def test_oversized_content_and_too_many_files_are_rejected():
+    assert expect_rejection(zip_of({"G/a": bytes(MAX_CONFIG_BYTES + 1)})).code == "too_large"
     names = {f"G/{i}": "" for i in range(100)} | {".metadata.yml": "", "G/": "", "G/.DS_Store": ""}
     assert len(ConfigArchive(zip_of(names), limits=ArchiveLimits(files=100)).configs) == 100
-    assert refused(zip_of(names | {"G/more": ""}), files=100).code == "too_large"
+    assert expect_rejection(zip_of(names | {"G/more": ""}), files=100).code == "too_large"
 
 
 @pytest.mark.parametrize("method", [zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
-def test_other_compressions_are_named(method):
+def test_unsupported_compression_method_is_reported(method):
     assert (
         "unsupported compression method; use deflate"
-        in refused(zip_of({"G/a": "x"}, compression=method)).detail
+        in expect_rejection(zip_of({"G/a": "x"}, compression=method)).detail
     )
 
 
-def test_encrypted_files_are_named():
+def test_encrypted_entry_is_reported_by_name():
     data = bytearray(zip_of({"G/a": "x"}))
     data[data.rfind(b"PK\x01\x02") + 8] |= 1
-    assert "G/a is encrypted" in refused(bytes(data)).detail
+    assert "G/a is encrypted" in expect_rejection(bytes(data)).detail
 
 
 @hypothesis.given(ARCHIVES, st.data())
-def test_damaged_files_are_read_or_refused(wanted, data):
+def test_corrupt_archive_is_read_or_cleanly_rejected(wanted, data):
     archive = bytearray(write_config_archive(wanted.values()))
     for _ in range(data.draw(st.integers(1, 4))):
         archive[data.draw(st.integers(0, len(archive) - 1))] = data.draw(st.integers(0, 255))
@@ -270,7 +270,7 @@ def test_the_metadata_supplies_the_groups_of_an_archive_without_folders():
     assert [config[:3] for config in archive.configs] == [("G", "a.conf", "toml"), ("H", "b", "text")]
 
 
-def test_metadata_that_cannot_be_applied_is_a_loss():
+def test_inapplicable_metadata_is_reported_as_lost():
     metadata = "metadata:\n- dataId: a\n  group: G\n  type: ini\n  description: misspelled\n"
     archive = ConfigArchive(
         zip_of({"G/a": "1", ".metadata.yml": metadata, ".meta.yml": "G.a.app=x\nG.b.app=y"})
@@ -314,7 +314,7 @@ ITEM = "metadata:\n- dataId: a\n  group: G\n"
     ],
 )
 def test_unreadable_metadata_is_rejected(name, content, cause):
-    assert cause in refused(zip_of({"G/a": "1", name: content})).detail
+    assert cause in expect_rejection(zip_of({"G/a": "1", name: content})).detail
 
 
 @pytest.mark.parametrize(
@@ -344,7 +344,7 @@ def test_metadata_with_millions_of_lines_is_rejected_in_proportional_memory(
     data = make_zip({"G/a": "1", name: start + line * (6_000_000 // len(line))})
     tracemalloc.start()
     try:
-        assert cause in refused(data).detail
+        assert cause in expect_rejection(data).detail
         assert tracemalloc.get_traced_memory()[1] < 8 * 6_000_000
     finally:
         tracemalloc.stop()
@@ -354,7 +354,7 @@ def test_oversized_metadata_is_rejected_without_being_decompressed():
     data = make_zip({"G/a": "1", ".metadata.yml": "\n" * 17_000_000})
     tracemalloc.start()
     try:
-        assert "exceeds the limit of 16777216 bytes; shorten it" in refused(data).detail
+        assert "exceeds the limit of 16777216 bytes; shorten it" in expect_rejection(data).detail
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()

@@ -1,4 +1,4 @@
-"""``.metadata.yml``: what YAML libraries write is read, and they read what is written."""
+"""Tests that reading and writing ``.metadata.yml`` is compatible with YAML libraries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from rollbook_common.configs import archive_metadata
 
-# YAML has no way to write lone surrogates. The others are rare line ends, which libraries treat differently.
+# Exclude lone surrogates, which YAML cannot represent, and rare line breaks on which libraries disagree.
 TEXTS = st.text(
     st.characters(exclude_categories=["Cs"], exclude_characters="\x85\u2028\u2029"), max_size=200
 ) | st.text("a '\"\\\n:#-|>", max_size=200)
@@ -30,13 +30,13 @@ def format_metadata(items):
 
 
 @hypothesis.given(ITEMS, st.sampled_from([None, "'", '"', "|"]), st.integers(20, 200))
-def test_what_a_yaml_library_writes_is_read(items, style, width):
+def test_pyyaml_output_is_parsed(items, style, width):
     text = yaml.safe_dump({"metadata": items}, default_style=style, width=width, allow_unicode=True)
     assert parse_metadata(text.encode()) == items
 
 
 @hypothesis.given(ITEMS)
-def test_a_yaml_library_reads_what_is_written(items):
+def test_formatted_metadata_is_readable_by_pyyaml(items):
     text = format_metadata(items)
     assert yaml.safe_load(text) == {"metadata": items}
     assert parse_metadata(text.encode()) == items
@@ -52,7 +52,7 @@ def test_a_yaml_library_reads_what_is_written(items):
     ],
     ids=["folded", "windows", "escaped", "flow"],
 )
-def test_other_forms_that_people_write(text):
+def test_alternative_yaml_styles_are_parsed(text):
     assert parse_metadata(text.encode()) == [{"dataId": "a.yaml", "desc": "one two", "group": "G"}]
 
 

@@ -1,4 +1,4 @@
-"""The syntax check of XML and HTML."""
+"""Tests the XML and HTML syntax checks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOGGING = """<?xml version="1.0" encoding="ISO-8859-1"?>
 
 
 @pytest.mark.parametrize(("type_", "text"), [("html", PAGE), ("html", "no tags"), ("xml", LOGGING)])
-def test_correct_texts_are_accepted(type_, text):
+def test_valid_markup_is_accepted(type_, text):
     assert check_syntax(text, type_) == []
 
 
@@ -60,11 +60,11 @@ def test_repeated_unterminated_html_is_reported_once(unit):
         ("html", "</p>", "line 1, column 1: closing tag does not match"),
     ],
 )
-def test_the_first_error_is_named(type_, text, detail):
+def test_first_error_is_reported(type_, text, detail):
     (finding,) = check_syntax(text, type_)
     assert detail in str(finding)
 
 
-def test_a_long_tag_without_an_end_is_read_once():
-    """Otherwise this takes minutes, in which the registry does nothing else."""
+def test_long_unterminated_tag_is_scanned_in_linear_time():
+    """A quadratic scan would block the registry for minutes."""
     assert check_syntax("<" + "a" * 100_000, "html") == [(1, 1, "unterminated tag")]

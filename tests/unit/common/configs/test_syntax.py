@@ -143,7 +143,7 @@ def test_the_sdk_reads_tags_operators_and_impossible_dates():
     assert parse_config_value(text, "yaml") == [1, dt.date(2024, 2, 29), dt.date(2024, 2, 29), ["x"], "<<"]
 
 
-def test_the_sdk_limits_what_merge_keys_copy():
+def test_sdk_limits_merge_key_expansion():
     text = fill("k@: 1,", "- &a {", "}\n", size=10_000) + "- {<<: [" + "*a," * 1000 + "]}"
     with pytest.raises(Problem, match=r"line 1, column 3: .* \(the limit is 1,000,000\)"):
         parse_config_value(text, "yaml")
@@ -169,7 +169,7 @@ def test_the_sdk_limits_the_number_of_yaml_values(monkeypatch):
         "a: >\n  b\n  c\n? d\n: - e\n&k f: *k\n",
     ],
 )
-def test_yaml_values_are_those_of_pyyaml(text):
+def test_yaml_values_match_pyyaml(text):
     value, expected = parse_config_value(text, "yaml"), yaml.safe_load(text)
     assert value == expected
     assert list(map(type, value)) == list(map(type, expected))

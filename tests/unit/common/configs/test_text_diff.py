@@ -1,4 +1,4 @@
-"""Differences between texts: right for any two, readable, and quick."""
+"""Tests the correctness, readability, and speed of unified diffs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def diff(old, new):
 
 
 def apply_patch(text, patch):
-    """Change a text as ``patch`` does, and check all lines that the patch repeats."""
+    """Apply a unified diff, checking that its context and removed lines match the text."""
     left, result, at, mark = re.findall(r"[^\n]*\n|[^\n]+", text), [], 0, ""
     for line in re.findall(r"[^\n]*\n", patch)[2:]:
         if line.startswith("@@"):
@@ -42,7 +42,7 @@ def apply_patch(text, patch):
 
 
 @given(TEXTS, TEXTS)
-def test_patch_makes_the_new_text_of_the_old_one(old, new):
+def test_applying_the_diff_produces_the_new_text(old, new):
     found = diff(old, new)
     assert bool(found) is (old != new)
     assert not found or apply_patch(old, found) == new
@@ -62,12 +62,12 @@ def test_many_scattered_changes_are_shown_as_difflib_shows_them():
     assert diff("".join(old), "".join(new)) == "".join(difflib.unified_diff(old, new, "old", "new"))
 
 
-def test_missing_line_end_is_said():
+def test_missing_final_newline_is_marked():
     assert diff("a\nb", "a\nb\n") == (
         "--- old\n+++ new\n@@ -1,2 +1,2 @@\n a\n-b\n\\ No newline at end of file\n+b\n"
     )
 
 
-def test_texts_without_any_structure_are_compared_in_bounded_time():
+def test_repetitive_content_is_compared_in_bounded_time():
     old = "\n".join("ab"[n * n % 7 % 2] for n in range(100_000))
     assert diff(old, old[1:]).startswith("--- old\n+++ new\n@@ ")

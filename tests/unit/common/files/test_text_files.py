@@ -33,7 +33,7 @@ def test_text_is_the_same_in_every_encoding(tmp_path, data):
     assert read_text(tmp_path / "file") == "passwörd\nzwei\n"
 
 
-def test_empty_file_is_an_empty_text():
+def test_empty_file_decodes_to_an_empty_string():
     assert decode_text(b"") == decode_text(codecs.BOM_UTF8) == ""
 
 
@@ -52,7 +52,7 @@ def test_truncated_text_is_reported():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_token_is_one_word(tmp_path, encoding):
+def test_token_is_stripped_of_surrounding_whitespace(tmp_path, encoding):
     file = tmp_path / "token"
     file.write_text("  eyJh.eyJp.c2ln\r\n", encoding=encoding)
     assert read_token_file(file) == "eyJh.eyJp.c2ln"
@@ -70,7 +70,7 @@ def test_file_without_a_token_is_reported(tmp_path, content):
     assert "schl" not in str(refused.value)
 
 
-def test_pem_in_utf16_is_refused(tmp_path):
+def test_pem_in_utf16_is_rejected(tmp_path):
     file = tmp_path / "ca.crt"
     for encoding in "ascii", "utf-8-sig":
         file.write_text("-----BEGIN CERTIFICATE-----", encoding=encoding)

@@ -1,4 +1,4 @@
-"""gRPC's messages on HTTP/2, without sockets; the client is h2's."""
+"""Tests gRPC message framing over HTTP/2 against an in-memory h2 client."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def prefixed(data, compressed=0):
 
 
 class Pair:
-    """A server's framing and a client."""
+    """A ``GrpcFraming`` server and an h2 client that are connected in memory."""
 
     def __init__(self):
         self.server = GrpcFraming(lambda: None)
@@ -51,7 +51,7 @@ class Pair:
         self.exchange()
 
     def exchange(self):
-        """Exchange bytes until there are no more. Returns the server's events."""
+        """Exchange data until both sides are idle, and return the server's events."""
         events = []
         while True:
             sent = self.client.data_to_send()
@@ -66,7 +66,7 @@ class Pair:
                 return events
 
     def call(self, data=b"", stream_id=1, *, end=True, headers=HEADERS):
-        """Start a call. Returns it, and what the server received."""
+        """Start a call, and return it together with the server's subsequent events."""
         self.client.send_headers(stream_id, headers)
         if data:
             self.client.send_data(stream_id, data)
@@ -115,7 +115,7 @@ def test_messages_are_independent_of_frames(messages, data):
     assert not call.partial_message
 
 
-def test_messages_larger_than_all_windows():
+def test_messages_larger_than_the_flow_control_windows_are_delivered():
     pair = Pair()
     call, _ = pair.call(end=False)
     large = bytes(range(256)) * 10_000
@@ -144,7 +144,7 @@ def test_client_without_a_header_table_understands_the_headers():
     assert pair.trailers() == {"grpc-status": "0"}
 
 
-def test_closed_connection_sends_nothing_that_waited():
+def test_closed_connection_discards_queued_messages():
     pair = Pair()
     call, _ = pair.call()
     pair.server.paused = True
@@ -157,7 +157,7 @@ def test_closed_connection_sends_nothing_that_waited():
     assert pair.body == b""
 
 
-def test_end_follows_messages_that_wait():
+def test_trailers_are_sent_after_queued_messages():
     pair = Pair()
     call, _ = pair.call()
     call.send_message(bytes(100_000))
@@ -167,7 +167,7 @@ def test_end_follows_messages_that_wait():
 
 
 @pytest.mark.parametrize("size", [10, 100_000])
-def test_dropped_messages_are_not_mistaken_for_whole_ones(size):
+def test_dropping_a_partly_sent_message_resets_the_stream(size):
     pair = Pair()
     call, _ = pair.call()
     pair.server.paused = size < 65_535
@@ -186,7 +186,7 @@ def test_dropped_messages_are_not_mistaken_for_whole_ones(size):
         (b"", [*HEADERS[:4], ("content-type", "text/html")], "13", "application/grpc"),
     ],
 )
-def test_unacceptable_call_gets_only_trailers(data, headers, status, text):
+def test_invalid_call_receives_a_trailers_only_response(data, headers, status, text):
     pair = Pair()
     pair.client.send_headers(1, headers)
     if data:
@@ -199,7 +199,7 @@ def test_unacceptable_call_gets_only_trailers(data, headers, status, text):
     assert not pair.server.calls
 
 
-def test_error_text_is_encoded():
+def test_error_message_is_percent_encoded():
     pair = Pair()
     call, _ = pair.call()
     call.finish_call(GrpcStatus.UNAVAILABLE, "100 % é\n")
@@ -207,7 +207,7 @@ def test_error_text_is_encoded():
     assert pair.trailers()["grpc-message"] == "100 %25 %C3%A9%0A"
 
 
-def test_call_cancelled_in_the_same_read():
+def test_call_can_be_started_and_canceled_in_one_read():
     pair = Pair()
     pair.client.send_headers(1, HEADERS)
     pair.client.send_data(1, prefixed(b"x", compressed=1))
@@ -227,7 +227,7 @@ def test_call_cancelled_in_the_same_read():
     assert not pair.server.is_closed
 
 
-def test_calls_go_on_after_the_clients_goaway():
+def test_calls_continue_after_client_goaway():
     pair = Pair()
     call, _ = pair.call(end=False)
     goaway = struct.pack(">BHBBIII", 0, 8, 7, 0, 0, 0, 0)
@@ -239,8 +239,8 @@ def test_calls_go_on_after_the_clients_goaway():
     assert pair.body == prefixed(b"last")
 
 
-def test_settings_are_those_of_http_2():
-    """nginx' module for Nacos hangs up at a setting that it doesn't know."""
+def test_server_sends_only_standard_http2_settings():
+    """The Nacos module for nginx closes the connection if it receives an unknown setting."""
     output = GrpcFraming(lambda: None).take_output()
     settings = output[9 : 9 + int.from_bytes(output[:3])]
     numbers = dict(struct.iter_unpack(">HI", settings))
@@ -248,7 +248,7 @@ def test_settings_are_those_of_http_2():
     assert numbers[SettingCodes.MAX_CONCURRENT_STREAMS] == framing.MAX_CALLS
 
 
-# --- what a client can make grow --------------------------------------------------------------------------
+# --- resource limits ---------------------------------------------------------------------------------------
 
 
 def frame(kind, payload=b"", flags=0, stream_id=0):
@@ -266,7 +266,7 @@ def frame(kind, payload=b"", flags=0, stream_id=0):
     ],
     ids=["ping", "settings", "empty data", "window update", "priority"],
 )
-def test_floods_end_the_connection(flood):
+def test_control_frame_flood_closes_the_connection(flood):
     pair = Pair()
     pair.call(end=False)
     pair.server.receive_bytes(flood * framing.MAX_CONTROL_FRAMES)
@@ -274,7 +274,7 @@ def test_floods_end_the_connection(flood):
     assert pair.server.receive_bytes(flood) == []
 
 
-def test_control_frames_between_messages_are_no_flood():
+def test_control_frames_between_messages_are_not_treated_as_a_flood():
     pair = Pair()
     pair.call(end=False)
     message = frame(0, prefixed(b"x"), stream_id=1)
@@ -296,7 +296,7 @@ def test_cancelled_calls_are_limited():
     assert event.error_code is ErrorCodes.ENHANCE_YOUR_CALM
 
 
-def test_finished_calls_leave_nothing():
+def test_finished_calls_do_not_leak_state():
     pair = Pair()
     for number in range(200):
         call, _ = pair.call(prefixed(b"x"), 2 * number + 1)
@@ -308,7 +308,7 @@ def test_finished_calls_leave_nothing():
     assert len(connection._closed_streams) <= connection.MAX_CLOSED_STREAMS
 
 
-def test_large_headers_end_the_connection():
+def test_oversized_headers_close_the_connection():
     pair = Pair()
     pair.client.send_headers(1, [*HEADERS, ("x", "y" * http2.MAX_HEADER_BYTES)])
     pair.server.receive_bytes(pair.client.data_to_send())
@@ -316,7 +316,7 @@ def test_large_headers_end_the_connection():
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_handled(data):
+def test_arbitrary_bytes_do_not_raise(data):
     server = GrpcFraming(lambda: None)
     for preface in (b"", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4)):
         server.receive_bytes(preface + data)

@@ -1,4 +1,4 @@
-"""Kubeconfigs of all forms that kubectl reads."""
+"""Tests that kubeconfig files are interpreted the same way as by kubectl."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rollbook_common.kubernetes.kubeconfig import read_kubeconfig
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 
-def a_config(server="http://127.0.0.1:1", cluster=None, user=None, name="it"):
+def make_config(server="http://127.0.0.1:1", cluster=None, user=None, name="it"):
     return {
         "current-context": name,
         "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
@@ -38,8 +38,8 @@ def write(tmp_path):
 
 
 @pytest.fixture
-async def secure(tmp_path):
-    """An API server whose certificate names another host than the address at which it is reached."""
+async def tls_server(tmp_path):
+    """The URL of a TLS server whose certificate is for ``kubernetes.example`` rather than its IP address."""
 
     async def listed(request):
         return web.json_response({"identity": request.headers.get("Authorization", "")})
@@ -55,30 +55,35 @@ async def secure(tmp_path):
     await server.close()
 
 
-async def ask(file):
+async def fetch_identity(file):
     async with KubeApi.from_kubeconfig(file) as kube:
         return (await kube.get("/api"))["identity"]
 
 
-async def test_tls_server_name_is_verified(secure, write):
-    # The authority's file is beside the kubeconfig, and named from there.
+async def test_tls_server_name_is_verified(tls_server, write):
+    # The CA path is relative to the kubeconfig file.
     trust = {"certificate-authority": "authority.pem"}
     with pytest.raises(Exception, match="IP address mismatch"):
-        await ask(write(a_config(secure, trust)))
-    assert await ask(write(a_config(secure, trust | {"tls-server-name": "kubernetes.example"}))) == ""
+        await fetch_identity(write(make_config(tls_server, trust)))
+    assert (
+        await fetch_identity(
+            write(make_config(tls_server, trust | {"tls-server-name": "kubernetes.example"}))
+        )
+        == ""
+    )
 
 
-async def test_insecure_skip_tls_verify_is_respected(secure, write):
+async def test_insecure_skip_tls_verify_is_respected(tls_server, write):
     with pytest.raises(Exception, match="certificate verify failed"):
-        await ask(write(a_config(secure)))
-    assert await ask(write(a_config(secure, {"insecure-skip-tls-verify": True}))) == ""
+        await fetch_identity(write(make_config(tls_server)))
+    assert await fetch_identity(write(make_config(tls_server, {"insecure-skip-tls-verify": True}))) == ""
 
 
-async def test_token_file_is_relative_to_the_kubeconfig(secure, write, tmp_path):
+async def test_token_file_is_relative_to_the_kubeconfig(tls_server, write, tmp_path):
     write("from-the-file\r\n", "secrets/token", encoding="utf-8-sig")
     user = {"tokenFile": "secrets/token", "token": "older"}
-    file = write(a_config(secure, {"insecure-skip-tls-verify": True}, user))
-    assert await ask(file) == "Bearer from-the-file"
+    file = write(make_config(tls_server, {"insecure-skip-tls-verify": True}, user))
+    assert await fetch_identity(file) == "Bearer from-the-file"
 
 
 async def open_access(paths):
@@ -88,8 +93,8 @@ async def open_access(paths):
 
 
 async def test_first_of_several_files_wins(write, tmp_path):
-    first = a_config("http://first", name="a")
-    second = a_config("http://second", name="b", user={"token": "t"})
+    first = make_config("http://first", name="a")
+    second = make_config("http://second", name="b", user={"token": "t"})
     second["clusters"] += [{"name": "a", "cluster": {"server": "http://never"}}]
     both = [write(first, "1/config"), tmp_path / "missing", write("", "0/config"), write(second, "2/config")]
     assert await open_access(os.pathsep.join(map(str, both))) == ("http://first", "")
@@ -101,16 +106,19 @@ async def test_credential_plugin_is_relative_to_the_kubeconfig(write):
     program = write('#!/bin/sh\necho \'{"status": {"token": "given"}}\'\n', "bin/login")
     program.chmod(0o755)
     plugin = {"apiVersion": "client.authentication.k8s.io/v1", "command": "./bin/login"}
-    assert await open_access(write(a_config(user={"exec": plugin}))) == ("http://127.0.0.1:1", "Bearer given")
+    assert await open_access(write(make_config(user={"exec": plugin}))) == (
+        "http://127.0.0.1:1",
+        "Bearer given",
+    )
 
 
 def test_failure_of_a_credential_plugin_is_explained(write):
     plugin = {"apiVersion": "client.authentication.k8s.io/v1", "command": "false"}
     with pytest.raises(LookupError, match=r"^kubeconfig credential plugin false failed: .*status 1"):
-        read_kubeconfig(str(write(a_config(user={"exec": plugin}))))
+        read_kubeconfig(str(write(make_config(user={"exec": plugin}))))
 
 
-async def test_client_certificate_is_shown(tmp_path, write):
+async def test_client_certificate_is_presented(tmp_path, write):
     async def name_client(request):
         ((_, name),) = request.transport.get_extra_info("peercert")["subjectAltName"]
         return web.json_response({"identity": name})
@@ -130,11 +138,14 @@ async def test_client_certificate_is_shown(tmp_path, write):
     }
     for user in (files, data):
         trust = {"certificate-authority": "authority.pem", "tls-server-name": "kubernetes.example"}
-        assert await ask(write(a_config(f"https://127.0.0.1:{server.port}", trust, user))) == "developer"
+        assert (
+            await fetch_identity(write(make_config(f"https://127.0.0.1:{server.port}", trust, user)))
+            == "developer"
+        )
     await server.close()
 
 
-async def test_requests_go_through_the_proxy_of_the_kubeconfig_only(write, monkeypatch):
+async def test_proxy_comes_from_the_kubeconfig_and_not_the_environment(write, monkeypatch):
     async def forward(request):
         return web.json_response({"identity": f"proxy for {request.url.host}"})
 
@@ -145,15 +156,21 @@ async def test_requests_go_through_the_proxy_of_the_kubeconfig_only(write, monke
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     try:
         proxied = {"proxy-url": f"http://127.0.0.1:{server.port}"}
-        assert await ask(write(a_config("http://cluster.example", proxied))) == "proxy for cluster.example"
-        assert await ask(write(a_config(f"http://127.0.0.1:{server.port}"))) == "proxy for 127.0.0.1"
+        assert (
+            await fetch_identity(write(make_config("http://cluster.example", proxied)))
+            == "proxy for cluster.example"
+        )
+        assert (
+            await fetch_identity(write(make_config(f"http://127.0.0.1:{server.port}")))
+            == "proxy for 127.0.0.1"
+        )
     finally:
         await server.close()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 async def test_byte_order_marks_are_accepted(write, encoding):
-    assert await open_access(write(a_config("http://it"), encoding=encoding)) == ("http://it", "")
+    assert await open_access(write(make_config("http://it"), encoding=encoding)) == ("http://it", "")
 
 
 @pytest.mark.parametrize(
@@ -162,10 +179,10 @@ async def test_byte_order_marks_are_accepted(write, encoding):
         ("a: [", "is not valid YAML"),
         ("just text", "expected a YAML mapping with clusters, users and contexts"),
         ("", "current-context is not set"),
-        ({**a_config(), "current-context": "other"}, r"'other' not found in contexts \(available: 'it'\)"),
-        (a_config(user={"auth-provider": {"name": "gcp"}}), "use client-certificate, token, tokenFile"),
-        (a_config(cluster={"proxy-url": "socks5://there"}), "must be a URL such as http://HOST:PORT"),
-        (a_config(server=""), "cluster 'it' has no server"),
+        ({**make_config(), "current-context": "other"}, r"'other' not found in contexts \(available: 'it'\)"),
+        (make_config(user={"auth-provider": {"name": "gcp"}}), "use client-certificate, token, tokenFile"),
+        (make_config(cluster={"proxy-url": "socks5://there"}), "must be a URL such as http://HOST:PORT"),
+        (make_config(server=""), "cluster 'it' has no server"),
     ],
 )
 def test_invalid_kubeconfig_is_explained(write, config, because):

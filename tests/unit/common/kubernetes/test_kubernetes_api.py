@@ -15,7 +15,7 @@ from rollbook_common.kubernetes import kubernetes_api, service_account
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
 
-async def test_service_account_is_used_and_its_token_read_again(tmp_path, monkeypatch):
+async def test_service_account_token_is_used_and_reloaded(tmp_path, monkeypatch):
     async def show_identity(request):
         return web.json_response({"identity": request.headers["Authorization"]})
 
@@ -42,7 +42,7 @@ async def test_service_account_is_used_and_its_token_read_again(tmp_path, monkey
     await server.close()
 
 
-def test_outside_a_cluster_there_is_no_service_account(monkeypatch):
+def test_in_cluster_access_fails_outside_a_cluster(monkeypatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     with pytest.raises(LookupError, match="not running in a Kubernetes cluster"):
         KubeApi.in_cluster()

@@ -1,4 +1,4 @@
-"""The protobuf envelope of Nacos' gRPC messages."""
+"""Tests the protobuf envelope of Nacos gRPC messages."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from rollbook_common.nacos.payload import InvalidPayload, Payload
 PROTO = Path(payload.__file__).with_name("nacos.proto")
 
 
-def wire(kind=b"", body=b"", extra=b""):
-    """An envelope, byte by byte as the protobuf encoding wants it, without the code under test."""
+def encode_envelope(kind=b"", body=b"", extra=b""):
+    """Encode an envelope in the protobuf wire format, independently of the code under test."""
 
     def field(number, value):
         length = len(value)
@@ -27,20 +27,20 @@ def wire(kind=b"", body=b"", extra=b""):
     return field(2, (field(3, kind) if kind else b"") + extra) + field(3, field(2, body))
 
 
-def test_decode_payload_reads_what_protobuf_writes():
+def test_decode_payload_parses_the_protobuf_wire_format():
     header = b"\x3a\x0a\x0a\x03app\x12\x03foo"  # headers: {"app": "foo"}
     address = b"\x42\x0810.0.0.1"
-    read = payload.decode_payload(wire(b"InstanceRequest", b'{"a":1}', header + address))
+    read = payload.decode_payload(encode_envelope(b"InstanceRequest", b'{"a":1}', header + address))
     assert read == Payload("InstanceRequest", b'{"a":1}', {"app": "foo"}, "10.0.0.1")
 
 
-def test_protobuf_reads_what_encode_payload_writes():
-    # The body's type_url (its field 1) is not there: Nacos' clients expect none.
-    assert payload.encode_payload(Payload("ErrorResponse", b"{}")) == wire(b"ErrorResponse", b"{}")
+def test_encode_payload_produces_the_protobuf_wire_format():
+    # The body omits type_url (field 1), because Nacos clients do not expect it.
+    assert payload.encode_payload(Payload("ErrorResponse", b"{}")) == encode_envelope(b"ErrorResponse", b"{}")
 
 
-def _spelled(file):
-    """Write messages the way a .proto file does."""
+def _render_proto(file):
+    """Render a file descriptor as lines of ``.proto`` source."""
     kinds = {descriptor_pb2.FieldDescriptorProto.TYPE_STRING: "string"}
     lines = [f'import "{name}";' for name in file.dependency]
     for message in file.message_type:
@@ -63,7 +63,7 @@ def test_proto_file_matches_the_descriptors():
     described = proto.describe_proto_file()
     text = PROTO.read_text().partition("service ")[0]
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("//")]
-    assert lines == [f'syntax = "{described.syntax}";', *_spelled(described)]
+    assert lines == [f'syntax = "{described.syntax}";', *_render_proto(described)]
 
 
 @pytest.mark.parametrize(
@@ -71,12 +71,12 @@ def test_proto_file_matches_the_descriptors():
     [
         (b"GET / HTTP/1.1", "not a valid protobuf Payload"),
         (b"\xff" * 50, "not a valid protobuf Payload"),
-        (wire(b"\xff\xfe", b"{}"), "not a valid protobuf Payload"),
+        (encode_envelope(b"\xff\xfe", b"{}"), "not a valid protobuf Payload"),
         (b"", "metadata.type is required"),
-        (wire(b"", b"{}"), "metadata.type is required"),
+        (encode_envelope(b"", b"{}"), "metadata.type is required"),
     ],
 )
-def test_invalid_payload_is_refused_with_a_reason(data, message):
+def test_invalid_payload_is_rejected_with_a_reason(data, message):
     with pytest.raises(InvalidPayload, match=message):
         payload.decode_payload(data)
 

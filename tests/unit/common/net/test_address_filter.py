@@ -1,4 +1,4 @@
-"""The address filter: dangerous addresses are blocked unless allowed by name."""
+"""Tests that the address filter blocks dangerous addresses unless they are explicitly allowed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from rollbook_common.net.address_filter import BLOCKED_NETWORKS, AddressFilter
 )
 def test_loopback_and_metadata_addresses_are_blocked_in_every_form(address):
     assert AddressFilter().find_blocking_network(address)
-    assert AddressFilter(allow=("0.0.0.0/0", "::/0")).find_blocking_network(address), "they have to be named"
+    assert AddressFilter(allow=("0.0.0.0/0", "::/0")).find_blocking_network(address), "needs an explicit rule"
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_other_addresses_are_allowed(address):
     assert AddressFilter().find_blocking_network(address) == ""
 
 
-def test_narrowest_network_decides():
+def test_most_specific_network_takes_precedence():
     address_filter = AddressFilter(
         allow=("127.0.0.0/8", "10.1.0.0/16", "::1/128"), deny=("10.0.0.0/8", "10.1.2.0/24")
     )
@@ -66,7 +66,7 @@ def test_narrowest_network_decides():
     assert {address: address_filter.find_blocking_network(address) for address in answers} == answers
 
 
-def test_all_but_named_networks_can_be_blocked():
+def test_allowed_networks_override_deny_all():
     address_filter = AddressFilter(allow=("10.0.0.0/8",), deny=("0.0.0.0/0", "::/0"))
     assert address_filter.find_blocking_network("10.9.9.9") == ""
     assert address_filter.find_blocking_network("8.8.8.8") == "0.0.0.0/0"
@@ -82,7 +82,7 @@ def test_all_but_named_networks_can_be_blocked():
         ({"allow": ("10.0.0.0/8",), "deny": ("10.0.0.0/8",)}, "--check-allow"),
     ],
 )
-def test_invalid_and_contradictory_networks_are_refused_with_the_flag(lists, field):
+def test_invalid_or_conflicting_network_error_names_the_flag(lists, field):
     with pytest.raises(Problem) as refused:
         AddressFilter(**lists)
     assert refused.value.field == field

@@ -1,4 +1,4 @@
-"""Options of the fast path. The registry's test_fast_path.py tests what it recognizes."""
+"""Tests the options of the HTTP fast path. The registry's test_fast_path.py covers request parsing."""
 
 from __future__ import annotations
 

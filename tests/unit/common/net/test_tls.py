@@ -1,4 +1,4 @@
-"""Certificate authorities, and the reloading of changed files."""
+"""Tests loading CA certificates and reloading files when they change."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ def write(path, text, at):
     os.utime(path, ns=(at, at))
 
 
-class Read:
-    """Reads a number from each of two files; different numbers mean different versions."""
+class VersionedFiles:
+    """A ``FileReloader`` for two files that must contain the same version number."""
 
     def __init__(self, directory):
         self.files = directory / "a", directory / "b"
         self.count = 0
         self.failures = []
-        self.between = lambda: None
-        self.reread = FileReloader(*self.files, load=self.make, on_failure=self.failures.append)
+        self.between_reads = lambda: None
+        self.reloader = FileReloader(*self.files, load=self.make, on_failure=self.failures.append)
 
     def make(self):
         self.count += 1
         first = int(self.files[0].read_text())
-        self.between()
+        self.between_reads()
         if int(self.files[1].read_text()) != first:
             raise ValueError("they do not belong together")
         return first
@@ -42,66 +42,66 @@ class Read:
 
 
 @pytest.fixture
-def read(tmp_path):
-    return Read(tmp_path)
+def versioned(tmp_path):
+    return VersionedFiles(tmp_path)
 
 
-def test_unchanged_files_are_loaded_once(read):
-    read.write(1)
-    assert [read.reread.load_current() for _ in range(3)] == [1, 1, 1]
-    read.write(2)
-    assert [read.reread.load_current() for _ in range(3)] == [2, 2, 2]
-    assert read.count == 2
+def test_unchanged_files_are_loaded_once(versioned):
+    versioned.write(1)
+    assert [versioned.reloader.load_current() for _ in range(3)] == [1, 1, 1]
+    versioned.write(2)
+    assert [versioned.reloader.load_current() for _ in range(3)] == [2, 2, 2]
+    assert versioned.count == 2
 
 
-def test_invalid_files_raise_at_first_and_are_tried_again(read):
+def test_initial_load_failure_raises_and_is_retried(versioned):
     for _ in range(2):
         with pytest.raises(FileNotFoundError):
-            read.reread.load_current()
-    read.write(1)
-    assert read.reread.load_current() == 1
-    assert read.failures == []
+            versioned.reloader.load_current()
+    versioned.write(1)
+    assert versioned.reloader.load_current() == 1
+    assert versioned.failures == []
 
 
-def test_later_invalid_files_are_reported_once_and_the_value_stays(read):
-    read.write(1)
-    read.reread.load_current()
-    write(read.files[0], "x", 2)
-    assert [read.reread.load_current() for _ in range(3)] == [1, 1, 1]
-    assert len(read.failures) == 1
-    read.files[1].unlink()
-    assert [read.reread.load_current() for _ in range(3)] == [1, 1, 1]
-    assert len(read.failures) == 2
-    read.write(3)
-    assert read.reread.load_current() == 3
+def test_reload_failure_is_reported_once_and_keeps_the_last_value(versioned):
+    versioned.write(1)
+    versioned.reloader.load_current()
+    write(versioned.files[0], "x", 2)
+    assert [versioned.reloader.load_current() for _ in range(3)] == [1, 1, 1]
+    assert len(versioned.failures) == 1
+    versioned.files[1].unlink()
+    assert [versioned.reloader.load_current() for _ in range(3)] == [1, 1, 1]
+    assert len(versioned.failures) == 2
+    versioned.write(3)
+    assert versioned.reloader.load_current() == 3
 
 
-def test_a_file_that_was_made_readable_is_loaded(read):
-    read.write(1)
-    read.reread.load_current()
-    write(read.files[0], "x", 2)
-    assert read.reread.load_current() == 1
-    count = read.count
-    read.files[0].chmod(0o600)
-    read.reread.load_current()
-    assert read.count == count + 1
+def test_permission_change_triggers_a_reload(versioned):
+    versioned.write(1)
+    versioned.reloader.load_current()
+    write(versioned.files[0], "x", 2)
+    assert versioned.reloader.load_current() == 1
+    count = versioned.count
+    versioned.files[0].chmod(0o600)
+    versioned.reloader.load_current()
+    assert versioned.count == count + 1
 
 
-def test_files_that_change_while_they_are_read_are_read_again(read):
-    read.write(1)
-    read.reread.load_current()
-    read.write(2)
+def test_files_that_change_while_they_are_read_are_read_again(versioned):
+    versioned.write(1)
+    versioned.reloader.load_current()
+    versioned.write(2)
 
     def exchange():
-        read.between = lambda: None
-        read.write(3)
+        versioned.between_reads = lambda: None
+        versioned.write(3)
 
-    read.between = exchange
-    assert read.reread.load_current() == 3
-    assert read.failures == []
+    versioned.between_reads = exchange
+    assert versioned.reloader.load_current() == 3
+    assert versioned.failures == []
 
 
-def test_no_ca_means_the_authorities_of_the_system():
+def test_empty_ca_setting_uses_the_system_trust_store():
     assert make_tls_context_factory("", "--registry-ca") is None
 
 
@@ -127,7 +127,7 @@ def test_ca_file_may_have_any_encoding(tmp_path, encoding):
     assert subjects(make_tls_context_factory(str(tmp_path / "ca.crt"), "--registry-ca")()) == ["first"]
 
 
-def test_changed_ca_file_is_loaded_again(tmp_path, caplog):
+def test_changed_ca_file_is_reloaded(tmp_path, caplog):
     file = tmp_path / "ca.crt"
     write(file, Authority(tmp_path, "first").pem, 1)
     context = make_tls_context_factory(str(file), "--registry-ca")
@@ -143,7 +143,7 @@ def test_changed_ca_file_is_loaded_again(tmp_path, caplog):
 @pytest.mark.parametrize(
     "content", [None, "hello", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"]
 )
-def test_invalid_ca_is_refused_by_name(tmp_path, content):
+def test_invalid_ca_error_names_the_flag(tmp_path, content):
     file = tmp_path / "ca"
     if content is not None:
         file.write_text(content)

@@ -41,12 +41,12 @@ def run_without(names, target, *arguments):
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_missing_extra_says_what_to_install(program):
+def test_missing_extra_prints_the_install_command(program):
     extra = re.match(r"rollbook_(\w+)", PROGRAMS[program])[1]
     names = {name.partition(".")[0] for modules in REQUIRED_MODULES.values() for name in modules}
-    ended = run_without(names, PROGRAMS[program], "--help")
-    assert (ended.returncode, ended.stdout) == (1, "")
-    assert ended.stderr.splitlines() == [
+    result = run_without(names, PROGRAMS[program], "--help")
+    assert (result.returncode, result.stdout) == (1, "")
+    assert result.stderr.splitlines() == [
         f"Cannot start the Rollbook {extra}: {', '.join(REQUIRED_MODULES[extra])} cannot be imported.",
         (
             f"To install its dependencies, run: pip install 'rollbook[{extra}]' "
@@ -57,14 +57,14 @@ def test_missing_extra_says_what_to_install(program):
 
 def test_command_line_needs_no_extra():
     names = {name.partition(".")[0] for modules in REQUIRED_MODULES.values() for name in modules}
-    ended = run_without(names, PROJECT["scripts"]["rollbook"], "--help")
-    assert (ended.returncode, ended.stderr) == (0, "")
+    result = run_without(names, PROJECT["scripts"]["rollbook"], "--help")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_diff_without_its_package_says_what_to_install():
-    ended = run_without({"kubernetes"}, PROJECT["scripts"]["rollbook"], "--at", "127.0.0.1:1", "diff")
-    assert (ended.returncode, ended.stdout) == (2, "")
-    assert ended.stderr == (
+def test_diff_without_kubernetes_package_prints_the_install_command():
+    result = run_without({"kubernetes"}, PROJECT["scripts"]["rollbook"], "--at", "127.0.0.1:1", "diff")
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr == (
         "Error: connecting to Kubernetes requires kubernetes; "
         "install it with pip install 'rollbook[operator]'\n"
     )
@@ -89,5 +89,5 @@ def test_a_newer_aiohttp_does_not_prevent_startup(tmp_path):
     (tmp_path / "aiohttp-3.99.0.dist-info").mkdir()
     command = [sys.executable, "-c", "import rollbook_registry, rollbook_sidecar"]
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert (ended.returncode, ended.stderr) == (0, "")
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")

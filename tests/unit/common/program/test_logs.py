@@ -1,4 +1,4 @@
-"""Logging never fails the process, and blocks it for a moment at most."""
+"""Tests that logging never crashes the process or blocks it for long."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_closed_log_reader_is_ignored(pipe):
     sink.write("b\n")
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is full")
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full")
 def test_full_disk_drops_lines():
     with Path("/dev/full").open("w") as full:
         sink = logs.NonBlockingStream(full)
@@ -41,13 +41,13 @@ def test_full_disk_drops_lines():
         sink.flush()
 
 
-def test_stuck_log_reader_is_waited_for_once_and_gets_whole_lines(pipe, monkeypatch):
+def test_stalled_reader_blocks_logging_only_once_and_lines_stay_separate(pipe, monkeypatch):
     read, write = pipe
     monkeypatch.setattr(logs, "WRITE_TIMEOUT", 0.01)
     sink = logs.NonBlockingStream(write)
     written = lines(1000)
     for line in written:
-        sink.write(line)  # more than any pipe takes
+        sink.write(line)  # the total exceeds the pipe's buffer
     os.set_blocking(read.fileno(), False)
     before = read.read()
     sink.write('"again"\n')
@@ -56,7 +56,7 @@ def test_stuck_log_reader_is_waited_for_once_and_gets_whole_lines(pipe, monkeypa
     whole = [line for line in found if line in written]
     assert whole == written[: len(whole)]
     assert whole
-    assert len(found) - len(whole) in {1, 2}  # one may have been cut off
+    assert len(found) - len(whole) in {1, 2}  # one line may have been truncated
     assert found[-1] == '"again"\n'
 
 
@@ -67,8 +67,8 @@ def test_long_line_is_written_completely(pipe):
     assert read.readline().decode() == line
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="it has no pseudo-terminals")
-def test_people_and_programs_get_their_own_format():
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no pseudo-terminals")
+def test_auto_format_uses_text_on_a_terminal_and_json_on_a_pipe():
     program = (
         "import structlog; from rollbook_common.program import logs; "
         "logs.configure_logging('info', logs.AUTO); "

@@ -1,4 +1,4 @@
-"""Every ``/metrics`` has the format that the scraper asks for."""
+"""Tests content negotiation on the ``/metrics`` endpoints."""
 
 from __future__ import annotations
 

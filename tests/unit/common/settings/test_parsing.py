@@ -54,7 +54,7 @@ def test_valid_durations(text, seconds):
         "\u0661s",
     ],
 )
-def test_invalid_durations_are_refused_with_the_accepted_form(text):
+def test_invalid_duration_error_shows_the_accepted_form(text):
     with pytest.raises(ValueError, match=r"^a duration such as 500ms, 15s, 1m30s, 2h or 1d$"):
         parse_duration(text)
 
@@ -74,13 +74,13 @@ def test_integers_may_have_grouped_digits(text, number):
 
 
 @pytest.mark.parametrize("text", ["", "x", "5.0", "50,00", "5,0000", ",5", "1e3", "9" * 10_000])
-def test_invalid_integers_are_refused(text):
+def test_invalid_integers_are_rejected(text):
     with pytest.raises(ValueError, match=r"^an integer$"):
         parse_integer(text)
 
 
 @pytest.mark.parametrize("text", ["", "half", "0,5", "1,000", "nan"])
-def test_invalid_and_ambiguous_numbers_are_refused(text):
+def test_invalid_and_ambiguous_numbers_are_rejected(text):
     with pytest.raises(ValueError, match=r"^a number such as 0\.5$"):
         parse_number(text)
     assert parse_number("0.5") == 0.5
@@ -94,7 +94,7 @@ def test_booleans_and_their_pattern_ignore_case(word, data):
 
 
 @pytest.mark.parametrize("text", ["", "perhaps", "2", "tru", "true false"])
-def test_invalid_booleans_are_refused(text):
+def test_invalid_booleans_are_rejected(text):
     with pytest.raises(ValueError, match=r"^true or false$"):
         parse_boolean(text)
     assert not re.search(parsing.BOOLEAN_PATTERN, text)

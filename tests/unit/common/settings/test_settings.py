@@ -103,7 +103,7 @@ def test_flag_overrides_variable(run):
         ("loud", "perhaps", "true or false"),
     ],
 )
-def test_invalid_value_ends_with_status_2_and_the_accepted_values(run, field, value, accepted):
+def test_invalid_value_exits_with_status_2_and_lists_accepted_values(run, field, value, accepted):
     by_flag, ran = run("--name", "n", f"--{field}", value)
     assert (by_flag.exit_code, ran) == (2, None)
     assert f"--{field}" in by_flag.output
@@ -121,19 +121,19 @@ def test_missing_required_setting_is_reported_with_flag_and_variable(run):
     assert "ROLLBOOK_NAME" in result.output
 
 
-def test_conflicting_settings_end_with_status_2(run):
+def test_conflicting_settings_exit_with_status_2(run):
     result, ran = run("--name", "a")
     assert (result.exit_code, ran) == (2, None)
     assert bad_value("--name", "a", "anything but the mode").detail in result.output
 
 
-def test_unknown_flag_is_refused(run):
+def test_unknown_flag_is_rejected(run):
     result, ran = run("--name", "n", "--prot", "1")
     assert (result.exit_code, ran) == (2, None)
     assert "--port" in result.output
 
 
-def test_help_has_default_warning_and_variable(run):
+def test_help_shows_default_warning_and_variable(run):
     text = " ".join(run("--help")[0].output.split())
     assert "Warning: b is worse." in text
     assert "ROLLBOOK_WAIT" in text

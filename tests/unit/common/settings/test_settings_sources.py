@@ -1,4 +1,4 @@
-"""Settings from a file and from the environment, and misspelt ones."""
+"""Tests reading settings from files and environment variables, including misspelled names."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_sidecar.settings import SidecarSettings
 
 ROOT = Path(__file__).parents[4]
-PARTS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings, BridgeSettings)
+PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings, BridgeSettings)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,7 @@ def run(tmp_path):
     return run
 
 
-WHOLE = """
+FULL_SETTINGS_FILE = """
 name = "n"          # a comment
 http-port = 1
 unhealthy-after = "2s"
@@ -81,11 +81,11 @@ def test_file_and_flags_are_equivalent(run):
     )
     by_flags = run(*flags.split())[2]
     assert by_flags is not None
-    assert run(file=WHOLE)[2] == by_flags
+    assert run(file=FULL_SETTINGS_FILE)[2] == by_flags
     assert run(file='unhealthy-after = 2\nitems = "p,q"')[2] == Sample(unhealthy_after=2.0, items=("p", "q"))
 
 
-def test_texts_are_parsed_alike_in_file_and_flag(run):
+def test_strings_are_parsed_the_same_in_files_and_flags(run):
     flags = (
         "--http-port",
         "5,000",
@@ -103,7 +103,7 @@ def test_texts_are_parsed_alike_in_file_and_flag(run):
     assert run(*flags)[2] == run(file=file)[2] == expected
 
 
-def test_variables_from_a_windows_file_have_no_carriage_return(run):
+def test_trailing_carriage_return_is_stripped_from_variables(run):
     found = run(ROLLBOOK_NAME="somebody\r", ROLLBOOK_MODE="b\r", ROLLBOOK_HTTP_PORT="1\r")[2]
     assert found == Sample(name="somebody", mode="b", http_port=1)
 
@@ -116,7 +116,7 @@ def test_alias_works_as_flag_variable_and_key(run):
     assert (status, "loud and noise are the same setting" in text) == (2, True)
 
 
-def test_flags_override_variables_and_those_the_file(run):
+def test_flags_override_variables_and_variables_override_the_file(run):
     file = {"file": "http-port = 3\nshare = 1"}
     assert run("--http-port", "1", ROLLBOOK_HTTP_PORT="2", **file)[2].http_port == 1
     assert run(ROLLBOOK_HTTP_PORT="2", **file)[2] == Sample(http_port=2, share=1.0)
@@ -159,7 +159,7 @@ def test_variable_can_name_the_file(run, tmp_path):
         ("config = 'x'", "config", "unknown setting"),
     ],
 )
-def test_invalid_file_ends_with_status_2_and_the_accepted_values(run, line, key, message):
+def test_invalid_file_exits_with_status_2_and_lists_accepted_values(run, line, key, message):
     status, text, settings = run(file=line)
     assert (status, settings) == (2, None)
     assert re.search(rf"rollbook\.toml: (invalid|unknown setting) {key}\b", text)
@@ -188,7 +188,7 @@ def test_missing_file_is_reported(run, tmp_path):
         assert "cannot read" in message
 
 
-def test_conflict_is_reported_with_the_values_source(run):
+def test_validation_error_names_the_source_of_the_value(run):
     assert "--name is set by" not in run("--name", "nobody")[1]
     assert "(--name is set by ROLLBOOK_NAME)" in run(ROLLBOOK_NAME="nobody")[1]
     message = run(file='name = "nobody"')[1]
@@ -210,7 +210,7 @@ def test_conflict_is_reported_with_the_values_source(run):
         ("ROLLBOOK_CONFG", "ROLLBOOK_CONFIG"),
     ],
 )
-def test_misspelt_variable_fails_with_a_suggestion(run, variable, meant):
+def test_misspelled_variable_fails_with_a_suggestion(run, variable, meant):
     status, text, settings = run(**{variable: "7"})
     assert (status, settings) == (2, None)
     assert f"unknown environment variable {variable}; did you mean {meant}?" in text
@@ -220,8 +220,8 @@ def test_dissimilar_variables_are_ignored(run):
     assert run(ROLLBOOK_CACHE="/x", ROLLBOOK_X="1", ROLLBOOK_="", ROLLBOK_HTTP_PORT="1")[0] == 0
 
 
-def links(service: str, *ports: tuple[str, int], address: str = "10.96.0.7") -> dict[str, str]:
-    """The variables that a kubelet sets in pods for a Service."""
+def service_links(service: str, *ports: tuple[str, int], address: str = "10.96.0.7") -> dict[str, str]:
+    """Return the service link variables that the kubelet sets for a Service."""
     prefix = service.upper().replace("-", "_")
     first = ports[0][1]
     found = {
@@ -242,7 +242,7 @@ def links(service: str, *ports: tuple[str, int], address: str = "10.96.0.7") -> 
 
 
 def chart_services() -> dict[str, list[tuple[str, int]]]:
-    """The Services of the chart, of a release named rollbook, with their ports."""
+    """Return the ports of each Service in the chart, assuming a release named ``rollbook``."""
     found = {}
     for path in sorted((ROOT / "charts/rollbook/templates").glob("*-service.yaml")):
         for part in path.read_text().split("\n---\n"):
@@ -252,26 +252,26 @@ def chart_services() -> dict[str, list[tuple[str, int]]]:
     return found
 
 
-@pytest.mark.parametrize("settings", PARTS, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("settings", PROGRAMS, ids=lambda s: s.__name__)
 def test_variables_of_kubernetes_services_are_ignored(settings):
     services = chart_services()
     assert services["rollbook"] == [("http", 8848), ("grpc", 9848), ("session", 7848)]
     assert services["rollbook-webhook"] == [("https", 443)]
     assert "rollbook-registry-peers" in services
     own = [item.variable for item in list_settings(settings)]
-    # Releases may have other names; users' Services may have the same prefix.
+    # Also cover other release names, and unrelated Services with the same prefix.
     services |= {"rollbook-registry": services["rollbook"], "rollbook-2": services["rollbook"]}
     for name in [*services, *(v.removesuffix("_PORT").lower().replace("_", "-") for v in own if "PORT" in v)]:
         for address in ("10.96.0.7", "fd00:10:96::7"):
             check_environment_variables(
-                links(name, *services.get(name, services["rollbook"]), address=address), own
+                service_links(name, *services.get(name, services["rollbook"]), address=address), own
             )
 
 
-@pytest.mark.parametrize("settings", PARTS, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("settings", PROGRAMS, ids=lambda s: s.__name__)
 def test_variables_of_other_programs_are_ignored(settings):
     own = [item.variable for item in list_settings(settings)]
-    others = {name for part in PARTS for item in list_settings(part) for name in item.variables}
+    others = {name for part in PROGRAMS for item in list_settings(part) for name in item.variables}
     check_environment_variables(dict.fromkeys(others | {"ROLLBOOK_AT", "ROLLBOOK_CONFIG"}, "x"), own)
     named = set()
     for folder in (
@@ -289,22 +289,22 @@ def test_variables_of_other_programs_are_ignored(settings):
             if path.suffix in {".py", ".sh", ".yaml", ".md"} and path != ROOT / "docs/reference/settings.md":
                 named |= set(re.findall(r"\bROLLBOOK_[A-Z0-9_]*[A-Z0-9]\b", path.read_text()))
     assert {"ROLLBOOK_CACHE", "ROLLBOOK_KEEP_CLUSTER"} <= named
-    # Documentation names links without their values; the test above has them with one.
+    # Skip service links, because recognizing them requires a realistic value. The previous test covers them.
     named = {name for name in named if not re.search(r"_(PORT|SERVICE_HOST|SERVICE_PORT)(_|$)", name)}
     check_environment_variables(dict.fromkeys(named, "x"), own)
 
 
 def test_service_variable_named_like_a_setting_is_ignored(run):
-    shadowed = links("rollbook-http", ("http", 80))
+    shadowed = service_links("rollbook-http", ("http", 80))
     assert shadowed["ROLLBOOK_HTTP_PORT"] == "tcp://10.96.0.7:80"
     assert run(**shadowed)[2] == Sample()
     assert run(file="http-port = 3", **shadowed)[2].http_port == 3
-    # A number is not a link's value.
+    # A plain number is treated as the setting rather than as a service link.
     assert run(ROLLBOOK_HTTP_PORT="81")[2].http_port == 81
 
 
 @given(st.text(alphabet="ABHTPRSOUN_-0", max_size=20), st.sampled_from(["1", "x", "", "tcp://1.2.3.4:5"]))
-def test_any_variable_is_ignored_or_refused_with_a_suggestion(name, value):
+def test_any_variable_is_ignored_or_rejected_with_a_suggestion(name, value):
     own = [item.variable for item in list_settings(Sample)]
     variable = f"ROLLBOOK_{name}"
     refused = None
@@ -331,7 +331,7 @@ def test_file_in_a_code_page_is_reported(run, tmp_path):
     assert (status, "line 2 is not valid UTF-8" in message, "code page" in message) == (2, True, True)
 
 
-def test_printed_settings_name_their_sources_and_are_a_settings_file(run, tmp_path):
+def test_print_config_shows_sources_and_is_a_valid_settings_file(run, tmp_path):
     given = {"ROLLBOOK_NAME": 'a "b"\x7f', "ROLLBOOK_KEY": "right"}
     status, text, _ = run("--items=x,y", "--print-config", file='place = "/tmp"\nnoise = true', **given)
     assert status == 0
@@ -348,8 +348,8 @@ def test_printed_settings_name_their_sources_and_are_a_settings_file(run, tmp_pa
     assert again == Sample(name=given["ROLLBOOK_NAME"], items=("x", "y"), loud=True)
 
 
-@pytest.mark.parametrize("settings", PARTS)
-def test_settings_are_checked_without_a_start(settings, tmp_path):
+@pytest.mark.parametrize("settings", PROGRAMS)
+def test_check_config_validates_without_starting_the_program(settings, tmp_path):
     def run(*arguments):
         program = settings_command("program", settings, summary="", version="0")(pytest.fail)
         result = CliRunner().invoke(program, [*required, *arguments], env={})

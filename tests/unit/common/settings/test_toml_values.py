@@ -147,7 +147,7 @@ def test_an_empty_value_is_rejected_unless_it_turns_something_off(run, program):
 
 
 @pytest.mark.parametrize("blank", ["", "\r"])
-def test_an_empty_variable_counts_as_unset_and_causes_a_warning_if_that_matters(run, blank):
+def test_empty_variable_is_unset_and_warns_if_a_default_applies(run, blank):
     output, settings = run(RegistrySettings, ROLLBOOK_DATA_DIR=blank, ROLLBOOK_ETCD_CA_FILE=blank)
     assert settings == RegistrySettings()
     assert output == "Warning: ROLLBOOK_DATA_DIR is empty, so --data-dir is taken from its default\n"
