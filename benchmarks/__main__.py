@@ -100,7 +100,7 @@ def main() -> None:
 def _run(name: str, options: Options, *, profile: bool) -> None:
     if profile:
         process.profile_directory = OUT / "profile" / name
-    watch, began = machine.Watch(), time.monotonic()
+    watch, began = machine.BackgroundLoad(), time.monotonic()
     try:
         result = uvloop.run(importlib.import_module(MODULES[name]).run(options))
     except process.Skipped as reason:

@@ -1,7 +1,7 @@
-"""The limit of Nacos' gRPC: a ``grpc.aio`` server that sends prepared bytes, to all streams or as an answer.
+"""The baseline for the Nacos gRPC API: a ``grpc.aio`` server that returns or broadcasts a fixed payload.
 
-``python -m benchmarks.baselines.grpc_server PORT BYTES``. It has the same two methods, and reads messages
-without parsing them.
+Run it as ``python -m benchmarks.baselines.grpc_server PORT BYTES``. It implements the same two methods as
+Nacos, but does not parse the messages.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ async def serve(port: int, size: int) -> None:
         if data == b"read":
             return push
         for context in streams:
-            asyncio.ensure_future(context.write(push))  # noqa: RUF006  # the stream holds it until it is done
+            asyncio.ensure_future(context.write(push))  # noqa: RUF006  # the stream keeps a reference
         return answer
 
     async def stream(_: Any, context: Any) -> None:

@@ -1,17 +1,16 @@
-"""The limit: a bare aiohttp server on uvloop that does nothing.
+"""The baseline for HTTP and WebSockets: a minimal aiohttp server on uvloop.
 
-``python -m benchmarks.baselines.http_server PORT [list=BYTES] [pick=BYTES] [register=BYTES] [nacos=BYTES]
-[follow=PORT]``. It accepts the same requests as the registry and the sidecar, at routes of the same form, and
-answers each with that many prepared bytes. Its WebSocket reads frames, whose first byte says what they are
-for:
+Run it as ``python -m benchmarks.baselines.http_server PORT [list=BYTES] [pick=BYTES] [register=BYTES]
+[nacos=BYTES] [follow=PORT]``. Its routes mirror those of the registry and the sidecar, and return fixed
+bodies of the given sizes.
 
-    D...       discard it
-    P...       answer it with itself, as a ping
-    S          this connection wants broadcasts
-    B<n>...    send n bytes (4 bytes, big-endian) to all that want broadcasts, starting with this frame's
-               ninth to sixteenth byte
+The first byte of a WebSocket frame selects the action:
+    D...       Discard the frame.
+    P...       Echo the frame, like a ping.
+    S          Subscribe this connection to broadcasts.
+    B<n>...    Broadcast n bytes (a 32-bit big-endian integer), starting with ``frame[8:16]``.
 
-With ``follow`` it wants the broadcasts of another one, too, and passes them on to its own listeners.
+With ``follow``, the server also relays the broadcasts of the baseline server on that port.
 """
 
 from __future__ import annotations
@@ -25,12 +24,8 @@ import uvloop
 from aiohttp import WSMsgType, web
 
 
-class Bare:
-    """The request handlers.
-
-    Args:
-        sizes: of the prepared bodies.
-    """
+class Handlers:
+    """The request handlers. ``sizes`` maps each kind of request to its response size in bytes."""
 
     def __init__(self, sizes: dict[str, int]) -> None:
         self._prepared = {kind: b"x" * size for kind, size in sizes.items()}
@@ -92,7 +87,7 @@ class Bare:
         return socket
 
     async def follow(self, port: int, subscribed: asyncio.Event) -> None:
-        """Forward another server's broadcasts until it ends; ``subscribed`` is set once they will arrive."""
+        """Relay another server's broadcasts until it disconnects. Set ``subscribed`` once it confirms."""
         url = f"http://127.0.0.1:{port}/session"
         async with aiohttp.ClientSession() as client, client.ws_connect(url) as socket:
             await socket.send_bytes(b"S")
@@ -110,13 +105,13 @@ async def serve(port: int, sizes: dict[str, int]) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    bare = Bare(sizes)
+    handlers = Handlers(sizes)
     following = None
     if "follow" in sizes:
         subscribed = asyncio.Event()
-        following = asyncio.create_task(bare.follow(sizes["follow"], subscribed))
+        following = asyncio.create_task(handlers.follow(sizes["follow"], subscribed))
         await subscribed.wait()
-    runner = web.AppRunner(bare.application(), access_log=None, shutdown_timeout=0.5)
+    runner = web.AppRunner(handlers.application(), access_log=None, shutdown_timeout=0.5)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", port, backlog=4096).start()
     await stop.wait()

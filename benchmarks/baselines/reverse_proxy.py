@@ -1,6 +1,6 @@
-"""The limit: a minimal reverse proxy with aiohttp and uvloop for one upstream.
+"""The baseline for the sidecar's proxy: a minimal aiohttp reverse proxy with a single upstream.
 
-``python -m benchmarks.baselines.reverse_proxy PORT TO_PORT``
+Run it as ``python -m benchmarks.baselines.reverse_proxy PORT UPSTREAM_PORT``.
 """
 
 from __future__ import annotations

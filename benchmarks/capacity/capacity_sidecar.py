@@ -102,7 +102,7 @@ async def run(options: Options) -> Result:
         for name in ("max-services", "max-configs", "max-config-bytes")
     }
     some, most = (max(1, round(count * options.scale)) for count in (MAX_CONFIG_FILES // 4, MAX_CONFIG_FILES))
-    with Registry({**sample_instances.LONG, "ROLLBOOK_CONFIGS": "true"}) as registry:
+    with Registry({**sample_instances.LONG_TIMEOUTS, "ROLLBOOK_CONFIGS": "true"}) as registry:
         await sample_instances.register(
             registry.port, range((limits["max-services"] + 1) * sample_instances.PER_SERVICE)
         )

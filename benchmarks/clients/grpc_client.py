@@ -1,7 +1,7 @@
-"""A client of Nacos' gRPC that costs little: one HTTP/2 connection, whose frames it reads and writes itself.
+"""A lightweight Nacos gRPC client that reads and writes HTTP/2 frames directly.
 
-``grpc.aio`` takes longer to receive a message than the registry to send one. Windows are so large that the
-client never has to enlarge them.
+``grpc.aio`` would be the bottleneck, because it takes longer to receive a message than the registry takes to
+send it. The flow-control windows start at their maximum size, so the client never has to update them.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _headers(path: str) -> bytes:
         "content-type": "application/grpc",
         "te": "trailers",
     }
-    # Without an index, they are the same bytes in every call.
+    # Disable HPACK indexing so that every call can reuse the encoded headers.
     return Encoder().encode([NeverIndexedHeaderTuple(*header) for header in headers.items()])
 
 
@@ -56,10 +56,10 @@ _BEGIN: Final = (
 
 
 class GrpcClient(asyncio.Protocol):
-    """A connection with its stream.
+    """An HTTP/2 connection with one bidirectional stream.
 
     Attributes:
-        on_message: gets the stream's messages; by default :meth:`read` returns them.
+        on_message: Called with each message on the stream. By default, messages are queued for :meth:`read`.
     """
 
     def __init__(self) -> None:
@@ -109,7 +109,7 @@ class GrpcClient(asyncio.Protocol):
         parts = [data[start : start + _MAX_FRAME] for start in range(0, len(data), _MAX_FRAME)]
         return b"".join(_frame(_DATA, part, flags if part is parts[-1] else 0, stream_id) for part in parts)
 
-    # --- asyncio's callbacks -----------------------------------------------------------------------------
+    # --- asyncio callbacks ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)

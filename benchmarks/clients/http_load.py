@@ -1,7 +1,7 @@
-"""HTTP load: keep-alive connections with one pending request each, as cheap as Python allows.
+"""A lightweight HTTP load generator that keeps one request in flight on each keep-alive connection.
 
-Requests are encoded beforehand, and only the status and length of responses are read. So the server limits
-the figures; each measurement reports how busy both sides were.
+To keep the server the bottleneck, it sends pre-encoded requests and parses only the status and length of each
+response. Results include the CPU usage of both sides, so that this can be verified.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 CONNECTIONS: Final = 32
-PATIENCE: Final = 120.0
+TIMEOUT: Final = 120.0
 """Seconds within which the expected number of responses must arrive."""
 
 _END: Final = b"\r\n\r\n"
@@ -25,7 +25,7 @@ _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 
 
 def request(method: str, path: str, body: bytes = b"") -> bytes:
-    """Encode a request as a plain client sends it."""
+    """Encode a request with the headers of a typical HTTP client."""
     lines = [f"{method} {path} HTTP/1.1", "Host: 127.0.0.1:8848", "Accept: */*", "User-Agent: bench"]
     if body:
         lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
@@ -34,7 +34,7 @@ def request(method: str, path: str, body: bytes = b"") -> bytes:
 
 def get(port: int, path: str) -> bytes:
     """Send one request, and return the response's body."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=PATIENCE) as answer:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT) as answer:
         body: bytes = answer.read()
     return body
 
@@ -43,8 +43,8 @@ class Load(asyncio.Protocol):
     """A connection that sends the next request after each response.
 
     Args:
-        requests: what to send; afterwards the connection is idle.
-        status: the only expected status.
+        requests: The encoded requests. The connection goes idle when they run out.
+        status: The expected status code. Any other status is a failure.
     """
 
     def __init__(self, requests: Iterator[bytes], status: int) -> None:
@@ -54,12 +54,12 @@ class Load(asyncio.Protocol):
         self._head = b""
         self._missing = 0
         self._chunks = b""
-        """The end of what came of a response whose length is unknown."""
+        """The most recent bytes of a chunked response, used to detect the final chunk."""
         self.answered = 0
         self.failure = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the interface, but not the base class.
+        # uvloop transports implement the asyncio interface without inheriting from it.
         self._transport = cast("asyncio.WriteTransport", transport)
         self._next()
 
@@ -87,13 +87,13 @@ class Load(asyncio.Protocol):
             length = 0 if at < 0 else int(head[at + len(_LENGTH) : head.index(b"\r", at)])
             self._missing = end + len(_END) + length - len(data)
         if self._missing < 0:
-            self._fail("more bytes came than the answer has")
+            self._fail("received more bytes than the response's Content-Length")
         elif not self._missing:
             self.answered += 1
             self._next()
 
     def _receive_chunks(self, data: bytes) -> None:
-        # Only one response is under way, so nothing follows its last chunk.
+        # Only one request is in flight, so no data can follow the final chunk.
         self._chunks = (self._chunks + data)[-len(_LAST_CHUNK) :]
         if self._chunks == _LAST_CHUNK:
             self._chunks = b""
@@ -119,14 +119,14 @@ class Load(asyncio.Protocol):
 
 
 class HttpLoad:
-    """Several connections to one server, and the number of their responses.
+    """Sends requests to one server over several connections and counts the responses.
 
     Args:
-        port: the server's.
-        requests: distributed over the connections in turn.
-        status: the only expected status.
-        connections: their number.
-        tls: verifies the server; ``None`` for no TLS.
+        port: The server's port.
+        requests: The encoded requests, which all connections draw from.
+        status: The expected status code. Any other status is a failure.
+        connections: The number of connections.
+        tls: The client's TLS context, or ``None`` for plaintext.
     """
 
     def __init__(
@@ -154,21 +154,17 @@ class HttpLoad:
             self._loads.append(load)
 
     def done(self) -> int:
-        """Return the number of responses so far.
-
-        Raises:
-            RuntimeError: a response was not the expected one.
-        """
+        """Return the number of responses so far, or raise `RuntimeError` if a request failed."""
         for load in self._loads:
             if load.failure:
                 raise RuntimeError(load.failure)
         return sum(load.answered for load in self._loads)
 
     async def until(self, count: int) -> None:
-        """Send until there were this many responses."""
+        """Send requests until ``count`` responses have arrived."""
         await self.start()
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while self.done() < count:
                     await asyncio.sleep(0.01)
         finally:

@@ -1,4 +1,4 @@
-"""A minimal WebSocket client (RFC 6455) for very many sessions."""
+"""A minimal WebSocket client (RFC 6455) that is cheap enough to run thousands of sessions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class WebSocket(asyncio.Protocol):
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the interface, but not the base class.
+        # uvloop transports implement the asyncio interface without inheriting from it.
         self._transport = transport = cast("asyncio.WriteTransport", transport)
         key = base64.b64encode(os.urandom(16)).decode()
         transport.write(
@@ -82,7 +82,7 @@ class WebSocket(asyncio.Protocol):
         self._fail(f"the connection was lost: {exc}")
 
     def write(self, frames: bytes) -> None:
-        """Send the result of :func:`masked`, one frame or several."""
+        """Send one or more frames that were encoded with :func:`masked`."""
         assert self._transport is not None
         self._transport.write(frames)
 

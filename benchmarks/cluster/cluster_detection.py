@@ -1,8 +1,8 @@
-"""Detection times in a cluster: from Ready, or from deletion, until another pod's sidecar has the change.
+"""The time from a pod becoming ready, or being deleted, until another pod's sidecar reports the change.
 
-It needs a cluster with Rollbook whose only node is this machine, because it compares times of pods with times
-of this process: ``make cluster``, then ``eval "$(python -m clusters env)"``. A caller pod follows a service
-at its own sidecar and logs the lists; this process watches the same pods at the API server.
+A caller pod long-polls its sidecar and logs each instance list, while this process watches the pods through
+the API server. Their timestamps are compared, so this machine must be the cluster's only node. To set up such
+a cluster with Rollbook installed, run ``make cluster`` and then ``eval "$(python -m clusters env)"``.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "bench-orders"
 REPLICAS: Final = 4
-AT_ONCE: Final = 2
-"""Pods deleted in one round."""
+BATCH_SIZE: Final = 2
+"""The number of pods to delete in each round."""
 
 ROUNDS: Final = 6
 WRITES: Final = 10
-PATIENCE: Final = 90.0
-FOLLOW: Final = Path(__file__).with_name("list_logger.py")
+TIMEOUT: Final = 90.0
+LOGGER_SCRIPT: Final = Path(__file__).with_name("list_logger.py")
 
 Json = dict[str, Any]
 
@@ -56,15 +56,15 @@ async def _kubectl(*arguments: str, stdin: str = "") -> str:
 
 
 async def _image() -> str:
-    """Find Rollbook in the cluster. Test pods use the operator's image, which has Python and is on the node.
+    """Return the installed Rollbook image, which suits test pods because it includes Python.
 
     Raises:
-        Skipped: there is no such cluster.
+        Skipped: No cluster with a running Rollbook installation is available.
     """
     if not os.environ.get("KUBECONFIG"):
         raise Skipped('KUBECONFIG is not set; `make cluster`, then `eval "$(python -m clusters env)"`')
     if shutil.which("kubectl") is None:
-        raise Skipped("there is no kubectl")
+        raise Skipped("kubectl is not installed")
     try:
         found = await _kubectl(
             "get",
@@ -77,11 +77,11 @@ async def _image() -> str:
             "--request-timeout=5s",
         )
     except RuntimeError as error:
-        raise Skipped(f"the cluster that KUBECONFIG names does not answer: {error}") from None
+        raise Skipped(f"the cluster in KUBECONFIG is unreachable: {error}") from None
     deployments = json.loads(found)["items"]
     waiting = [d["metadata"]["name"] for d in deployments if not d["status"].get("availableReplicas")]
     if not deployments or waiting:
-        raise Skipped(f"not available there: {', '.join(waiting) or 'Rollbook'}")
+        raise Skipped(f"not available in the cluster: {', '.join(waiting) or 'Rollbook'}")
     image: str = deployments[0]["spec"]["template"]["spec"]["containers"][0]["image"]
     return image
 
@@ -104,7 +104,7 @@ def _caller(image: str) -> Json:
         "metadata": {"name": "caller", "annotations": annotations},
         "spec": {
             "enableServiceLinks": False,
-            "containers": [_container(image, "python", "-c", FOLLOW.read_text(), SERVICE)],
+            "containers": [_container(image, "python", "-c", LOGGER_SCRIPT.read_text(), SERVICE)],
         },
     }
 
@@ -136,8 +136,8 @@ def _deployment(image: str) -> Json:
     }
 
 
-class Times:
-    """When each pod's changes were seen, by UID, in Unix time."""
+class PodTimestamps:
+    """The Unix time at which each state change of a pod was first observed, keyed by UID."""
 
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
@@ -148,8 +148,7 @@ class Times:
         self.unlisted: dict[str, float] = {}
         self._changed = asyncio.Event()
 
-    def watched(self, pod: Json, now: float) -> None:
-        """Record an event of the API server."""
+    def record_pod_event(self, pod: Json, now: float) -> None:
         uid = pod["metadata"]["uid"]
         self.names[uid] = pod["metadata"]["name"]
         conditions = pod.get("status", {}).get("conditions", [])
@@ -162,8 +161,8 @@ class Times:
             self.written.setdefault(mark, now)
         self._changed.set()
 
-    def followed(self, line: bytes) -> None:
-        """Record a list of the caller's sidecar."""
+    def record_instance_list(self, line: bytes) -> None:
+        """Record an instance list from the caller pod's log."""
         came, instances = json.loads(line)
         for uid, healthy in instances.items():
             if healthy:
@@ -179,22 +178,18 @@ class Times:
         return [u for u in self.listed if u not in self.unlisted and u not in self.terminating]
 
     def are_unlisted(self, uids: list[str]) -> bool:
-        """Return whether none of these pods is listed any more."""
+        """Return whether all of these pods have been removed from the instance list."""
         return all(uid in self.unlisted for uid in uids)
 
     async def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Wait until a condition holds.
-
-        Raises:
-            RuntimeError: it did not in time.
-        """
+        """Wait until a condition is true, or raise `RuntimeError` on timeout."""
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while not condition():
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            raise RuntimeError(f"within {PATIENCE:g} s there was no {what}") from None
+            raise RuntimeError(f"timed out after {TIMEOUT:g} s waiting for the {what}") from None
 
 
 @contextlib.asynccontextmanager
@@ -208,8 +203,8 @@ async def _namespace() -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def _running(*arguments: str) -> AsyncIterator[asyncio.StreamReader]:
-    """Run kubectl until the ``with`` block ends, and read its output."""
+async def _stream_kubectl(*arguments: str) -> AsyncIterator[asyncio.StreamReader]:
+    """Run kubectl for the duration of the block, and yield its output stream."""
     process = await asyncio.create_subprocess_exec(
         "kubectl", *arguments, stdout=asyncio.subprocess.PIPE, limit=2**22
     )
@@ -233,38 +228,40 @@ async def _in_background(work: Any) -> AsyncIterator[None]:
             await task
 
 
-async def _watch(http: aiohttp.ClientSession, pods: str, times: Times) -> None:
+async def _watch(http: aiohttp.ClientSession, pods: str, times: PodTimestamps) -> None:
     no_limit = aiohttp.ClientTimeout(total=None)
     async with http.get(f"{pods}?watch=true", timeout=no_limit) as answer:
         async for line in answer.content:
             now = time.time()
-            times.watched(json.loads(line)["object"], now)
+            times.record_pod_event(json.loads(line)["object"], now)
     raise RuntimeError("the watch ended")
 
 
-async def _follow(lines: asyncio.StreamReader, times: Times) -> None:
+async def _read_caller_log(lines: asyncio.StreamReader, times: PodTimestamps) -> None:
     while line := await lines.readline():
-        times.followed(line)
+        times.record_instance_list(line)
     raise RuntimeError("the caller ended")
 
 
 async def run(options: Options) -> Result:
-    del options  # the time is spent on pods
+    del options  # the number of rounds is fixed
     image = await _image()
-    times = Times()
+    times = PodTimestamps()
     deleted: dict[str, float] = {}
     written: dict[str, float] = {}
     async with contextlib.AsyncExitStack() as stack:
         namespace = await stack.enter_async_context(_namespace())
         await _kubectl("apply", "-n", namespace, "-f", "-", stdin=json.dumps(_caller(image)))
         await _kubectl("wait", "-n", namespace, "pod/caller", "--for=condition=Ready", "--timeout=90s")
-        proxy = await stack.enter_async_context(_running("proxy", "--port=0"))
+        proxy = await stack.enter_async_context(_stream_kubectl("proxy", "--port=0"))
         port = int((await proxy.readline()).rsplit(b":", 1)[1])
         http = await stack.enter_async_context(aiohttp.ClientSession(read_bufsize=2**22))
         pods = f"http://127.0.0.1:{port}/api/v1/namespaces/{namespace}/pods"
-        log = await stack.enter_async_context(_running("logs", "-n", namespace, "-f", "caller", "-c", "main"))
+        log = await stack.enter_async_context(
+            _stream_kubectl("logs", "-n", namespace, "-f", "caller", "-c", "main")
+        )
         await stack.enter_async_context(_in_background(_watch(http, pods, times)))
-        await stack.enter_async_context(_in_background(_follow(log, times)))
+        await stack.enter_async_context(_in_background(_read_caller_log(log, times)))
         await _kubectl("apply", "-n", namespace, "-f", "-", stdin=json.dumps(_deployment(image)))
         await times.until(lambda: len(times.present) >= REPLICAS, f"list of {REPLICAS} pods")
         for n in range(WRITES):
@@ -277,9 +274,9 @@ async def run(options: Options) -> Result:
                 headers={"Content-Type": "application/merge-patch+json"},
                 raise_for_status=True,
             )
-            await times.until(partial(times.written.__contains__, mark), "event of a write")
+            await times.until(partial(times.written.__contains__, mark), "watch event for a write")
         for _ in range(ROUNDS):
-            chosen = times.present[:AT_ONCE]
+            chosen = times.present[:BATCH_SIZE]
             for uid in chosen:
                 deleted[uid] = time.time()
                 await http.delete(f"{pods}/{times.names[uid]}", raise_for_status=True)
@@ -288,7 +285,7 @@ async def run(options: Options) -> Result:
     return _result(times, deleted, written)
 
 
-def _result(times: Times, deleted: dict[str, float], written: dict[str, float]) -> Result:
+def _result(times: PodTimestamps, deleted: dict[str, float], written: dict[str, float]) -> Result:
     def between(first: dict[str, float], then: dict[str, float]) -> Spread:
         return Spread(tuple((then[key] - first[key]) * 1000 for key in first if key in then))
 
@@ -309,5 +306,5 @@ def _result(times: Times, deleted: dict[str, float], written: dict[str, float]) 
             ),
         ],
         limit="a raw watch: from a write's being sent (first row: of an annotation) to its event",
-        notes=[f"{len(times.listed)} pods became Ready, {len(deleted)} were deleted, {AT_ONCE} at a time"],
+        notes=[f"{len(times.listed)} pods became Ready, {len(deleted)} were deleted, {BATCH_SIZE} at a time"],
     )

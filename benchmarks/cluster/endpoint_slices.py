@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from benchmarks.cluster.pod_setup import SPACE, Operator, temporary_namespace, until
+from benchmarks.cluster.pod_setup import NAMESPACE, Operator, temporary_namespace, until
 from benchmarks.harness.process import Registry, Skipped
 from benchmarks.harness.report import Result, Row, Spread, once
 from rollbook import Client, Entry
@@ -23,7 +23,7 @@ from rollbook_common.kubernetes.kubernetes_api import KubeApi
 if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
 
-SLICES: Final = f"/apis/discovery.k8s.io/v1/namespaces/{SPACE}/endpointslices"
+SLICES: Final = f"/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices"
 SERVICE_LABEL: Final = "kubernetes.io/service-name"
 INSTANCES: Final = 10
 CHANGES: Final = 10
@@ -81,7 +81,7 @@ async def _create_service(kube: KubeApi, name: str) -> None:
     metadata = {"name": name, "annotations": {"rollbook.io/endpoints-from": name}}
     spec = {"clusterIP": "None", "ipFamilies": ["IPv6"], "ports": [{"name": "http", "port": 80}]}
     await kube.request(
-        "POST", f"/api/v1/namespaces/{SPACE}/services", body={"metadata": metadata, "spec": spec}
+        "POST", f"/api/v1/namespaces/{NAMESPACE}/services", body={"metadata": metadata, "spec": spec}
     )
 
 
@@ -122,7 +122,7 @@ async def _measure_burst(*, client: Client, watch: SliceWatch, enabled: bool) ->
         await client.confirmed(entry.ref)
     sent = time.perf_counter()
     complete = await watch.wait_for("burst", BURST if enabled else 0)
-    await asyncio.sleep(QUIET_SECONDS)  # late writes count, too
+    await asyncio.sleep(QUIET_SECONDS)  # include any delayed writes in the count
     name = f"{BURST:,} instances {'registered' if enabled else 'disabled'}"
     return [
         once(f"{name}: API writes", "", watch.writes - writes),
@@ -141,7 +141,7 @@ async def run(options: Options) -> Result:
         )
         await stack.enter_async_context(temporary_namespace(kube))
         registry = stack.enter_context(Registry())
-        flags = ("--endpoint-slices=true", f"--endpoint-slices-namespaces={SPACE}")
+        flags = ("--endpoint-slices=true", f"--endpoint-slices-namespaces={NAMESPACE}")
         stack.enter_context(Operator(kubeconfig, registry.session_port, *flags))
         client = await stack.enter_async_context(Client(f"127.0.0.1:{registry.session_port}"))
         view = (await client.subscribe("unused")).view

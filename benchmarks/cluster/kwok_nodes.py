@@ -1,4 +1,4 @@
-"""Nodes that kwok simulates: those labelled ``type=kwok``."""
+"""Creates Kubernetes nodes that are simulated by kwok."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ KWOK: Final = {"type": "kwok"}
 """The label of the nodes that kwok simulates."""
 
 ANYWHERE: Final = [{"operator": "Exists"}]
-"""Tolerates every taint, because these nodes have some."""
+"""Pods need these tolerations because the simulated nodes are tainted."""
 
-AT_ONCE: Final = 16
+CONCURRENCY: Final = 16
 
 
 def is_ready(pod: dict[str, Any]) -> bool:
@@ -27,8 +27,8 @@ def is_ready(pod: dict[str, Any]) -> bool:
     return any(c["type"] == "Ready" and c["status"] == "True" for c in conditions)
 
 
-async def make(kube: KubeApi, path: str, bodies: Iterable[dict[str, Any]]) -> None:
-    """Create objects, several at once."""
+async def create_objects(kube: KubeApi, path: str, bodies: Iterable[dict[str, Any]]) -> None:
+    """Create Kubernetes objects concurrently."""
     left = iter(bodies)
 
     async def work() -> None:
@@ -36,15 +36,15 @@ async def make(kube: KubeApi, path: str, bodies: Iterable[dict[str, Any]]) -> No
             await kube.request("POST", path, body=body)
 
     async with asyncio.TaskGroup() as tasks:
-        for _ in range(AT_ONCE):
+        for _ in range(CONCURRENCY):
             tasks.create_task(work())
 
 
-async def _looked_after(kube: KubeApi, node: str) -> None:
-    """Wait until kwok handles the pods of a node.
+async def _wait_for_kwok(kube: KubeApi, node: str) -> None:
+    """Wait until kwok manages the pods on a node.
 
-    kwok ignores a pod that it sees before its own Lease of the node, even if the node is Ready, until the pod
-    changes. So a pod is changed until kwok handles it.
+    If kwok sees a pod before it holds the node's Lease, it ignores the pod until the next update, even if the
+    node is Ready. This function therefore keeps updating a probe pod until that pod becomes ready.
     """
     path = "/api/v1/namespaces/default/pods"
     spec = {"nodeName": node, "containers": [{"name": "app", "image": "none"}], "tolerations": ANYWHERE}
@@ -65,14 +65,16 @@ async def nodes(kube: KubeApi, names: Iterable[str]) -> AsyncIterator[None]:
     Delete the pods before the nodes, or they remain for a minute.
     """
     path, mine = "/api/v1/nodes", tuple(names)
-    spec = {"taints": [{"key": "kwok", "effect": "NoSchedule"}]}  # repels ordinary pods
+    spec = {"taints": [{"key": "kwok", "effect": "NoSchedule"}]}  # keeps ordinary pods off these nodes
     try:
-        await make(kube, path, ({"metadata": {"name": name, "labels": KWOK}, "spec": spec} for name in mine))
+        await create_objects(
+            kube, path, ({"metadata": {"name": name, "labels": KWOK}, "spec": spec} for name in mine)
+        )
         async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
             for name in mine:
-                tasks.create_task(_looked_after(kube, name))
+                tasks.create_task(_wait_for_kwok(kube, name))
         yield
     finally:
         for name in mine:
-            with contextlib.suppress(KubeError):  # it was not created
+            with contextlib.suppress(KubeError):  # the node might not have been created
                 await kube.request("DELETE", f"{path}/{name}")

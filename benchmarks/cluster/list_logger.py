@@ -1,6 +1,6 @@
-"""Runs in a pod with the standard library only: logs each list of a service with its time.
+"""Logs every version of a service's instance list. It runs in a pod and uses only the standard library.
 
-Each line is a JSON array: Unix time, and the health of each pod's instance by UID.
+Each line is a JSON array of the Unix time and an object that maps pod UIDs to their health.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def main() -> None:
             body = json.load(answer)
         except (OSError, http.client.HTTPException, ValueError):
             connection.close()
-            time.sleep(0.05)  # its sidecar is not ready yet
+            time.sleep(0.05)  # the sidecar is not ready yet
             continue
         if answer.status == 200:
             revision = body["revision"]

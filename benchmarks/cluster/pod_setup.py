@@ -1,6 +1,6 @@
-"""Pods on nodes that kwok simulates, the operator that registers them, and the time until others see them.
+"""Shared setup for the benchmarks that run the operator against pods on simulated nodes.
 
-It needs an otherwise unused cluster with kwok: that of ``KUBECONFIG``.
+``KUBECONFIG`` must point to an otherwise unused cluster that runs kwok.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ import aiohttp
 
 from benchmarks.cluster.kwok_nodes import ANYWHERE, is_ready, nodes
 from benchmarks.harness import machine
-from benchmarks.harness.process import Process, Registry, Skipped, answers, free_port
+from benchmarks.harness.process import Process, Registry, Skipped, free_port, responds_ok
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeApi, KubeError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable
 
-SPACE: Final = "rollbook-bench"
-PODS: Final = f"/api/v1/namespaces/{SPACE}/pods"
+NAMESPACE: Final = "rollbook-bench"
+PODS: Final = f"/api/v1/namespaces/{NAMESPACE}/pods"
 MANAGED: Final = {"rollbook.io/managed": "true"}
-CALM: Final = 0.03
-"""Seconds of processor time within one second that count as idle."""
+IDLE_CPU: Final = 0.03
+"""The CPU usage, as a fraction of one core, below which the operators are considered idle."""
 
 
 class Operator(Process):
-    """An operator of the cluster under test."""
+    """A Rollbook operator that is connected to the test cluster."""
 
     def __init__(self, kubeconfig: str, registry: int, *flags: str) -> None:
         port = free_port()
@@ -45,7 +45,7 @@ class Operator(Process):
             environment={
                 "ROLLBOOK_REGISTRY": f"127.0.0.1:{registry}",
                 "ROLLBOOK_KUBECONFIG": kubeconfig,
-                "ROLLBOOK_POD_NAMESPACE": SPACE,
+                "ROLLBOOK_POD_NAMESPACE": NAMESPACE,
                 "ROLLBOOK_HEALTH_PORT": str(port),
                 "ROLLBOOK_LOG_LEVEL": "warning",
             },
@@ -53,12 +53,12 @@ class Operator(Process):
 
     @property
     def ready(self) -> bool:
-        """Return whether it has compared all pods with their registrations."""
-        return answers(self.port, "/readyz")
+        """Whether the operator has finished reconciling all pods."""
+        return responds_ok(self.port, "/readyz")
 
 
-class Bare(Process):
-    """The limit: kopf with an empty handler for the same pods."""
+class BaselineOperator(Process):
+    """The baseline, which is a kopf operator that watches the same pods with an empty handler."""
 
     def __init__(self, kubeconfig: str) -> None:
         port = free_port()
@@ -74,64 +74,58 @@ class Bare(Process):
 
     @property
     def ready(self) -> bool:
-        """Return whether it watches."""
-        return answers(self.port, "/")
+        """Whether kopf is running."""
+        return responds_ok(self.port, "/")
 
 
-class Sightings:
-    """When each pod was first seen ready, and when no longer, in monotonic seconds."""
+class PodTracker:
+    """Records the monotonic times at which each pod became ready and was removed."""
 
     def __init__(self) -> None:
-        self.come: dict[str, float] = {}
-        self.gone: dict[str, float] = {}
+        self.added: dict[str, float] = {}
+        self.removed: dict[str, float] = {}
         self.fewest = 0
-        """The fewest pods present at one time, since it was last set."""
+        """The lowest number of ready pods since this attribute was last reset."""
         self.last = 0.0
         """The time of the last change."""
 
     @property
-    def there(self) -> int:
-        """Return the number of present pods."""
-        return len(self.come) - len(self.gone)
+    def ready_count(self) -> int:
+        return len(self.added) - len(self.removed)
 
-    def note(self, *, come: Iterable[str] = (), gone: Iterable[str] = ()) -> None:
+    def record(self, *, added: Iterable[str] = (), removed: Iterable[str] = ()) -> None:
         now = time.monotonic()
-        came = {name: now for name in come if name not in self.come}
-        self.come |= came
-        went = {name: now for name in gone if name in self.come and name not in self.gone}
-        self.gone |= went
+        came = {name: now for name in added if name not in self.added}
+        self.added |= came
+        went = {name: now for name in removed if name in self.added and name not in self.removed}
+        self.removed |= went
         if came or went:
             self.last = now
-        self.fewest = min(self.fewest, self.there)
+        self.fewest = min(self.fewest, self.ready_count)
 
 
-class Watch(Sightings):
-    """A plain watch of the pods. A terminating pod counts as gone."""
+class WatchTracker(PodTracker):
+    """Tracks pods with a Kubernetes watch. Terminating pods are treated as removed."""
 
     def __init__(self, kube: KubeApi) -> None:
         super().__init__()
         self._kube = kube
 
     async def run(self) -> None:
-        version = ""  # first all existing pods, then changes
+        version = ""  # start with the existing pods
         while True:
             async for event in self._kube.watch(PODS, resourceVersion=version):
                 pod = event["object"]
                 metadata = pod["metadata"]
                 version = metadata["resourceVersion"]
                 if event["type"] == "DELETED" or metadata.get("deletionTimestamp"):
-                    self.note(gone=[metadata["name"]])
+                    self.record(removed=[metadata["name"]])
                 elif event["type"] != "BOOKMARK" and is_ready(pod):
-                    self.note(come=[metadata["name"]])
+                    self.record(added=[metadata["name"]])
 
 
-class Lists(Sightings):
-    """The healthy instances in a subscriber's lists.
-
-    Args:
-        client: its session.
-        services: the subscribed services.
-    """
+class SubscriberTracker(PodTracker):
+    """Tracks the pods that an SDK subscriber sees as healthy instances of the given services."""
 
     def __init__(self, client: Client, services: Iterable[str]) -> None:
         super().__init__()
@@ -146,52 +140,46 @@ class Lists(Sightings):
 
     async def _follow(self, service: str) -> None:
         subscription = await self._client.subscribe(service)
-        there: set[str] = set()
+        current: set[str] = set()
         before = subscription.instances
         async for instances in subscription:
-            if instances is before:  # the initial sync is complete, which changes no list
+            if instances is before:  # only a notification that the initial sync is complete
                 continue
             before = instances
             self.changes += 1
             names = {i.instance_id.rpartition(":")[2] for i in instances if i.healthy}
-            self.note(come=names - there, gone=there - names)
-            there = names
+            self.record(added=names - current, removed=current - names)
+            current = names
 
 
-class Neighbour(Sightings):
-    """The instances that another pod sees at its own sidecar.
-
-    Args:
-        port: the sidecar's.
-        service: the service to follow.
-    """
+class SidecarTracker(PodTracker):
+    """Tracks the healthy instances of a service by long-polling a sidecar, as another pod would."""
 
     def __init__(self, port: int, service: str) -> None:
         super().__init__()
         self._url = f"http://127.0.0.1:{port}/services/{service}"
 
     async def run(self) -> None:
-        """Follow it for ever."""
-        there: set[str] = set()
+        current: set[str] = set()
         async with aiohttp.ClientSession() as http:
             query: dict[str, str] = {}
             while True:
                 async with http.get(self._url, params=query) as answer:
                     found = await answer.json()
-                if not answer.ok:  # the list is not known yet
+                if not answer.ok:  # the sidecar has not received the list yet
                     await asyncio.sleep(0.01)
                     continue
                 query = {"wait": "30s", "revision": found["revision"]}
                 names = {i["instance_id"].rpartition(":")[2] for i in found["instances"] if i["healthy"]}
-                self.note(come=names - there, gone=there - names)
-                there = names
+                self.record(added=names - current, removed=current - names)
+                current = names
 
 
 @contextlib.asynccontextmanager
-async def following(*those: Watch | Lists | Neighbour) -> AsyncIterator[None]:
-    """Run these until the block ends. If one fails, the block does too."""
+async def run_trackers(*trackers: WatchTracker | SubscriberTracker | SidecarTracker) -> AsyncIterator[None]:
+    """Run the trackers for the duration of the block, and propagate their errors."""
     async with asyncio.TaskGroup() as tasks:
-        running = [tasks.create_task(each.run()) for each in those]
+        running = [tasks.create_task(each.run()) for each in trackers]
         try:
             yield
         finally:
@@ -199,8 +187,8 @@ async def following(*those: Watch | Lists | Neighbour) -> AsyncIterator[None]:
                 task.cancel()
 
 
-class Scene:
-    """All measured processes: a registry, an operator, a bare kopf, a plain watch and a subscriber."""
+class PodBenchmark:
+    """The processes under test and the trackers that observe them."""
 
     def __init__(
         self,
@@ -208,9 +196,9 @@ class Scene:
         *,
         registry: Registry,
         operator: Operator,
-        bare: Bare,
-        watch: Watch,
-        lists: Lists,
+        bare: BaselineOperator,
+        watch: WatchTracker,
+        lists: SubscriberTracker,
     ) -> None:
         self.kube = kube
         self.registry = registry
@@ -219,20 +207,20 @@ class Scene:
         self.watch = watch
         self.lists = lists
 
-    def used(self) -> tuple[float, float]:
-        """Return the processor times of the operator and of the bare kopf."""
+    def cpu_seconds(self) -> tuple[float, float]:
+        """Return the CPU time of the operator and of the baseline operator."""
         return self.operator.cpu_seconds or 0.0, self.bare.cpu_seconds or 0.0
 
-    async def calm(self) -> None:
-        """Wait until both are idle."""
+    async def wait_until_idle(self) -> None:
+        """Wait until both operators are idle."""
         before = float("-inf")
-        while (now := sum(self.used())) > before + CALM:
+        while (now := sum(self.cpu_seconds())) > before + IDLE_CPU:
             before = now
             await asyncio.sleep(1)
 
 
-def template(service: str, **spec: Any) -> dict[str, Any]:
-    """Return the labels, annotations and specification of an annotated pod."""
+def pod_template(service: str, **spec: Any) -> dict[str, Any]:
+    """Return a pod template with the annotations that register the pod."""
     notes = {"rollbook.io/register": "true", "rollbook.io/service": service}
     container = {"name": "app", "image": "none", "ports": [{"containerPort": 8080}]}
     return {
@@ -242,52 +230,48 @@ def template(service: str, **spec: Any) -> dict[str, Any]:
 
 
 async def until(condition: Callable[[], bool], what: str, seconds: float = 120.0) -> None:
-    """Poll until a condition holds.
-
-    Raises:
-        RuntimeError: it did not in time.
-    """
+    """Poll until a condition is true, or raise `RuntimeError` on timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
-            raise RuntimeError(f"not within {seconds:g} s: {what}")
+            raise RuntimeError(f"timed out after {seconds:g} s waiting until {what}")
         await asyncio.sleep(0.005)
 
 
 @contextlib.asynccontextmanager
 async def temporary_namespace(kube: KubeApi) -> AsyncIterator[None]:
-    """Create the namespace, and delete it afterwards."""
+    """Create the benchmark's Kubernetes namespace for the duration of the block."""
     path = "/api/v1/namespaces"
-    await kube.request("POST", path, body={"metadata": {"name": SPACE}})
+    await kube.request("POST", path, body={"metadata": {"name": NAMESPACE}})
     try:
         async with asyncio.timeout(60):
-            async for _ in kube.watch(f"{path}/{SPACE}/serviceaccounts"):
+            async for _ in kube.watch(f"{path}/{NAMESPACE}/serviceaccounts"):
                 break  # pods need the default service account
         yield
     finally:
         while (await kube.get(PODS, limit="1"))["items"]:
-            with contextlib.suppress(KubeError, TimeoutError):  # for many pods it may time out
+            with contextlib.suppress(KubeError, TimeoutError):  # deleting many pods can time out
                 await kube.request("DELETE", PODS, params={"gracePeriodSeconds": "0"}, timeout=90)
-        ending = await kube.request("DELETE", f"{path}/{SPACE}")
+        ending = await kube.request("DELETE", f"{path}/{NAMESPACE}")
         version = ending["metadata"]["resourceVersion"]
         async with asyncio.timeout(60):
             async for event in kube.watch(
-                path, resourceVersion=version, fieldSelector=f"metadata.name={SPACE}"
+                path, resourceVersion=version, fieldSelector=f"metadata.name={NAMESPACE}"
             ):
                 if event["type"] == "DELETED":
-                    break  # the next run needs the name
+                    break  # the next run can now reuse the name
 
 
 @contextlib.asynccontextmanager
-async def set_up(services: Iterable[str], simulated: Iterable[str]) -> AsyncIterator[Scene]:
-    """Start everything.
+async def set_up(services: Iterable[str], simulated: Iterable[str]) -> AsyncIterator[PodBenchmark]:
+    """Create the nodes, and start the registry, both operators, and the trackers.
 
     Args:
-        services: the subscribed services.
-        simulated: the names of the nodes.
+        services: The services to subscribe to.
+        simulated: The names of the nodes to create.
 
     Raises:
-        Skipped: there is no cluster.
+        Skipped: ``KUBECONFIG`` is not set.
     """
     kubeconfig = os.environ.get("KUBECONFIG", "")
     if not kubeconfig:
@@ -301,12 +285,14 @@ async def set_up(services: Iterable[str], simulated: Iterable[str]) -> AsyncIter
         registry = stack.enter_context(Registry())
         operator = Operator(kubeconfig, registry.session_port)
         stack.callback(operator.stop)
-        bare = Bare(kubeconfig)
+        bare = BaselineOperator(kubeconfig)
         stack.callback(bare.stop)
         for each in (operator, bare):
             each.start()
-        await until(lambda: operator.ready and bare.ready, "both are ready")
+        await until(lambda: operator.ready and bare.ready, "both operators are ready")
         client = await stack.enter_async_context(Client(f"127.0.0.1:{registry.session_port}"))
-        watch, lists = Watch(kube), Lists(client, services)
-        async with following(watch, lists):
-            yield Scene(kube, registry=registry, operator=operator, bare=bare, watch=watch, lists=lists)
+        watch, lists = WatchTracker(kube), SubscriberTracker(client, services)
+        async with run_trackers(watch, lists):
+            yield PodBenchmark(
+                kube, registry=registry, operator=operator, bare=bare, watch=watch, lists=lists
+            )

@@ -1,4 +1,4 @@
-"""Memory: the resident size of each process, idle and with data."""
+"""The resident memory of each program, both idle and loaded with data."""
 
 from __future__ import annotations
 
@@ -11,37 +11,36 @@ from typing import TYPE_CHECKING, Final
 
 from benchmarks.clients.http_load import get
 from benchmarks.harness import machine, sample_instances
-from benchmarks.harness.process import Bare, Process, Registry, Sidecar
+from benchmarks.harness.process import BaselineServer, Process, Registry, Sidecar
 from benchmarks.harness.report import Result, Row, Spread, spread
 from benchmarks.registry.session_beats import Publisher
 
 if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
 
-TIMES: Final = 3
-SETTLE: Final = 0.5
-"""Seconds from the last change to the memory's measurement."""
+ROUNDS: Final = 3
+SETTLE_SECONDS: Final = 0.5
+"""The delay between the last change and the memory measurement."""
 
 SESSIONS: Final = 1000
 
 
 class _Sizes:
-    """Resident and private memory by name."""
+    """Samples of resident and private memory, keyed by scenario."""
 
     def __init__(self) -> None:
         self.resident: dict[str, list[float]] = {}
         self.private: dict[str, list[float]] = {}
 
-    async def look(self, name: str, process: Process) -> None:
-        """Record a process' memory once it is idle."""
-        await asyncio.sleep(SETTLE)
+    async def record(self, name: str, process: Process) -> None:
+        """Let a process settle, and then record its memory usage."""
+        await asyncio.sleep(SETTLE_SECONDS)
         self.resident.setdefault(name, []).append(machine.resident_mib(process.pid))
         private = machine.private_mib(process.pid)
         if private is not None:
             self.private.setdefault(name, []).append(private)
 
     def row(self, name: str, limit: str) -> Row:
-        """Return the row of a name."""
         return Row(
             name=name,
             unit="MiB",
@@ -51,7 +50,7 @@ class _Sizes:
         )
 
     def growth(self, name: str, *, of: tuple[str, str], limit: tuple[str, str] | None, count: int) -> Row:
-        """Return the memory of one of ``count`` objects: the difference of two measurements in each round."""
+        """Return the memory per object, which is the growth between two scenarios divided by ``count``."""
 
         def each(before: str, after: str) -> Spread:
             pairs = zip(self.resident[before], self.resident[after], strict=True)
@@ -60,74 +59,74 @@ class _Sizes:
         return Row(name=name, unit="KiB", ours=each(*of), limit=each(*limit) if limit else None)
 
 
-async def _imported(sizes: _Sizes, name: str, code: str) -> None:
+async def _measure_import(sizes: _Sizes, name: str, code: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         done = Path(directory) / "done"
-        # On a busy machine an import takes longer than any fixed delay.
+        # Wait for a marker file, because no fixed delay is reliable on a busy machine.
         after = f"import time; open({str(done)!r}, 'w').close(); time.sleep(600)"
         with Process(sys.executable, "-c", f"{code}\n{after}", name="python") as process:
             async with asyncio.timeout(60):
                 while not done.exists():
                     await asyncio.sleep(0.01)
-            await sizes.look(name, process)
+            await sizes.record(name, process)
 
 
-async def _sessions(count: int, registry: Registry | None, bare: Bare | None) -> list[Publisher]:
+async def _sessions(count: int, registry: Registry | None, bare: BaselineServer | None) -> list[Publisher]:
     publishers = [Publisher(n, 1, 1) for n in range(count)]
     for publisher in publishers:
         if registry is not None:
-            await publisher.enter(registry.session_port)
+            await publisher.set_up(registry.session_port)
         elif bare is not None:
-            await publisher.listen_bare(bare.port)
+            await publisher.connect_to_baseline(bare.port)
     return publishers
 
 
 async def _registry(sizes: _Sizes) -> None:
-    with Registry(sample_instances.LONG) as registry:
-        await sizes.look("registry, idle", registry)
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry:
+        await sizes.record("registry, idle", registry)
         with contextlib.ExitStack() as open_:
-            # Sessions with a hundred instances and a service each.
+            # Each session registers 100 instances of its own service.
             for first, last in ((0, 10), (10, 100), (100, 1000)):
                 for n in range(first, last):
                     publisher = Publisher(n, 100, 1)
                     open_.callback(publisher.close)
-                    await publisher.enter(registry.session_port)
-                await sizes.look(f"registry, {last * 100:,} instances in {last} sessions", registry)
-    with Registry(sample_instances.LONG) as registry:
+                    await publisher.set_up(registry.session_port)
+                await sizes.record(f"registry, {last * 100:,} instances in {last} sessions", registry)
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry:
         publishers = await _sessions(SESSIONS, registry, None)
-        await sizes.look(f"registry, {SESSIONS:,} sessions with an instance each", registry)
+        await sizes.record(f"registry, {SESSIONS:,} sessions with an instance each", registry)
         for publisher in publishers:
             publisher.close()
 
 
 async def _sidecar(sizes: _Sizes) -> None:
-    with Registry(sample_instances.LONG) as registry, Sidecar(registry.session_port) as sidecar:
-        await sizes.look("sidecar, idle", sidecar)
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry, Sidecar(registry.session_port) as sidecar:
+        await sizes.record("sidecar, idle", sidecar)
         await sample_instances.register(registry.port, range(1000))
         for service in range(100):
             get(sidecar.port, f"/services/orders-{service}")
-        await sizes.look("sidecar, 100 services of 10 instances", sidecar)
+        await sizes.record("sidecar, 100 services of 10 instances", sidecar)
 
 
 async def _bare(sizes: _Sizes) -> None:
-    with Bare() as bare:
-        await sizes.look("bare", bare)
+    with BaselineServer() as bare:
+        await sizes.record("bare", bare)
         publishers = await _sessions(SESSIONS, None, bare)
-        await sizes.look("bare with sessions", bare)
+        await sizes.record("bare with sessions", bare)
         for publisher in publishers:
             publisher.close()
 
 
 async def run(options: Options) -> Result:
-    del options  # the number of starts is its own
+    del options  # the number of rounds is fixed
     sizes = _Sizes()
-    for _ in range(TIMES):
+    for _ in range(ROUNDS):
         await _bare(sizes)
         await _registry(sizes)
         await _sidecar(sizes)
-        await _imported(sizes, "from rollbook import Client", "from rollbook import Client")
-        await _imported(sizes, "import aiohttp", "import aiohttp")
-        await _imported(sizes, "pass", "pass")
+        await _measure_import(sizes, "from rollbook import Client", "from rollbook import Client")
+        await _measure_import(sizes, "import aiohttp", "import aiohttp")
+        await _measure_import(sizes, "pass", "pass")
     with_limits = {
         "registry, idle": "bare",
         "registry, 1,000 instances in 10 sessions": "bare",
@@ -154,5 +153,5 @@ async def run(options: Options) -> Result:
         rows=[sizes.row(name, limit) for name, limit in with_limits.items()] + each,
         limit=f"a bare aiohttp server, idle or with {SESSIONS:,} WebSockets; of imports: aiohttp, pass",
         steady=True,
-        notes=[f"{TIMES} processes of each kind; private is what no other process shares"],
+        notes=[f"{ROUNDS} processes of each kind; private is what no other process shares"],
     )

@@ -1,4 +1,4 @@
-"""Start-up: the time from a process' start to its first successful response."""
+"""The time from starting a process until its first successful response."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from benchmarks.clients.http_load import get
 from benchmarks.harness import sample_instances
-from benchmarks.harness.process import Bare, Process, Registry, Sidecar
+from benchmarks.harness.process import BaselineServer, Process, Registry, Sidecar
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.registry.session_beats import Publisher
 
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
 
     from benchmarks.harness.comparison import Options
 
-TIMES: Final = 8
-FULL_TIMES: Final = 3
+ROUNDS: Final = 8
+SNAPSHOT_ROUNDS: Final = 3
 INSTANCES: Final = 100_000
 SESSIONS: Final = 1000
 INTERVAL: Final = 0.001
 """Seconds between readiness checks."""
 
-NOWHERE: Final = 9
-"""A port without a registry: a sidecar starts without one."""
+UNUSED_PORT: Final = 9
+"""No registry listens on this port. The sidecar does not need one to start."""
 
 
-def _answers(make: Callable[[], Process]) -> float:
+def _time_until_ready(make: Callable[[], Process]) -> float:
     process = make()
     began = time.perf_counter()
     try:
@@ -42,7 +42,7 @@ def _answers(make: Callable[[], Process]) -> float:
         process.stop()
 
 
-def _ends(*command: str) -> float:
+def _time_until_exit(*command: str) -> float:
     process = Process(*command, name="python")
     began = time.perf_counter()
     try:
@@ -55,54 +55,54 @@ def _ends(*command: str) -> float:
 
 
 def _python(code: str) -> float:
-    return _ends(sys.executable, "-c", code)
+    return _time_until_exit(sys.executable, "-c", code)
 
 
-async def _with_a_book() -> Spread:
+async def _time_start_from_snapshot() -> Spread:
     """Save a large catalog, and restart the registry repeatedly."""
-    registry = Registry(sample_instances.LONG)
+    registry = Registry(sample_instances.LONG_TIMEOUTS)
     with contextlib.ExitStack() as stack:
         stack.callback(registry.stop)
         registry.start()
         registry.wait_ready()
         publishers = [Publisher(n, INSTANCES // SESSIONS, 1) for n in range(SESSIONS)]
         for publisher in publishers:
-            await publisher.enter(registry.session_port)
+            await publisher.set_up(registry.session_port)
         for publisher in publishers:
             publisher.close()
         took = []
-        for _ in range(FULL_TIMES):
-            registry.end()  # it saves its catalog when it stops
+        for _ in range(SNAPSHOT_ROUNDS):
+            registry.stop_and_keep_data()  # saves a snapshot of the catalog
             began = time.perf_counter()
             registry.start()
             await asyncio.to_thread(registry.wait_ready, INTERVAL)
             took.append((time.perf_counter() - began) * 1000)
             counted = json.loads(get(registry.port, "/namespaces"))["namespaces"][0]["instances"]
             if counted != INSTANCES:
-                raise RuntimeError(f"{counted} instances came back of {INSTANCES}")
+                raise RuntimeError(f"only {counted} of {INSTANCES} instances were restored")
     return Spread(tuple(took))
 
 
 async def run(options: Options) -> Result:
-    del options  # the number of starts is its own
+    del options  # the number of rounds is fixed
     subjects: dict[str, Callable[[], float]] = {
-        "bare": lambda: _answers(Bare),
+        "bare": lambda: _time_until_ready(BaselineServer),
         "pass": lambda: _python("pass"),
         "aiohttp": lambda: _python("import aiohttp"),
-        "registry": lambda: _answers(Registry),
-        "sidecar": lambda: _answers(lambda: Sidecar(NOWHERE)),
+        "registry": lambda: _time_until_ready(Registry),
+        "sidecar": lambda: _time_until_ready(lambda: Sidecar(UNUSED_PORT)),
         "sdk": lambda: _python("from rollbook import Client"),
         "msgspec": lambda: _python("import msgspec"),
         "vocabulary": lambda: _python("import rollbook"),
     }
     found: dict[str, list[float]] = {name: [] for name in subjects}
-    for n in range(TIMES + 1):
+    for n in range(ROUNDS + 1):
         for name, measure in subjects.items():
             took = await asyncio.to_thread(measure)
             if n:  # the first start compiles modules and fills the page cache
                 found[name].append(took)
     spreads = {name: Spread(tuple(values)) for name, values in found.items()}
-    spreads["full"] = await _with_a_book()
+    spreads["full"] = await _time_start_from_snapshot()
 
     def row(name: str, ours: str, limit: str) -> Row:
         return Row(name=name, unit="ms", ours=spreads[ours], limit=spreads[limit])
@@ -119,8 +119,8 @@ async def run(options: Options) -> Result:
         limit="named in each row",
         notes=[
             (
-                f"{TIMES} starts each in turn, after one that does not count; the sidecar has no registry, "
-                f"{FULL_TIMES} with a snapshot of {INSTANCES:,} in {SESSIONS:,} leases"
+                f"{ROUNDS} starts each in turn, after one that does not count; the sidecar has no registry, "
+                f"{SNAPSHOT_ROUNDS} with a snapshot of {INSTANCES:,} in {SESSIONS:,} leases"
             )
         ],
     )

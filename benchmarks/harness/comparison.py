@@ -1,4 +1,4 @@
-"""Measures Rollbook and the limit in turns, A B A B, so that disturbances affect both."""
+"""Measures Rollbook and its baseline in interleaved rounds, so that background noise affects both."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-UNCOUNTED: Final = 0.5
-"""Seconds of the first round of each side, which warms the server up."""
+WARM_UP_SECONDS: Final = 0.5
+"""The duration of each side's first round, whose result is discarded."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Options:
-    """The duration of a measurement.
+    """The duration and size of a benchmark run.
 
     Attributes:
-        rounds: of each, ours and the limit.
-        seconds: of one round.
-        warm_up: seconds of load before each round that don't count.
-        scale: the fraction of each limit that the capacity benchmarks use.
+        rounds: The number of rounds for Rollbook and for its baseline.
+        seconds: The duration of each round.
+        warm_up: Seconds of unmeasured load before each round.
+        scale: The fraction of each limit that the capacity benchmarks fill.
     """
 
     rounds: int = 4
@@ -35,7 +35,7 @@ class Options:
 
 
 class Load(Protocol):
-    """A load that keeps a server as busy as it can."""
+    """A load generator that tries to saturate a server."""
 
     async def start(self) -> None:
         pass
@@ -54,13 +54,13 @@ class Server(Protocol):
     def cpu_seconds(self) -> float | None:
         pass
 
-    def profile_from_here(self) -> None:
-        """Make a profile, if there is one, ignore everything so far."""
+    def reset_profile(self) -> None:
+        """Discard the samples collected so far, if profiling is enabled."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Side:
-    """A server and its load. Each round has a new load."""
+    """A server, and a factory that creates a load generator for each round."""
 
     process: Server
     load: Callable[[], Load]
@@ -68,7 +68,7 @@ class Side:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Round:
-    """Responses per second, and the shares of a core that server and load used."""
+    """Responses per second, and the fraction of a core used by the server and by the load generator."""
 
     rate: float
     server_busy: float | None
@@ -80,7 +80,7 @@ async def measure_round(side: Side, options: Options, times: int = 1) -> Round:
     await load.start()
     try:
         await asyncio.sleep(options.warm_up)
-        side.process.profile_from_here()
+        side.process.reset_profile()
         done, began = load.done(), time.perf_counter()
         used, own = side.process.cpu_seconds, time.process_time()
         await asyncio.sleep(options.seconds)
@@ -96,18 +96,18 @@ async def measure_round(side: Side, options: Options, times: int = 1) -> Round:
 
 
 async def compare(name: str, ours: Side, limit: Side, options: Options, *, times: int = 1) -> Row:
-    """Measure both in turns, after a short round of each that does not count.
+    """Measure the throughput of both sides in interleaved rounds, after a short warm-up.
 
     Args:
-        name: of the row.
+        name: The name of the result row.
         ours: Rollbook.
-        limit: the limit.
-        options: the duration.
-        times: how much one response counts.
+        limit: The baseline.
+        options: The number and duration of the rounds.
+        times: The number of operations that each response represents.
     """
     found: dict[Side, list[Round]] = {ours: [], limit: []}
     for side in found:
-        await measure_round(side, dataclasses.replace(options, seconds=UNCOUNTED), times)
+        await measure_round(side, dataclasses.replace(options, seconds=WARM_UP_SECONDS), times)
     for _ in range(options.rounds):
         for side, measured in found.items():
             measured.append(await measure_round(side, options, times))

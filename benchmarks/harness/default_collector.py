@@ -1,6 +1,6 @@
-"""``python -m benchmarks.harness.default_collector``: the registry with Python's default garbage collection.
+"""Runs the registry with Python's default garbage collection thresholds.
 
-The objects created at start are frozen, as in the registry. Pauses are counted too.
+The registry still freezes the objects created during startup and records collection pauses.
 """
 
 from __future__ import annotations
@@ -23,5 +23,5 @@ class DefaultCollector(GarbageCollector):
 
 
 if __name__ == "__main__":
-    cli.GarbageCollector = DefaultCollector  # type: ignore[attr-defined]  # the very name that it looks up
+    cli.GarbageCollector = DefaultCollector  # type: ignore[attr-defined]  # patches the imported name
     cli.main()

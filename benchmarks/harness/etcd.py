@@ -1,4 +1,4 @@
-"""An etcd with three members on loopback and durable storage, from the test cluster's build."""
+"""Runs a three-member etcd cluster on loopback, with its data on disk."""
 
 from __future__ import annotations
 
@@ -14,11 +14,7 @@ MEMBERS: Final = 3
 
 
 def program() -> str:
-    """Return etcd: the system's, or the test cluster's.
-
-    Raises:
-        Skipped: there is none.
-    """
+    """Return etcd from the PATH or from the test cluster's programs, or raise `Skipped`."""
     if found := shutil.which("etcd"):
         return found
     with contextlib.suppress(ImportError):
@@ -29,12 +25,12 @@ def program() -> str:
 
 
 class Etcd:
-    """The members, which end with the ``with`` block."""
+    """An etcd cluster that runs for the duration of a ``with`` block."""
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="rollbook-bench-", dir=Path.cwd())
         here = Path(self._directory.name)
-        # Under another name, because the test cluster ends stray processes with its own programs' names.
+        # Use a link, because the test cluster stops stray processes that run its own programs.
         (here / "etcd").symlink_to(program())
         ports = [(free_port(), free_port()) for _ in range(MEMBERS)]
         cluster = ",".join(f"m{n}=http://127.0.0.1:{peer}" for n, (_, peer) in enumerate(ports))

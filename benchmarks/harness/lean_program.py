@@ -1,7 +1,7 @@
-"""Runs a program as in its image, without the development packages. The argument is its module.
+"""Runs the module given as the first argument without development packages, as in the container images.
 
-structlog loads ``rich`` and ``greenlet`` if they are installed, which takes 3 MiB and a fifth of a sidecar's
-start time.
+structlog imports ``rich`` and ``greenlet`` if they are installed, which costs 3 MiB and a fifth of the
+sidecar's startup time.
 """
 
 from __future__ import annotations
@@ -11,6 +11,6 @@ import sys
 
 if __name__ == "__main__":
     for package in ("greenlet", "rich"):
-        sys.modules[package] = None  # type: ignore[assignment]  # Python treats it as not importable
+        sys.modules[package] = None  # type: ignore[assignment]  # makes the import fail
     del sys.argv[0]
     importlib.import_module(sys.argv[0]).main()

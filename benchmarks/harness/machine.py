@@ -1,4 +1,4 @@
-"""The machine: its cores and description, its load, and the resources of processes."""
+"""Pins processes to cores, describes the machine, and reads CPU and memory usage."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 BUSY: Final = 0.15
-"""Cores used by others, on average, above which a benchmark's figures are marked."""
+"""A result is marked as busy if other processes used more than this many cores on average."""
 
 _PROC: Final = Path("/proc")
 _PACKAGES: Final = ("rollbook", "aiohttp", "msgspec", "uvloop", "prometheus-client", "structlog")
 
 
 def cores() -> tuple[int, int] | None:
-    """Return the core of the server and that of the load; ``None`` where processes cannot be pinned."""
+    """Return the cores for the server and the load generator, or ``None`` if pinning is not possible."""
     if not hasattr(os, "sched_getaffinity"):
         return None
     usable = sorted(os.sched_getaffinity(0))
@@ -42,7 +42,7 @@ def pin_load() -> None:
 
 @contextlib.contextmanager
 def on_server_core() -> Iterator[None]:
-    """Start processes within the block on the server's core."""
+    """Pin any process that is started within the block to the server's core."""
     if CORES is None:
         yield
         return
@@ -55,23 +55,23 @@ def on_server_core() -> Iterator[None]:
 
 
 def allow_both_cores(pid: int) -> None:
-    """Let a running process use the load's core as well."""
+    """Let a running process use the load generator's core as well."""
     if CORES is not None:
         for task in (_PROC / str(pid) / "task").iterdir():
-            with contextlib.suppress(ProcessLookupError):  # a thread may end meanwhile
+            with contextlib.suppress(ProcessLookupError):  # the thread might have exited
                 os.sched_setaffinity(int(task.name), set(CORES))
 
 
 def load_average() -> list[float]:
-    """Return the load averages of 1, 5 and 15 minutes; empty if unavailable."""
+    """Return the 1-, 5-, and 15-minute load averages, or an empty list if they are unavailable."""
     try:
         return [round(n, 2) for n in os.getloadavg()]
     except (AttributeError, OSError):
         return []
 
 
-class Watch:
-    """Measures how much other processes use the machine, until :meth:`others` is called."""
+class BackgroundLoad:
+    """Measures the CPU usage of unrelated processes during a benchmark."""
 
     def __init__(self) -> None:
         self._began = time.monotonic()
@@ -79,12 +79,10 @@ class Watch:
         self.load_average = load_average()
 
     def others(self) -> float | None:
-        """Return how many cores others have used on average; ``None`` if unknown.
+        """Return the average number of cores used by unrelated processes, or ``None`` if it is unknown.
 
-        Others are all processes except this one and its children, and what else runs on the host of a virtual
-        machine.
-
-        Children must have ended by then, or they count as others.
+        This includes time stolen by the hypervisor. Call it after all child processes have exited, because
+        running children are counted as unrelated.
         """
         now = _busy_seconds()
         if now is None or self._all is None:
@@ -98,7 +96,7 @@ def _busy_seconds() -> float | None:
         first = (_PROC / "stat").read_text().split("\n", 1)[0]
     except OSError:
         return None
-    # Interrupts are left out, because most are caused by the benchmark's own traffic (proc_stat(5)).
+    # Exclude interrupts, because the benchmark's own traffic causes most of them. See proc_stat(5).
     user, nice, system, _idle, _waiting, _irq, _softirq, stolen = (int(n) for n in first.split()[1:9])
     return (user + nice + system + stolen) / os.sysconf("SC_CLK_TCK")
 
@@ -117,13 +115,13 @@ def describe() -> dict[str, Any]:
         "cores": os.cpu_count(),
         "server_core": CORES[0] if CORES else None,
         "load_core": CORES[1] if CORES else None,
-        "before_others": before_others(),
+        "before_others": has_realtime_priority(),
         "python": platform.python_version(),
         "packages": {name: importlib.metadata.version(name) for name in _PACKAGES},
     }
 
 
-def before_others() -> bool:
+def has_realtime_priority() -> bool:
     """Return whether this process and its children have real-time priority (``chrt --rr 1``)."""
     return hasattr(os, "sched_getscheduler") and os.sched_getscheduler(0) in {os.SCHED_FIFO, os.SCHED_RR}
 
@@ -137,7 +135,7 @@ def _processor() -> str:
 
 
 def cpu_seconds(pid: int) -> float | None:
-    """Return a process' processor time; ``None`` where it is unavailable."""
+    """Return the CPU time of a process, or ``None`` if it is unavailable."""
     try:
         text = (_PROC / str(pid) / "stat").read_text()
     except OSError:
@@ -148,7 +146,6 @@ def cpu_seconds(pid: int) -> float | None:
 
 
 def resident_mib(pid: int) -> float:
-    """Return a process' resident memory, in MiB."""
     if _PROC.joinpath(str(pid), "status").exists():
         for line in (_PROC / str(pid) / "status").read_text().splitlines():
             if line.startswith("VmRSS:"):
@@ -158,7 +155,7 @@ def resident_mib(pid: int) -> float:
 
 
 def private_mib(pid: int) -> float | None:
-    """Return the resident memory that a process shares with no other, in MiB; ``None`` if unknown."""
+    """Return the unshared resident memory of a process in MiB, or ``None`` if it is unavailable."""
     try:
         lines = (_PROC / str(pid) / "smaps_rollup").read_text().splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""Processes under test: started on the server's core and on free ports, and always ended."""
+"""Starts and stops the processes under test, which run on the server's core and listen on free ports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STOP_GRACE: Final = 5.0
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 BYTECODE: Final = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(ROOT / "build" / "bytecode")}
-"""Only a process' first start compiles modules. In the images they are compiled."""
+"""Caches bytecode across starts, to match the precompiled container images."""
 
 profile_directory: Path | None = None
 """Where the processes under test write their profiles; ``None`` disables profiling."""
@@ -31,8 +31,8 @@ profile_directory: Path | None = None
 _AS_IN_IMAGE = (sys.executable, "-m", "benchmarks.harness.lean_program")
 
 
-class Skipped(Exception):  # noqa: N818  # no error: what it needs is not there
-    """This benchmark can't run here. The text has the reason."""
+class Skipped(Exception):  # noqa: N818  # a missing prerequisite is not an error
+    """The benchmark cannot run in this environment. The message explains why."""
 
 
 def free_port() -> int:
@@ -41,8 +41,8 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def answers(port: int, path: str, timeout: float = 1.0) -> bool:
-    """Return whether a GET of the path is answered with 200 now."""
+def responds_ok(port: int, path: str, timeout: float = 1.0) -> bool:
+    """Return whether a GET request for the path returns 200."""
     request = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
     try:
         with socket.create_connection(("127.0.0.1", port), timeout) as connection:
@@ -53,15 +53,15 @@ def answers(port: int, path: str, timeout: float = 1.0) -> bool:
 
 
 class Process:
-    """A process that ends with the ``with`` block.
+    """A process that runs for the duration of a ``with`` block.
 
     Args:
-        command: what to run.
-        environment: additional variables; Rollbook's own are not inherited.
-        port: where it listens.
-        ready: the path that answers 200 once it is ready; empty to wait for nothing.
-        name: for errors and profiles.
-        python: whether it is a Python program, which can be profiled.
+        command: The program and its arguments.
+        environment: Additional environment variables. ``ROLLBOOK_*`` variables are not inherited.
+        port: The port that the process listens on.
+        ready: The path of the readiness endpoint, or an empty string to skip the readiness check.
+        name: The name to use in error messages and profiles.
+        python: Whether this is a Python program, which can be profiled.
     """
 
     start_timeout = START_TIMEOUT
@@ -82,9 +82,9 @@ class Process:
         self._ready = ready
         self._python = python
         clean = {k: v for k, v in os.environ.items() if not k.startswith("ROLLBOOK_")}
-        # Images and packages have their bytecode, so compiling must not count.
+        # Images and installed packages are precompiled, so keep compilation out of the measurements.
         clean.pop("PYTHONDONTWRITEBYTECODE", None)
-        # The process must import the modules of this checkout, because several may share an environment.
+        # Import from this checkout, even if it shares a virtual environment with other checkouts.
         path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH", ""))))
         self._environment = {**clean, **BYTECODE, "PYTHONPATH": path, **(environment or {})}
         self._process: subprocess.Popen[bytes] | None = None
@@ -92,8 +92,8 @@ class Process:
         self._profiled = False
 
     @property
-    def runs(self) -> bool:
-        """Whether it was started and not stopped."""
+    def is_running(self) -> bool:
+        """Whether the process has been started and not yet stopped."""
         return self._process is not None
 
     @property
@@ -103,7 +103,6 @@ class Process:
 
     @property
     def cpu_seconds(self) -> float | None:
-        """Its processor time."""
         return machine.cpu_seconds(self.pid)
 
     def __enter__(self) -> Self:
@@ -118,57 +117,54 @@ class Process:
     def __exit__(self, *exc: object) -> None:
         self.stop()
 
-    def start(self, *, beside: bool = False) -> None:
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115  # it lives as long as the process
+    def start(self, *, on_load_core: bool = False) -> None:
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115  # closed in stop()
         command = self._command
         if profile_directory is not None and self._python:
             profile_directory.mkdir(parents=True, exist_ok=True)
             out = str(profile_directory / f"{self.name}.txt")
             command = (sys.executable, "-m", "benchmarks.harness.sampler", out, *command)
-        with contextlib.nullcontext() if beside else machine.on_server_core():
+        with contextlib.nullcontext() if on_load_core else machine.on_server_core():
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=self._log,
                 stderr=self._log,
                 env=self._environment,
-                start_new_session=True,  # Ctrl-C must reach only the benchmark, which stops it in order
+                start_new_session=True,  # Ctrl-C reaches only the benchmark, which then stops its children
             )
 
     def wait_ready(self, interval: float = 0.01) -> None:
-        """Wait until it answers.
-
-        Args:
-            interval: seconds between tries.
+        """Poll the readiness endpoint every ``interval`` seconds until it returns 200.
 
         Raises:
-            RuntimeError: it ended or took too long; the text has its last output.
+            RuntimeError: The process exited or timed out. The message includes its most recent output.
         """
         if not self._ready:
             return
         deadline = time.monotonic() + self.start_timeout
-        while not answers(self.port, self._ready):
+        while not responds_ok(self.port, self._ready):
             assert self._process is not None
             if self._process.poll() is not None:
                 raise RuntimeError(
-                    f"{self.name} ended with status {self._process.returncode}: {self._words()}"
+                    f"{self.name} exited with status {self._process.returncode}: {self._read_log_tail()}"
                 )
             if time.monotonic() > deadline:
                 raise RuntimeError(
-                    f"{self.name} does not answer after {self.start_timeout:g} s: {self._words()}"
+                    f"{self.name} is not ready after {self.start_timeout:g} s: {self._read_log_tail()}"
                 )
             time.sleep(interval)
 
-    def profile_from_here(self) -> None:
-        """Make its profile, if there is one, ignore everything so far. Only the first call counts."""
+    def reset_profile(self) -> None:
+        """Discard the samples collected so far, if profiling is enabled. Later calls have no effect."""
         if profile_directory is not None and self._python and not self._profiled:
             self._profiled = True
             os.kill(self.pid, signal.SIGUSR2)
 
     def wait(self) -> int:
-        """Wait until it ends by itself, and return its status."""
+        """Wait for the process to exit, and return its exit status."""
         assert self._process is not None
-        return self._process.wait()  # with a timeout, Popen would only poll
+        return self._process.wait()  # a timeout would make Popen poll, which skews timings
 
     def stop(self) -> None:
         if (process := self._process) is not None:
@@ -184,7 +180,7 @@ class Process:
             self._log.close()
             self._log = None
 
-    def _words(self) -> str:
+    def _read_log_tail(self) -> str:
         assert self._log is not None
         self._log.seek(0)
         return self._log.read().decode(errors="replace").strip()[-2000:]
@@ -194,10 +190,10 @@ class Registry(Process):
     """A registry on free ports, with its own data directory.
 
     Args:
-        environment: settings other than the defaults.
+        environment: Settings that override the defaults.
         command: The command that runs the registry. Defaults to :mod:`benchmarks.harness.lean_program`.
-        session_port: for sessions and other replicas; 0: a free one.
-        name: for errors and profiles.
+        session_port: The port for sessions and replication. Defaults to a free port.
+        name: The name to use in error messages and profiles.
     """
 
     def __init__(
@@ -223,32 +219,32 @@ class Registry(Process):
                 "ROLLBOOK_GRPC_PORT": "0",
                 "ROLLBOOK_LOG_LEVEL": "warning",
                 "ROLLBOOK_AUTH": "none",
-                "PYTHONMALLOC": "malloc",  # as in its image
+                "PYTHONMALLOC": "malloc",  # set by the image
                 **(environment or {}),
             },
         )
 
-    def end(self) -> None:
-        """Stop it and keep its data, so that it can be started again."""
+    def stop_and_keep_data(self) -> None:
+        """Stop the registry so that it can be restarted with the same data."""
         super().stop()
 
-    def forget(self) -> None:
-        """Delete its data while it does not run."""
+    def delete_data(self) -> None:
+        """Empty the data directory. The registry must be stopped."""
         for path in Path(self._directory.name).iterdir():
             path.unlink()
 
     def stop(self) -> None:
-        """Stop it and delete its data."""
+        """Stop the registry and delete its data."""
         super().stop()
         self._directory.cleanup()
 
 
 class Sidecar(Process):
-    """A sidecar for lookups on a free port; see :mod:`benchmarks.harness.lean_program`.
+    """A sidecar that serves lookups on a free port. See :mod:`benchmarks.harness.lean_program`.
 
     Args:
-        session_port: the registry's.
-        environment: settings other than the defaults.
+        session_port: The registry's session port.
+        environment: Settings that override the defaults.
     """
 
     def __init__(self, session_port: int, environment: Mapping[str, str] | None = None) -> None:
@@ -269,12 +265,12 @@ class Sidecar(Process):
         )
 
 
-class Bare(Process):
-    """The limit; see :mod:`benchmarks.baselines.http_server`.
+class BaselineServer(Process):
+    """The baseline server. See :mod:`benchmarks.baselines.http_server`.
 
     Args:
-        follow: the port of another one whose broadcasts it forwards; 0 for none.
-        bodies: its responses under ``/services/...``, by the kind of request.
+        follow: The port of another baseline server whose broadcasts to relay, if any.
+        bodies: The response size in bytes for each kind of request.
     """
 
     def __init__(self, *, follow: int = 0, **bodies: int) -> None:

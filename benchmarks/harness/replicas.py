@@ -1,4 +1,4 @@
-"""Replicas of a registry as processes, all on the server's core."""
+"""Runs several registry replicas, which share the server's core."""
 
 from __future__ import annotations
 
@@ -18,26 +18,25 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 COUNT: Final = 3
-AT_ONCE: Final = 5000
-"""Instances registered at one replica before the next one's turn."""
+BATCH_SIZE: Final = 5000
+"""The number of instances to register with one replica before moving on to the next."""
 
-PATIENCE: Final = 180.0
+TIMEOUT: Final = 180.0
 _SENT = re.compile(r'rollbook_cluster_sent_bytes_total\{message="(\w+)"\} (\S+)')
 
 
 def instances(replica: Registry) -> int:
-    """Return a replica's number of instances."""
     listed = json.loads(get(replica.port, "/namespaces"))["namespaces"]
     return sum(int(namespace["instances"]) for namespace in listed)
 
 
 class Replicas:
-    """Some replicas, which end with the ``with`` block.
+    """Registry replicas that run for the duration of a ``with`` block.
 
     Args:
-        environment: settings of all of them.
-        count: their number.
-        started: how many start with the block.
+        environment: Settings for every replica.
+        count: The number of replicas.
+        started: The number of replicas to start when the block is entered.
     """
 
     def __init__(
@@ -79,33 +78,31 @@ class Replicas:
         self._stack.close()
 
     async def fill(self, numbers: range) -> None:
-        """Register instances at all replicas in turns, and wait until each replica has all of them."""
-        for first in range(numbers.start, numbers.stop, AT_ONCE):
-            some = range(first, min(first + AT_ONCE, numbers.stop))
-            await sample_instances.register(self.all[first // AT_ONCE % len(self.all)].port, some)
-        async with asyncio.timeout(PATIENCE):
+        """Spread registrations across the replicas, and wait until they are fully replicated."""
+        for first in range(numbers.start, numbers.stop, BATCH_SIZE):
+            some = range(first, min(first + BATCH_SIZE, numbers.stop))
+            await sample_instances.register(self.all[first // BATCH_SIZE % len(self.all)].port, some)
+        async with asyncio.timeout(TIMEOUT):
             while any(instances(replica) != numbers.stop for replica in self.all):
                 await asyncio.sleep(0.1)
 
     def sent(self) -> dict[str, int]:
-        """Return the bytes that the running replicas have sent each other since their start, by kind of
-        message.
-        """
+        """Return the total bytes that the running replicas have sent each other, by message type."""
         total: dict[str, int] = {}
         for replica in self.all:
-            if replica.runs:
+            if replica.is_running:
                 for kind, count in _SENT.findall(get(replica.port, "/metrics").decode()):
                     total[kind] = total.get(kind, 0) + int(float(count))
         return total
 
     @property
     def cpu_seconds(self) -> float | None:
-        """The processor time of all replicas; ``None`` where it is unavailable."""
-        used = [replica.cpu_seconds for replica in self.all if replica.runs]
+        """The total CPU time of the running replicas, or ``None`` if it is unavailable."""
+        used = [replica.cpu_seconds for replica in self.all if replica.is_running]
         return None if None in used else sum(filter(None, used))
 
-    def profile_from_here(self) -> None:
-        """Make their profiles, if there are any, ignore everything so far."""
+    def reset_profile(self) -> None:
+        """Discard the samples collected so far, if profiling is enabled."""
         for replica in self.all:
-            if replica.runs:
-                replica.profile_from_here()
+            if replica.is_running:
+                replica.reset_profile()

@@ -1,4 +1,4 @@
-"""Results of a benchmark: figures and their limits, as a table and as JSON."""
+"""Formats benchmark results and their baselines as text tables and as JSON."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True)
 class Spread:
-    """Several measurements of one figure."""
+    """Repeated measurements of one quantity."""
 
     values: tuple[float, ...]
 
@@ -39,12 +39,12 @@ class Spread:
 
 
 def spread(values: Sequence[float]) -> Spread | None:
-    """Return a spread, or ``None`` without values."""
+    """Return a `Spread`, or ``None`` if there are no values."""
     return Spread(tuple(values)) if values else None
 
 
 def number(value: float) -> str:
-    """Format a figure with at least three significant digits."""
+    """Format a number for display, with fewer decimals for larger values."""
     if abs(value) >= 100:
         return f"{value:,.0f}"
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
@@ -52,14 +52,14 @@ def number(value: float) -> str:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Row:
-    """One figure.
+    """One measured quantity.
 
     Attributes:
-        name: what was measured.
-        unit: of both figures.
-        ours: Rollbook's.
-        limit: a lower bound for anything built in the same way, measured in the same run.
-        more: this benchmark's additional columns.
+        name: What was measured.
+        unit: The unit of both results.
+        ours: Rollbook's result.
+        limit: The baseline's result from the same run.
+        more: Additional columns that are specific to the benchmark.
     """
 
     name: str
@@ -69,14 +69,14 @@ class Row:
     more: dict[str, Spread | None] = dataclasses.field(default_factory=dict)
 
     def times(self, factor: float, name: str) -> Row:
-        """Return our figure in a smaller unit, for which the limit has no meaning."""
+        """Return a row with Rollbook's result multiplied by ``factor``, and without a baseline."""
         return Row(
             name=name, unit=self.unit, ours=Spread(tuple(v * factor for v in self.ours.values)), limit=None
         )
 
     @property
     def ratio(self) -> Spread | None:
-        """The ratio of ours to the limit, round by round if they were measured in turns."""
+        """The ratio of Rollbook's result to the baseline, per round if the rounds can be paired."""
         if self.limit is None or not self.limit.median:
             return None
         if len(self.ours.values) == len(self.limit.values) > 1:
@@ -85,19 +85,19 @@ class Row:
 
 
 def once(name: str, unit: str, ours: float, limit: float | None = None) -> Row:
-    """Return a row with single measurements."""
+    """Return a row for a quantity that was measured only once."""
     return Row(name=name, unit=unit, ours=Spread((ours,)), limit=None if limit is None else Spread((limit,)))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Result:
-    """A benchmark's result.
+    """The result of a benchmark.
 
     Attributes:
-        rows: the figures.
-        limit: a description of the limit.
-        notes: required to understand the figures.
-        steady: whether a busy machine gives the same figures.
+        rows: The measurements.
+        limit: A description of the baseline.
+        notes: Context that is needed to interpret the measurements.
+        steady: Whether the measurements are unaffected by other load on the machine.
     """
 
     rows: list[Row]
@@ -107,12 +107,12 @@ class Result:
 
 
 def is_busy(result: Result, others: float | None) -> bool:
-    """Return whether other processes made the figures unreliable."""
+    """Return whether other processes used enough CPU to make the result unreliable."""
     return not result.steady and others is not None and others > machine.BUSY
 
 
 def table(name: str, result: Result, others: float | None) -> str:
-    """Return it as a text table."""
+    """Format a result as a text table."""
     more = list(dict.fromkeys(column for row in result.rows for column in row.more))
     lines = [["", "unit", "Rollbook", "limit", "x limit", *more]]
     for row in result.rows:
@@ -129,15 +129,21 @@ def table(name: str, result: Result, others: float | None) -> str:
     text.append(f"limit: {result.limit}")
     text.extend(f"note: {note}" for note in result.notes)
     if others is not None:
-        busy = ": only the ratios mean something" if is_busy(result, others) else ""
-        text.append(f"others used {others:.2f} cores meanwhile{busy}")
+        busy = ": only the ratios are reliable" if is_busy(result, others) else ""
+        text.append(f"other processes used {others:.2f} cores{busy}")
     return "\n".join(text)
 
 
 def save(
-    path: Path, name: str, result: Result, *, watch: machine.Watch, others: float | None, options: object
+    path: Path,
+    name: str,
+    result: Result,
+    *,
+    watch: machine.BackgroundLoad,
+    others: float | None,
+    options: object,
 ) -> None:
-    """Write it as JSON."""
+    """Write a result to a JSON file."""
     rows = [
         {
             "name": row.name,

@@ -1,4 +1,4 @@
-"""The instances that benchmarks register, and requests about them."""
+"""Sample instances for benchmarks, and the HTTP requests that register and renew them."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final
 from benchmarks.clients.http_load import HttpLoad, request
 from rollbook import Entry
 
-LONG: Final = {"ROLLBOOK_UNHEALTHY_AFTER": "10m", "ROLLBOOK_REMOVE_AFTER": "10m"}
-"""Instances send no heartbeats during the limit's rounds, so the timeouts must be long."""
+LONG_TIMEOUTS: Final = {"ROLLBOOK_UNHEALTHY_AFTER": "10m", "ROLLBOOK_REMOVE_AFTER": "10m"}
+"""Keeps instances from expiring while the baseline is measured and no heartbeats are sent."""
 
 PORT: Final = 8080
 PER_SERVICE: Final = 10
@@ -21,26 +21,26 @@ def address(number: int) -> str:
 
 
 def service(number: int) -> str:
-    """Return the service of the n-th instance. Each has ten instances."""
+    """Return the service of the nth instance. Each service has ten instances."""
     return f"orders-{number // PER_SERVICE}"
 
 
 def entry(number: int, service: str) -> Entry:
-    """Return the n-th instance for a session."""
+    """Return the nth instance as an entry that a session can register."""
     return Entry(
         service=service, ip=address(number), port=PORT, instance_id=f"{service}-{number}", metadata=METADATA
     )
 
 
 def registration(number: int, service: str = "") -> bytes:
-    """Return the request that registers the n-th instance, by default ten to a service."""
+    """Return a registration request for the nth instance. By default, each service gets ten instances."""
     name = service or f"orders-{number // PER_SERVICE}"
     body = {"ip": address(number), "port": PORT, "instance_id": f"{name}-{number}", "metadata": METADATA}
     return request("POST", f"/services/{name}/instances", json.dumps(body).encode())
 
 
 def heartbeat(number: int) -> bytes:
-    """Return the request of a light heartbeat for the n-th instance, ten to a service."""
+    """Return a heartbeat request without a body for the nth instance."""
     key = f"{address(number)}:{PORT}:DEFAULT"
     return request("PUT", f"/services/orders-{number // PER_SERVICE}/instances/{key}/beat?term=1")
 

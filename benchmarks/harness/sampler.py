@@ -1,9 +1,9 @@
-"""A sampling profiler, which runs as ``python -m benchmarks.harness.sampler OUT PROGRAM ARGUMENT...``.
+"""A sampling profiler. Run it as ``python -m benchmarks.harness.sampler OUT PROGRAM ARGUMENT...``.
 
-It records the main thread's position for every millisecond of processor time, or as often as the system's
-timer allows. At the end it writes each function's share of the samples to OUT, alone and with its callees,
-and the most frequent lines. Time in C code counts for the calling line. SIGUSR2 clears the counts. PROGRAM is
-a console script, or ``python -m MODULE``.
+PROGRAM is a console script or ``python -m MODULE``. The profiler samples the main thread's stack once per
+millisecond of CPU time, or as often as the system timer allows. On exit, it writes each function's self time
+and cumulative time to OUT, followed by the hottest lines. Time in C code is attributed to the calling line.
+SIGUSR2 discards the samples collected so far.
 """
 
 from __future__ import annotations
@@ -21,12 +21,11 @@ if TYPE_CHECKING:
     from types import CodeType, FrameType
 
 INTERVAL: Final = 0.001
-MOST: Final = 45
-"""Lines in each table."""
+MAX_TABLE_ROWS: Final = 45
 
 
 class Sampler:
-    """Counts the main thread's positions."""
+    """Samples the main thread's stack."""
 
     def __init__(self) -> None:
         self.samples = 0
@@ -36,10 +35,10 @@ class Sampler:
 
     def start(self) -> None:
         signal.signal(signal.SIGPROF, self._sample)
-        signal.signal(signal.SIGUSR2, lambda *_: self.forget())
+        signal.signal(signal.SIGUSR2, lambda *_: self.reset())
         signal.setitimer(signal.ITIMER_PROF, INTERVAL, INTERVAL)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         self.samples = 0
         for counter in (self._own, self._with_callees, self._lines):
             counter.clear()
@@ -61,17 +60,19 @@ class Sampler:
 
     def report(self) -> str:
         total = self.samples
-        text = [f"{self.samples} samples", "", "  with all it calls     by itself"]
+        text = [f"{self.samples} samples", "", "        cumulative          self"]
         called = (
             (c, n) for c, n in self._with_callees.most_common() if n < total
-        )  # leave out the frames that run the program
-        for code, count in itertools.islice(called, MOST):
+        )  # omit the outer frames, which appear in every sample
+        for code, count in itertools.islice(called, MAX_TABLE_ROWS):
             own = self._own[code]
             text.append(f"{count / total:18.1%} {own / total:13.1%}   {_place(code)}")
-        text += ["", "  by itself"]
-        text += [f"{count / total:10.1%}   {_place(code)}" for code, count in self._own.most_common(MOST)]
+        text += ["", "  self"]
+        text += [
+            f"{count / total:10.1%}   {_place(code)}" for code, count in self._own.most_common(MAX_TABLE_ROWS)
+        ]
         text += ["", "  lines"]
-        for (code, line), count in self._lines.most_common(MOST):
+        for (code, line), count in self._lines.most_common(MAX_TABLE_ROWS):
             text.append(f"{count / total:10.1%}   {_file(code)}:{line} {code.co_qualname}")
         return "\n".join(text) + "\n"
 

@@ -1,7 +1,8 @@
-"""``python -m benchmarks.harness.stolen_time CORE``: prints when a core ran no process of this machine.
+"""Detects the periods in which the hypervisor took a core away from this virtual machine.
 
-The watcher runs before all other processes and sleeps nearly always. If it wakes late, the host of a virtual
-machine had given the core to another one. For runs with real-time priority (``chrt --rr 1``).
+``python -m benchmarks.harness.stolen_time CORE`` runs a high-priority watcher that sleeps in short intervals.
+A late wakeup means that the host gave the core to another guest. This works only if the benchmark runs with
+real-time priority (``chrt --rr 1``).
 """
 
 from __future__ import annotations
@@ -23,26 +24,27 @@ if TYPE_CHECKING:
 
 SLEEP: Final = 0.0005
 LATE: Final = 0.00025
-"""Seconds. Shorter absences are not detected."""
+"""The shortest wakeup delay, in seconds, that is reported as stolen time."""
 
 Span = tuple[float, float]
-"""Start and end by ``time.perf_counter()``, which is the same for all processes."""
+"""Start and end times from ``time.perf_counter()``, which is comparable across processes."""
 
 
 @contextlib.contextmanager
-def noted() -> Iterator[list[Span]]:
-    """Yield a list that has the core's absences after the block. It stays empty in runs without real-time
-    priority.
+def record() -> Iterator[list[Span]]:
+    """Yield a list that is filled with the periods of stolen time when the block exits.
+
+    Without real-time priority, the list stays empty.
     """
     found: list[Span] = []
     watches = []
     try:
-        for core in set(machine.CORES or ()) if machine.before_others() else ():
+        for core in set(machine.CORES or ()) if machine.has_realtime_priority() else ():
             command = (sys.executable, "-m", "benchmarks.harness.stolen_time", str(core))
             watches.append(subprocess.Popen(command, stdout=subprocess.PIPE))
         for watch in watches:
             assert watch.stdout is not None
-            watch.stdout.readline()  # it has started
+            watch.stdout.readline()  # wait for the watcher to start
         yield found
     finally:
         for watch in watches:
@@ -51,7 +53,7 @@ def noted() -> Iterator[list[Span]]:
 
 
 def without(away: list[Span], spans: list[Span]) -> list[Span]:
-    """Return the spans that overlap with no absence of the core."""
+    """Return the spans that do not overlap any period of stolen time."""
     apart: list[Span] = []
     for began, ended in sorted(away):
         if apart and began <= apart[-1][1]:

@@ -1,6 +1,6 @@
-"""What the bridge adds to a change, and what it needs to synchronize a catalog with a second Rollbook.
+"""The latency that the bridge adds, and the cost of synchronizing a catalog with a second Rollbook.
 
-Half of the instances start on each side. Every service has instances on both sides, so each of them needs a
+Half of the instances start on each side. Every service has instances on both sides, so each service needs a
 subscription, an import, and an export.
 """
 
@@ -105,7 +105,7 @@ async def _measure_catalog(services: int, options: Options, *, with_changes: boo
             *(f"--registry=127.0.0.1:{local.session_port}", f"--registry-http-port={local.port}"),
             *(f"--remote=127.0.0.1:{remote.port}", f"--remote-grpc-port={grpc_port}"),
             name="bridge",
-            environment={"PYTHONMALLOC": "malloc"},  # as in its image
+            environment={"PYTHONMALLOC": "malloc"},  # set by the image
             port=port,
             ready="/readyz",
         )

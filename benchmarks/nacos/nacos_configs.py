@@ -1,7 +1,8 @@
-"""Nacos' configurations over gRPC: the time from a publish until all listeners have the text.
+"""The time from publishing a configuration until all Nacos gRPC listeners have its content.
 
-As official clients do, a listener acknowledges the push, says which text it has, and asks for the new one. So
-a change takes three round trips after the publish. The limit makes as many, with as many bytes.
+Like the official clients, each listener acknowledges the push, reports the MD5 of its current content, and
+fetches the new content. A change therefore takes three round trips after the publish. The baseline makes the
+same number of round trips with payloads of the same size.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.nacos.nacos_grpc import (
-    AT_ONCE,
-    PATIENCE,
-    BareGrpc,
+    CONNECT_BATCH_SIZE,
+    TIMEOUT,
+    BaselineGrpcServer,
     GrpcRegistry,
     connect_client,
     encode_request,
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
 
 SIZES: Final = ((1, 300), (100, 30))
-"""Listeners, and changes of each side in all rounds."""
+"""Pairs of the number of listeners and the total number of changes per side."""
 
 WARM_UP: Final = 10
 
@@ -38,7 +39,7 @@ _CONFIG: Final = {"dataId": "app.yaml", "group": "DEFAULT_GROUP", "tenant": ""}
 
 
 class Listener:
-    """A connection that follows a configuration."""
+    """A connection that listens for changes to a configuration."""
 
     def __init__(self) -> None:
         self.client: GrpcClient
@@ -52,7 +53,7 @@ class Listener:
         return encode_request("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
 
     async def follow_change(self, number: int) -> float:
-        """Wait for a change, and return the time at which its text is there."""
+        """Wait for a change, and return the time at which the new content arrived."""
         push = json.loads(payload.decode_payload(await self.client.read()).body)
         self.client.write(
             encode_request("ConfigChangeNotifyResponse", requestId=push["requestId"], resultCode=200)
@@ -68,8 +69,8 @@ class Listener:
         return arrived
 
 
-class BareListener(Listener):
-    """The same for the limit."""
+class BaselineListener(Listener):
+    """A listener that makes the same round trips to the baseline server."""
 
     async def begin(self, port: int) -> None:
         self.client = await connect_client(port)
@@ -95,19 +96,19 @@ class _Side:
 
     async def connect(self, count: int) -> None:
         self._publisher = await connect_client(self._port)
-        for first in range(0, count, AT_ONCE):
-            some = [self._kind() for _ in range(min(AT_ONCE, count - first))]
+        for first in range(0, count, CONNECT_BATCH_SIZE):
+            some = [self._kind() for _ in range(min(CONNECT_BATCH_SIZE, count - first))]
             await asyncio.gather(*(listener.begin(self._port) for listener in some))
             self._listeners += some
 
     async def change(self, number: int) -> list[float]:
-        """Publish a text, and return its time to each listener in milliseconds."""
+        """Publish new content, and return each listener's latency in milliseconds."""
         data = b"change"
         if self._kind is Listener:
             text = make_text(number).decode()
             data = encode_request("ConfigPublishRequest", content=text, **_CONFIG)
         began = time.perf_counter()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             following = [asyncio.create_task(one.follow_change(number)) for one in self._listeners]
             await self._publisher.request(data)
             return [(arrived - began) * 1000 for arrived in await asyncio.gather(*following)]
@@ -118,8 +119,8 @@ class _Side:
 
 
 async def _measure(listeners: int, changes: int, options: Options) -> list[Row]:
-    with GrpcRegistry() as registry, BareGrpc(TEXT_BYTES) as bare:
-        sides = (_Side(registry.grpc_port, Listener), _Side(bare.grpc_port, BareListener))
+    with GrpcRegistry() as registry, BaselineGrpcServer(TEXT_BYTES) as bare:
+        sides = (_Side(registry.grpc_port, Listener), _Side(bare.grpc_port, BaselineListener))
         for side in sides:
             await side.connect(listeners)
         number = 0
@@ -127,7 +128,7 @@ async def _measure(listeners: int, changes: int, options: Options) -> list[Row]:
             number += 1
             for side in sides:
                 await side.change(number)
-        registry.profile_from_here()
+        registry.reset_profile()
         for _ in range(options.rounds):
             for side in sides:
                 side.latencies.append([])

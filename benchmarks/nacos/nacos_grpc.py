@@ -1,8 +1,8 @@
-"""Nacos' gRPC: the time from a registration until subscribers have the list, and the cost of a connection.
+"""Push latency and memory per connection for the Nacos gRPC API.
 
-Publisher and subscribers are connections of this process, each with its own HTTP/2 connection, like SDKs.
-Subscribers acknowledge each push. One change is pending at a time. The limit sends as many bytes
-to as many streams on request, and reads as many acknowledgements.
+The publisher and the subscribers run in this process, each with its own HTTP/2 connection. Only one change is
+in flight at a time, and subscribers acknowledge every push. The baseline broadcasts a payload of the same
+size to the same number of streams and reads their acknowledgments.
 """
 
 from __future__ import annotations
@@ -28,19 +28,18 @@ if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
 
 SERVICE: Final = "orders"
-PATIENCE: Final = 120.0
+TIMEOUT: Final = 120.0
 WARM_UP: Final = 5
 SIZES: Final = ((1, 300), (100, 150), (1000, 30))
-"""Subscribers, and changes of each side in all rounds."""
+"""Pairs of the number of subscribers and the total number of changes per side."""
 
-AT_ONCE: Final = 50
-"""Connections opened at the same time."""
+CONNECT_BATCH_SIZE: Final = 50
 
-STANDING: Final = 10
-"""Instances of the service, which make a list of about 4 KB."""
+SERVICE_SIZE: Final = 10
+"""The size of the service, which results in an instance list of about 4 KB."""
 
-SETTLE: Final = 1.0
-"""Seconds until memory is measured."""
+SETTLE_SECONDS: Final = 1.0
+"""The delay before memory is measured."""
 
 
 def encode_request(kind: str, **body: Any) -> bytes:
@@ -53,8 +52,8 @@ _SETUP: Final = encode_request(
     tenant="public",
     labels={"source": "sdk", "module": "naming"},
 )
-_OF_SERVICE: Final = {"namespace": "public", "serviceName": SERVICE, "groupName": "DEFAULT_GROUP"}
-_SUBSCRIBE: Final = encode_request("SubscribeServiceRequest", subscribe=True, clusters="", **_OF_SERVICE)
+_SERVICE_FIELDS: Final = {"namespace": "public", "serviceName": SERVICE, "groupName": "DEFAULT_GROUP"}
+_SUBSCRIBE: Final = encode_request("SubscribeServiceRequest", subscribe=True, clusters="", **_SERVICE_FIELDS)
 
 
 def _instances(number: int) -> bytes:
@@ -64,30 +63,30 @@ def _instances(number: int) -> bytes:
             "port": sample_instances.PORT,
             "metadata": {**sample_instances.METADATA, "change": str(number)},
         }
-        for n in range(STANDING)
+        for n in range(SERVICE_SIZE)
     ]
     return encode_request(
-        "BatchInstanceRequest", type="batchRegisterInstance", instances=instances, **_OF_SERVICE
+        "BatchInstanceRequest", type="batchRegisterInstance", instances=instances, **_SERVICE_FIELDS
     )
 
 
 async def connect_client(
     port: int, *requests: bytes, on_message: Callable[[GrpcClient, bytes], object] | None = None
 ) -> GrpcClient:
-    """Set a connection up, and send requests."""
+    """Open a connection, send the setup message, and then send the given requests."""
     client = await GrpcClient.connect(port)
     if on_message is not None:
         client.on_message = functools.partial(on_message, client)
     client.write(_SETUP)
     for data in requests:
-        # The setup may still be pending. SDKs retry as well.
+        # Like the Nacos SDKs, retry until the server has processed the setup message.
         while b"unregistered" in await client.request(data):
             await asyncio.sleep(0.01)
     return client
 
 
 class Push:
-    """A publisher and its subscribers, with the time that changes take between them."""
+    """Measures the latency of changes from a publisher to its subscribers."""
 
     def __init__(self, port: int, *, ours: bool) -> None:
         self._port = port
@@ -101,11 +100,11 @@ class Push:
 
     async def connect(self, subscribers: int) -> None:
         """Open all connections, and subscribe."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             self._publisher = await connect_client(self._port, *([_instances(0)] if self._ours else []))
             requests = [_SUBSCRIBE] if self._ours else []
-            for first in range(0, subscribers, AT_ONCE):
-                count = min(AT_ONCE, subscribers - first)
+            for first in range(0, subscribers, CONNECT_BATCH_SIZE):
+                count = min(CONNECT_BATCH_SIZE, subscribers - first)
                 self._subscribers += await asyncio.gather(
                     *(
                         connect_client(self._port, *requests, on_message=self._receive_push)
@@ -131,16 +130,16 @@ class Push:
         client.write(self._ack)
 
     async def change(self, number: int) -> list[float]:
-        """Make a change, and return its time to each subscriber in milliseconds."""
+        """Make a change, and return each subscriber's latency in milliseconds."""
         self._arrivals = []
         self._all.clear()
         data = _instances(number) if self._ours else b"change"
         began = time.perf_counter()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self._publisher.request(data)
             await self._all.wait()
         found = [(arrival - began) * 1000 for arrival in self._arrivals]
-        # The acknowledgements are on their way. The next change must not be merged with this one.
+        # Let the server read the acknowledgments, so that it does not coalesce this change with the next.
         await asyncio.sleep(0.02 + len(self._subscribers) / 5000)
         return found
 
@@ -157,12 +156,12 @@ class Push:
 class GrpcRegistry(Registry):
     def __init__(self) -> None:
         self.grpc_port = free_port()
-        # Clients are silent during the limit's rounds.
+        # Keep idle clients connected while the baseline is measured.
         settings = {"ROLLBOOK_GRPC_PORT": str(self.grpc_port), "ROLLBOOK_NACOS_DETECT_AFTER": "10m"}
-        super().__init__({**sample_instances.LONG, **settings})
+        super().__init__({**sample_instances.LONG_TIMEOUTS, **settings})
 
 
-class BareGrpc(Process):
+class BaselineGrpcServer(Process):
     def __init__(self, size: int) -> None:
         super().__init__(
             sys.executable,
@@ -186,13 +185,13 @@ async def _size() -> int:
 
 
 async def _latencies(subscribers: int, changes: int, size: int, options: Options) -> list[Row]:
-    with GrpcRegistry() as registry, BareGrpc(size) as bare:
+    with GrpcRegistry() as registry, BaselineGrpcServer(size) as bare:
         sides = (Push(registry.grpc_port, ours=True), Push(bare.grpc_port, ours=False))
         memory: list[float] = []
         for side, process in zip(sides, (registry, bare), strict=True):
             before = machine.resident_mib(process.pid)
             await side.connect(subscribers)
-            await asyncio.sleep(SETTLE)
+            await asyncio.sleep(SETTLE_SECONDS)
             memory.append((machine.resident_mib(process.pid) - before) * 1024 / subscribers)
         number = 0
         found = [(list[list[float]](), list[list[float]]()) for _ in sides]
@@ -200,8 +199,8 @@ async def _latencies(subscribers: int, changes: int, size: int, options: Options
             number += 1
             for side in sides:
                 await side.change(number)
-        registry.profile_from_here()
-        bare.profile_from_here()
+        registry.reset_profile()
+        bare.reset_profile()
         for _ in range(options.rounds):
             for side, (any_, slowest) in zip(sides, found, strict=True):
                 any_.append([])
@@ -214,13 +213,13 @@ async def _latencies(subscribers: int, changes: int, size: int, options: Options
         for side in sides:
             side.close()
     rows = [
-        _row(f"{_counted(subscribers, 'subscriber')}, {what}: {name}", share, [f[n] for f in found])
+        _row(f"{_pluralize(subscribers, 'subscriber')}, {what}: {name}", share, [f[n] for f in found])
         for n, what in enumerate(("any of them", "the last"))
         for name, share in (("p50", 0.5), ("p99", 0.99))
     ]
     rows.append(
         Row(
-            name=f"{_counted(subscribers, 'connection')} with a subscription: each",
+            name=f"{_pluralize(subscribers, 'connection')} with a subscription: each",
             unit="KiB",
             ours=Spread((memory[0],)),
             limit=Spread((memory[1],)),
@@ -229,7 +228,7 @@ async def _latencies(subscribers: int, changes: int, size: int, options: Options
     return rows
 
 
-def _counted(count: int, what: str) -> str:
+def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {what}" + ("s" if count > 1 else "")
 
 
@@ -247,7 +246,7 @@ async def run(options: Options) -> Result:
         rows=rows,
         limit="a bare grpc.aio server that sends as many bytes to as many streams and reads the answers",
         notes=[
-            f"a push has {size} bytes: a list of {STANDING}",
+            f"a push has {size} bytes: a list of {SERVICE_SIZE}",
             "one process reads all streams one after the other: a good part of each figure is its own",
         ],
     )

@@ -1,5 +1,6 @@
-"""Nacos over HTTP: heartbeats, lists and registrations, as Nacos' 1.x Java client sends them (1.4.8,
-captured).
+"""The throughput of heartbeats, lookups, and registrations in the Nacos HTTP API.
+
+The requests are modeled on captured traffic from version 1.4.8 of the Nacos Java client.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from urllib.parse import urlencode
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result
 
 if TYPE_CHECKING:
@@ -26,11 +27,11 @@ METADATA: Final = '{"preserved.register.source":"SPRING_CLOUD","version":"1.4.2"
 UDP_PORT: Final = 50_000
 
 _PREPARED: Final = 20_000
-"""Requests encoded beforehand. Each has its own number, like the client's."""
+"""The number of pre-encoded requests. Each has a unique request ID, as with the real client."""
 
 
 def request(method: str, path: str, parameters: dict[str, object]) -> bytes:
-    """Return the request in the client's format."""
+    """Encode a request as the Java client does."""
     lines = [
         f"{method} /nacos/v1/ns{path}?{urlencode(parameters)} HTTP/1.1",
         "Content-Type: application/x-www-form-urlencoded",
@@ -53,7 +54,7 @@ _numbers: Final = itertools.count(1)
 
 
 def registration(number: int, service: str = "") -> bytes:
-    """Return the request that registers the n-th instance, by default ten to a service."""
+    """Return a registration request for the nth instance. By default, each service gets ten instances."""
     return request(
         "POST",
         "/instance",
@@ -75,7 +76,7 @@ def registration(number: int, service: str = "") -> bytes:
 
 
 def heartbeat(number: int) -> bytes:
-    """Return the request of a light heartbeat for the n-th instance."""
+    """Return a light heartbeat request for the nth instance."""
     return request(
         "PUT",
         "/instance/beat",
@@ -91,7 +92,7 @@ def heartbeat(number: int) -> bytes:
 
 
 def poll(service: str) -> bytes:
-    """Return the request for a list by a client without a UDP port."""
+    """Return a lookup request that does not subscribe to UDP pushes."""
     return request(
         "GET",
         "/instance/list",
@@ -108,7 +109,7 @@ def poll(service: str) -> bytes:
 
 
 async def run(options: Options) -> Result:
-    with Registry(sample_instances.LONG) as registry:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry:
         ours = (registration(n) for n in range(INSTANCES))
         await HttpLoad(registry.port, ours).until(INSTANCES)
         rows = [
@@ -123,7 +124,7 @@ async def run(options: Options) -> Result:
             polls = [poll(service) for _ in range(_PREPARED)]
             name = f"list of {size} ({len(answer):,} bytes)"
             rows.append(await _row(name, registry, polls, len(answer), options))
-        # Each request registers a new instance, in all rounds together.
+        # All rounds share the generator, so every request registers a new instance.
         fresh = (registration(n) for n in itertools.count(1_000_000))
         rows.append(await _compared("registrations", registry, fresh, fresh, 2, options))
     return Result(
@@ -151,7 +152,7 @@ async def _compared(
     size: int,
     options: Options,
 ) -> Row:
-    with Bare(nacos=size) as bare:
+    with BaselineServer(nacos=size) as bare:
         return await compare(
             name,
             Side(registry, lambda: HttpLoad(registry.port, ours)),

@@ -1,8 +1,8 @@
-"""UDP pushes to Nacos' 1.x clients: the time from a registration until subscribers have the list.
+"""The time from a registration until Nacos 1.x subscribers receive the UDP push.
 
-Each subscriber has its own socket, requests the list once, and acknowledges each datagram like the Java
-client. One change is pending at a time. The limit is a process that only sends as many datagrams of the same
-bytes to the same sockets.
+Each subscriber has its own socket, looks up the service once, and acknowledges every datagram, as the Java
+client does. Only one change is in flight at a time. The baseline is a process that just sends the same
+datagram to each subscriber.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ INSTANCES: Final = 10
 CHANGES: Final = 20
 WARM_UP: Final = 3
 SERVICE: Final = "orders"
-PATIENCE: Final = 60.0
+TIMEOUT: Final = 60.0
 TARGET: Final = 0.1
-"""Seconds within which the last subscriber must have a change."""
+"""The target latency for the slowest subscriber, in seconds."""
 
-_ROOM: Final = {"ROLLBOOK_UDP_RETRY": "10", "ROLLBOOK_UDP_TIME_TO_LIVE": "10m"}
+_SETTINGS: Final = {"ROLLBOOK_UDP_RETRY": "10", "ROLLBOOK_UDP_TIME_TO_LIVE": "10m"}
 
 
 class Subscriber(asyncio.DatagramProtocol):
-    """A subscriber that acknowledges each datagram and records its time."""
+    """A subscriber that acknowledges each datagram and records its arrival time."""
 
     def __init__(self, listeners: Listeners) -> None:
         self._listeners = listeners
         self._transport: asyncio.DatagramTransport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the interface, but not the base class.
+        # uvloop transports implement the asyncio interface without inheriting from it.
         self._transport = transport  # type: ignore[assignment]
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18)
 
@@ -68,7 +68,7 @@ class Subscriber(asyncio.DatagramProtocol):
 
 
 class Listeners:
-    """All subscribers, and the time that changes take to them."""
+    """Collects the arrival times of a change across all subscribers."""
 
     def __init__(self) -> None:
         self.all: list[Subscriber] = []
@@ -87,7 +87,7 @@ class Listeners:
 
     def record_datagram(self, data: bytes, now: float) -> bytes:
         """Record a datagram, and return its acknowledgement."""
-        if data != self.last:  # all get the same bytes, so they are parsed once
+        if data != self.last:  # every subscriber receives the same bytes, so parse them only once
             push = json.loads(gzip.decompress(data) if data[:2] == b"\x1f\x8b" else data)
             self.last = data
             self._ack = b'{"type": "push-ack", "lastRefTime": "%d", "data": ""}' % push["lastRefTime"]
@@ -97,20 +97,22 @@ class Listeners:
         return self._ack
 
     async def change(self, began: float) -> list[float]:
-        """Wait until all have received a change, and return each one's time in seconds.
+        """Wait until every subscriber has received the change, and return the latencies in seconds.
 
         Raises:
-            RuntimeError: some did not.
+            RuntimeError: A subscriber did not receive the change in time.
         """
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 await self._done.wait()
         except TimeoutError:
-            raise RuntimeError(f"{len(self._arrivals)} of {len(self.all)} received it") from None
+            raise RuntimeError(
+                f"{len(self._arrivals)} of {len(self.all)} subscribers received the push"
+            ) from None
         return [arrival - began for arrival in self._arrivals]
 
     def begin(self) -> float:
-        """Forget earlier datagrams, and return the time."""
+        """Reset the arrival times, and return the start time of the next change."""
         self._arrivals = []
         self._done.clear()
         return time.perf_counter()
@@ -121,8 +123,8 @@ class Listeners:
 
 
 async def run(options: Options) -> Result:
-    rounds = [await _ours() for _ in range(options.rounds)]
-    limits = [await _limit(rounds[-1][1]) for _ in range(options.rounds)]
+    rounds = [await _measure_registry() for _ in range(options.rounds)]
+    limits = [await _measure_baseline(rounds[-1][1]) for _ in range(options.rounds)]
     rows = [
         _row("median", rounds, limits, 0.5),
         _row("99%", rounds, limits, 0.99),
@@ -139,9 +141,9 @@ async def run(options: Options) -> Result:
     )
 
 
-async def _ours() -> tuple[list[list[float]], bytes]:
+async def _measure_registry() -> tuple[list[list[float]], bytes]:
     listeners = Listeners()
-    with Registry({**sample_instances.LONG, **_ROOM}) as registry:
+    with Registry({**sample_instances.LONG_TIMEOUTS, **_SETTINGS}) as registry:
         await listeners.open(SUBSCRIBERS)
         try:
             ours = (registration(n, SERVICE) for n in range(INSTANCES))
@@ -164,8 +166,7 @@ async def _ours() -> tuple[list[list[float]], bytes]:
             listeners.close()
 
 
-async def _limit(data: bytes) -> list[list[float]]:
-    """Measure a process that only sends."""
+async def _measure_baseline(data: bytes) -> list[list[float]]:
     listeners = Listeners()
     await listeners.open(SUBSCRIBERS)
     control, port = socket.socket(socket.AF_INET, socket.SOCK_DGRAM), free_port()
@@ -174,7 +175,7 @@ async def _limit(data: bytes) -> list[list[float]]:
         command = (sys.executable, "-m", "benchmarks.nacos.nacos_udp", str(port), data.hex(), ports)
         with Process(*command, name="limit"):
             control.settimeout(0.05)
-            while not _answers(control, port):
+            while not _is_listening(control, port):
                 pass
             took: list[list[float]] = []
             for _ in range(CHANGES + WARM_UP):
@@ -187,8 +188,8 @@ async def _limit(data: bytes) -> list[list[float]]:
         listeners.close()
 
 
-def _answers(control: socket.socket, port: int) -> bool:
-    """Return whether the limit's process listens."""
+def _is_listening(control: socket.socket, port: int) -> bool:
+    """Return whether the baseline process responds to a probe."""
     control.sendto(b"hi", ("127.0.0.1", port))
     try:
         return control.recv(2048) == b"hi"
@@ -203,20 +204,20 @@ def _row(
     return Row(
         name=f"{SUBSCRIBERS:,} subscribers, {name}",
         unit="ms",
-        ours=Spread(tuple(_share(took, at) for took, _ in ours)),
-        limit=Spread(tuple(_share(took, at) for took in limits)),
+        ours=Spread(tuple(_median_delivery_ms(took, at) for took, _ in ours)),
+        limit=Spread(tuple(_median_delivery_ms(took, at) for took in limits)),
     )
 
 
-def _share(took: list[list[float]], at: float) -> float:
-    """Return the median over all changes of the time until this share has received one, in milliseconds."""
+def _median_delivery_ms(took: list[list[float]], at: float) -> float:
+    """Return the median time, in milliseconds, for a change to reach the fraction ``at`` of subscribers."""
     each = sorted(sorted(one)[math.ceil(at * len(one)) - 1] for one in took)
     return each[len(each) // 2] * 1000
 
 
 def serve(port: int, data: bytes, ports: list[int]) -> None:
-    """Run the limit: send to all on request."""
-    # Acknowledgements go to a socket that is not read.
+    """Run the baseline, which sends a datagram to every subscriber when asked."""
+    # Send from a separate socket, so that acknowledgments do not mix with commands.
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as commands,
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out,

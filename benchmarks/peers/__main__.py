@@ -1,8 +1,8 @@
-"""``python -m benchmarks.peers``: Rollbook beside r-nacos and Nacos in one run of about 15 minutes.
+"""Compare Rollbook with r-nacos and Nacos. A run takes about 15 minutes.
 
-All servers run on one core, and the load on the other. They are measured in turns, several rounds each, so
-that disturbances affect all of them. Memory is measured with fresh servers. Everything runs in a
-network of its own, which reaches nothing else. ``python -m benchmarks.page`` puts the result into the page.
+The servers share one core, and the load generator uses another. Rounds are interleaved so that background
+noise affects all servers, and memory is measured on freshly started servers. Everything runs in an isolated
+network namespace. To publish the results, run ``python -m benchmarks.page``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from benchmarks.harness.comparison import Options, Round, Side, measure_round
 from benchmarks.harness.report import Spread, number
 from benchmarks.nacos.nacos_grpc import GrpcRegistry
 from benchmarks.peers import servers
-from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_own_requests
+from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_native_requests
 from benchmarks.peers.subscribers import ConfigListener, Subscribers
 from rollbook_common.program.system_resources import raise_descriptor_limit
 
@@ -37,38 +37,38 @@ if TYPE_CHECKING:
 OUT: Final = process.ROOT / "build" / "benchmarks" / "peers.json"
 PARTS: Final = ("grpc", "http", "memory")
 PUBLISHES: Final = "configurations of 5 KB: publishes, one at a time"
-"""Nacos' embedded database refuses some of several at once, because they wait for its locks."""
+"""Publishes are sequential because lock contention in the embedded Nacos database fails concurrent ones."""
 
-OWN: Final = "Rollbook's own API"
+NATIVE_API: Final = "Rollbook's own API"
 
-SETTLE: Final = 1.0
-"""Seconds until memory is measured."""
+SETTLE_SECONDS: Final = 1.0
+"""The delay before memory is measured."""
 
-RESUMED: Final = 0.7
-"""Seconds until a server that was paused has read the clock again; r-nacos refuses requests before."""
+RESUME_SECONDS: Final = 0.7
+"""Time for a resumed server to refresh its clock. Until then, r-nacos rejects requests."""
 
-STANDING: Final = 1000
-"""Instances that get heartbeats, and stay."""
+BASE_INSTANCES: Final = 1000
+"""The number of instances that stay registered and send heartbeats."""
 
-FRESH: Final = 100_000
-"""The first of the instances that registrations bring."""
+FIRST_NEW_INSTANCE: Final = 100_000
+"""The first instance number that the registration benchmark uses."""
 
-GROUP: Final = 2000
-"""Registrations until the load is checked."""
+BATCH_SIZE: Final = 2000
+"""The number of requests per batch when registering or deregistering in bulk."""
 
 
 class Scale(NamedTuple):
-    """How long and how much is measured.
+    """The duration and size of a run.
 
     Attributes:
-        rounds: of each server.
-        seconds: of a round of requests.
-        warm_up: seconds of requests until a JVM is fast.
-        subscribers: of the larger service.
-        changes: for subscribers, in a round.
-        fleet: instances whose heartbeats are too many for caches, and which are deregistered.
-        instances: in memory at a time.
-        quiet: seconds after which the memory of those that have left is measured again.
+        rounds: The number of rounds per server.
+        seconds: The duration of each throughput round.
+        warm_up: Seconds of load to warm up a JVM.
+        subscribers: The number of subscribers in the fan-out measurement.
+        changes: The number of changes to push in each round.
+        fleet: The number of instances for measuring deregistrations and heartbeats that overflow caches.
+        instances: The peak number of instances in the memory measurement.
+        quiet: Seconds between the last deregistration and the final memory measurement.
     """
 
     rounds: int = 4
@@ -90,10 +90,10 @@ class Peer(NamedTuple):
     """A server under comparison.
 
     Attributes:
-        name: of its column.
-        start: returns the process, which has a ``grpc_port``.
-        requests: of one of its APIs.
-        compiles: whether it gets faster while it runs.
+        name: The column heading in the results.
+        start: Creates the server process, which must have a ``grpc_port`` attribute.
+        requests: The request builders for the API to measure.
+        compiles: Whether the server has a JIT compiler and needs a longer warm-up.
     """
 
     name: str
@@ -103,7 +103,7 @@ class Peer(NamedTuple):
 
 
 class Figures:
-    """What was measured, by row and server."""
+    """The results, keyed by row and server."""
 
     def __init__(self) -> None:
         self.rows: dict[str, dict[str, Any]] = {}
@@ -115,7 +115,7 @@ class Figures:
 
 
 class _RequestRows:
-    """Measures how many requests each server answers, and the processor time of one."""
+    """Measures each server's throughput and CPU time per request."""
 
     def __init__(self, peers: dict[str, tuple[Any, Peer]], scale: Scale, figures: Figures) -> None:
         self._peers = peers
@@ -125,22 +125,24 @@ class _RequestRows:
     async def measure_all(self) -> None:
         for server, peer in self._peers.values():
             await _prepare(server.port, peer.requests)
-        measure = self._measure_for_a_time
-        await measure("heartbeats", lambda r: (_cycle(r.heartbeat, range(STANDING)), r.heard))
+        measure = self._measure_throughput
+        await measure("heartbeats", lambda r: (_cycle(r.heartbeat, range(BASE_INSTANCES)), r.renewed))
         await measure("lists of 10", lambda r: (itertools.repeat(r.list_instances("of-10")), 200))
         await measure("lists of 100", lambda r: (itertools.repeat(r.list_instances("of-100")), 200))
         await measure("configurations of 5 KB: reads", lambda r: (_cycle(r.read_config, range(CONFIGS)), 200))
         await measure(PUBLISHES, lambda r: (map(r.publish, itertools.count(CONFIGS)), 200), connections=1)
-        fleet = range(STANDING, STANDING + self._scale.fleet)
+        fleet = range(BASE_INSTANCES, BASE_INSTANCES + self._scale.fleet)
         for server, peer in self._peers.values():
             await _send_all(server.port, peer.requests.register, fleet, peer.requests.registered)
         await measure(
-            f"heartbeats of {len(fleet):,} instances", lambda r: (_cycle(r.heartbeat, fleet), r.heard)
+            f"heartbeats of {len(fleet):,} instances", lambda r: (_cycle(r.heartbeat, fleet), r.renewed)
         )
         await self._measure_deregistrations(fleet)
-        await measure("registrations", lambda r: (map(r.register, itertools.count(FRESH)), r.registered))
+        await measure(
+            "registrations", lambda r: (map(r.register, itertools.count(FIRST_NEW_INSTANCE)), r.registered)
+        )
 
-    async def _measure_for_a_time(
+    async def _measure_throughput(
         self,
         row: str,
         make: Callable[[Requests], tuple[Iterator[bytes], int]],
@@ -157,10 +159,10 @@ class _RequestRows:
                 sides[name], Options(seconds=self._scale.seconds if number else warm_up)
             )
 
-        await self._measure_in_turns(row, measure)
+        await self._measure_interleaved(row, measure)
 
     async def _measure_deregistrations(self, fleet: range) -> None:
-        """Each instance can leave only once, so a round is a part of the fleet."""
+        """Deregister a different slice of the fleet in each round."""
         size = len(fleet) // (self._scale.rounds + 1)
 
         async def measure(name: str, number: int) -> Round:
@@ -172,10 +174,10 @@ class _RequestRows:
             used, own = server.cpu_seconds - used, time.process_time() - own
             return Round(rate=size / took, server_busy=used / took, load_busy=own / took)
 
-        await self._measure_in_turns("deregistrations", measure)
+        await self._measure_interleaved("deregistrations", measure)
 
-    async def _measure_in_turns(self, row: str, measure: Callable[[str, int], Awaitable[Round]]) -> None:
-        """``measure`` gets a server's name and the round's number; round 0 doesn't count."""
+    async def _measure_interleaved(self, row: str, measure: Callable[[str, int], Awaitable[Round]]) -> None:
+        """Call ``measure`` with each server name and round number. Round 0 is a warm-up."""
         found: dict[str, list[Round]] = {name: [] for name in self._peers}
         for count in range(self._scale.rounds + 1):
             for name, rounds in found.items():
@@ -184,7 +186,7 @@ class _RequestRows:
         for name, (_, *rounds) in found.items():
             rates = [each.rate for each in rounds]
             if not all(rates):
-                raise RuntimeError(f"{name} answered none of the requests of a round: {row}")
+                raise RuntimeError(f"{name} returned no responses during a round: {row}")
             processor_us = sum(each.server_busy or 0 for each in rounds) / sum(rates) * 1e6
             load_busy = max(each.load_busy for each in rounds)
             self._figures.add(row, "/s", name, rates, processor_us=processor_us, load_busy=load_busy)
@@ -192,12 +194,12 @@ class _RequestRows:
 
 @contextlib.asynccontextmanager
 async def _others_paused(peers: dict[str, tuple[Any, Peer]], name: str) -> AsyncIterator[None]:
-    """Stop the other servers: what they do after their own turn would slow down the measured one."""
+    """Suspend the other servers, so that their background work does not slow down the measured server."""
     pids = [server.pid for other, (server, _) in peers.items() if other != name]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
-        await asyncio.sleep(RESUMED)
+        await asyncio.sleep(RESUME_SECONDS)
         yield
     finally:
         for pid in pids:
@@ -209,8 +211,8 @@ def _cycle(make: Callable[[int], bytes], numbers: range) -> Iterator[bytes]:
 
 
 async def _send_all(port: int, make: Callable[[int], bytes], numbers: range, status: int) -> None:
-    for first in numbers[::GROUP]:
-        group = range(first, min(first + GROUP, numbers.stop))
+    for first in numbers[::BATCH_SIZE]:
+        group = range(first, min(first + BATCH_SIZE, numbers.stop))
         await HttpLoad(port, map(make, group), status).until(len(group))
 
 
@@ -219,8 +221,8 @@ def _make_side(server: Any, requests: Iterator[bytes], status: int, connections:
 
 
 async def _prepare(port: int, requests: Requests) -> None:
-    """Register the instances and publish the configurations that are asked for."""
-    instances = [requests.register(n) for n in range(STANDING)]
+    """Create the instances and configurations that the measured requests refer to."""
+    instances = [requests.register(n) for n in range(BASE_INSTANCES)]
     instances += [requests.register(n, f"of-{size}") for size in (10, 100) for n in range(size)]
     await HttpLoad(port, iter(instances), requests.registered).until(len(instances))
     publishes = map(requests.publish, range(CONFIGS))
@@ -228,7 +230,7 @@ async def _prepare(port: int, requests: Requests) -> None:
 
 
 async def _measure_changes(peers: dict[str, tuple[Any, Peer]], scale: Scale, figures: Figures) -> None:
-    """Measure how long changes take to Nacos' gRPC clients."""
+    """Measure how long changes take to reach Nacos gRPC clients."""
     makers: dict[str, Callable[[int], Subscribers | ConfigListener]] = {
         "1 change → a gRPC subscriber": lambda port: Subscribers(port, 1),
         f"1 change → the last of {scale.subscribers:,}": lambda port: Subscribers(port, scale.subscribers),
@@ -252,7 +254,7 @@ async def _measure_changes(peers: dict[str, tuple[Any, Peer]], scale: Scale, fig
 
 
 async def _measure_memory(peers: list[Peer], scale: Scale, figures: Figures) -> None:
-    """Measure fresh servers without instances, with some, and after more than twice as many are gone."""
+    """Measure each server's memory when idle, when filled, and after all instances have been removed."""
 
     def note(row: str, name: str, pid: int) -> None:
         figures.add(f"resident memory: {row}", "MiB", name, [machine.resident_mib(pid)])
@@ -263,10 +265,10 @@ async def _measure_memory(peers: list[Peer], scale: Scale, figures: Figures) -> 
         for peer in peers:
             server = running.enter_context(peer.start())
             pids[peer.name] = server.pid
-            # It has chosen its threads for one core. Its memory doesn't depend on its speed.
+            # The server has already sized its thread pools for one core, so a second core only saves time.
             machine.allow_both_cores(server.pid)
             async for row in _register_waves(server.port, peer.requests, scale.instances):
-                await asyncio.sleep(SETTLE)
+                await asyncio.sleep(SETTLE_SECONDS)
                 note(row or gone, peer.name, server.pid)
         await asyncio.sleep(scale.quiet)
         for name, pid in pids.items():
@@ -274,7 +276,7 @@ async def _measure_memory(peers: list[Peer], scale: Scale, figures: Figures) -> 
 
 
 async def _register_waves(port: int, requests: Requests, most: int) -> AsyncIterator[str]:
-    """Yield what is registered; at the end, when nothing is, an empty text."""
+    """Register and remove instances, yielding a label at each stage and an empty string at the end."""
     yield "idle"
     await _send_all(port, requests.register, range(most // 10), requests.registered)
     yield f"{most // 10:,} instances"
@@ -294,14 +296,15 @@ async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Fi
     if "http" in parts or "grpc" in parts:
         with contextlib.ExitStack() as running:
             started = {peer.name: (running.enter_context(peer.start()), peer) for peer in peers}
-            of_nacos = {name: each for name, each in started.items() if name != OWN}
-            # Registrations come last, since Nacos checks their heartbeats for as long as it runs.
+            of_nacos = {name: each for name, each in started.items() if name != NATIVE_API}
+            # Measure HTTP last, because Nacos keeps checking the heartbeats of the instances it leaves
+            # behind.
             if "grpc" in parts:
                 await _measure_changes(of_nacos, scale, figures)
             if "http" in parts:
                 await _RequestRows(started, scale, figures).measure_all()
     if "memory" in parts:
-        await _measure_memory([peer for peer in peers if peer.name != OWN], scale, figures)
+        await _measure_memory([peer for peer in peers if peer.name != NATIVE_API], scale, figures)
     return figures
 
 
@@ -311,14 +314,21 @@ def _parse() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--quick", action="store_true", help="try everything shortly; the result is not kept")
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="all by default")
-    parser.add_argument("--r-nacos", type=Path, metavar="PROGRAM", help="by default installed by Cargo")
+    parser.add_argument("--quick", action="store_true", help="do a short trial run without saving results")
+    parser.add_argument(
+        "--parts", nargs="+", choices=PARTS, default=PARTS, help="parts to run (default: all)"
+    )
+    parser.add_argument(
+        "--r-nacos",
+        type=Path,
+        metavar="PROGRAM",
+        help="path of the r-nacos binary (default: install it with Cargo)",
+    )
     parser.add_argument(
         "--nacos",
         type=Path,
         metavar="DIRECTORY",
-        help=f"the unpacked release {servers.NACOS_VERSION}; without it, Nacos is left out",
+        help=f"an unpacked Nacos {servers.NACOS_VERSION} release (default: skip Nacos)",
     )
     parser.add_argument("--network-is-private", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
@@ -331,12 +341,12 @@ def main() -> None:
     given = _parse()
     if not given.network_is_private:
         _enter_private_network("--r-nacos", str(given.r_nacos or servers.install_r_nacos()))
-    # A requested end leaves the ``with`` blocks, which stop the servers.
+    # Turn SIGTERM into SystemExit so that the ``with`` blocks stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     machine.pin_load()
     nacos_requests = make_nacos_requests()
     peers = [
-        Peer(OWN, GrpcRegistry, make_own_requests()),
+        Peer(NATIVE_API, GrpcRegistry, make_native_requests()),
         Peer("Rollbook", GrpcRegistry, nacos_requests),
         Peer(
             f"r-nacos {servers.R_NACOS_VERSION}",
@@ -347,16 +357,16 @@ def main() -> None:
     if given.nacos is not None:
         name, home = f"Nacos {servers.NACOS_VERSION}", given.nacos.resolve()
         peers.append(Peer(name, lambda: servers.Nacos(home), nacos_requests, compiles=True))
-    watch, began = machine.Watch(), time.monotonic()
+    watch, began = machine.BackgroundLoad(), time.monotonic()
     figures = uvloop.run(compare_peers(peers, given.parts, QUICK if given.quick else Scale()))
     others = watch.others()
-    print(f"took {time.monotonic() - began:.0f} s; others used {others or 0:.2f} cores meanwhile")
+    print(f"took {time.monotonic() - began:.0f} s; other processes used {others or 0:.2f} cores")
     if not given.quick and set(given.parts) == set(PARTS):
         _save([peer.name for peer in peers], figures, others)
 
 
 def _enter_private_network(*arguments: str) -> None:
-    """Start this program again where nothing but its own servers can be reached, and nothing reaches them."""
+    """Re-execute this program in a new network namespace that has only a loopback interface."""
     again = (
         sys.executable,
         "-m",

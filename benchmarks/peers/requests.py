@@ -1,6 +1,6 @@
-"""The HTTP requests by which registries are compared, by Nacos' API and by Rollbook's own.
+"""The HTTP requests for comparing registries, in both the Nacos API and Rollbook's native API.
 
-Each is encoded once. Numbers are put in by replacing equally long ones, so the load's process hardly notices.
+To keep the load generator fast, each request is encoded once as a template with fixed-width placeholders.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ _CONFIG: Final = b"config-00"
 _CHANGE: Final = b"00000000"
 _TEXT: Final = b"change: " + _CHANGE + b"\n" + make_text(0)
 
-_PATIENT: Final = METADATA | {
+_LONG_TIMEOUT_METADATA: Final = METADATA | {
     "preserved.heart.beat.timeout": "600000",
     "preserved.ip.delete.timeout": "600000",
 }
-"""Instances stay without heartbeats for ten minutes."""
+"""Keeps an instance registered for ten minutes without heartbeats."""
 
 
 class Requests(NamedTuple):
-    """An API's requests.
+    """The request builders and expected status codes for one API.
 
     Attributes:
-        register: the n-th instance, by default ten to a service.
-        deregister: the same.
-        heartbeat: of the same.
-        list_instances: of a service.
-        publish: the n-th change, which is one of the hundred configurations.
-        read_config: the n-th of them.
-        registered: the status of a registration.
-        deregistered: the status of a deregistration.
-        heard: the status of a heartbeat.
-        created: the status of a new configuration.
+        register: Registers the nth instance. By default, each service gets ten instances.
+        deregister: Deregisters the nth instance.
+        heartbeat: Sends a heartbeat for the nth instance.
+        list_instances: Lists the instances of a service.
+        publish: Publishes the nth change, cycling through the configurations.
+        read_config: Reads the nth configuration.
+        registered: The status code for a registration.
+        deregistered: The status code for a deregistration.
+        renewed: The status code for a heartbeat.
+        created: The status code for a new configuration.
     """
 
     register: Callable[..., bytes]
@@ -56,11 +56,11 @@ class Requests(NamedTuple):
     read_config: Callable[[int], bytes]
     registered: int = 200
     deregistered: int = 200
-    heard: int = 200
+    renewed: int = 200
     created: int = 200
 
 
-def _of_instance(template: bytes) -> Callable[..., bytes]:
+def _instance_request_builder(template: bytes) -> Callable[..., bytes]:
     def make(number: int, service: str = "") -> bytes:
         name = service.encode() or b"orders-%07d" % (number // PER_SERVICE)
         address = b"10.%d.%d.%d" % (
@@ -73,7 +73,7 @@ def _of_instance(template: bytes) -> Callable[..., bytes]:
     return make
 
 
-def _of_config(template: bytes) -> Callable[[int], bytes]:
+def _config_request_builder(template: bytes) -> Callable[[int], bytes]:
     def make(number: int) -> bytes:
         return template.replace(_CONFIG, b"config-%02d" % (number % CONFIGS)).replace(
             _CHANGE, b"%08d" % number
@@ -92,33 +92,42 @@ def make_nacos_requests() -> Requests:
         "port": PORT,
         "ephemeral": "true",
     }
-    details = {"weight": "1.0", "enable": "true", "healthy": "true", "metadata": json.dumps(_PATIENT)}
+    details = {
+        "weight": "1.0",
+        "enable": "true",
+        "healthy": "true",
+        "metadata": json.dumps(_LONG_TIMEOUT_METADATA),
+    }
     config = {"dataId": _CONFIG.decode(), "group": "DEFAULT_GROUP"}
     publication = request("POST", "/nacos/v1/cs/configs", urlencode(config | {"content": _TEXT}).encode())
     return Requests(
-        register=_of_instance(nacos_http.request("POST", "/instance", instance | details)),
-        deregister=_of_instance(nacos_http.request("DELETE", "/instance", instance)),
-        heartbeat=_of_instance(nacos_http.request("PUT", "/instance/beat", instance)),
+        register=_instance_request_builder(nacos_http.request("POST", "/instance", instance | details)),
+        deregister=_instance_request_builder(nacos_http.request("DELETE", "/instance", instance)),
+        heartbeat=_instance_request_builder(nacos_http.request("PUT", "/instance/beat", instance)),
         list_instances=nacos_http.poll,
-        publish=_of_config(publication.replace(b"application/json", b"application/x-www-form-urlencoded")),
-        read_config=_of_config(request("GET", f"/nacos/v1/cs/configs?{urlencode(config)}")),
+        publish=_config_request_builder(
+            publication.replace(b"application/json", b"application/x-www-form-urlencoded")
+        ),
+        read_config=_config_request_builder(request("GET", f"/nacos/v1/cs/configs?{urlencode(config)}")),
     )
 
 
-def make_own_requests() -> Requests:
+def make_native_requests() -> Requests:
     address, service, config = _ADDRESS.decode(), _SERVICE.decode(), _CONFIG.decode()
     body = {"ip": address, "port": PORT, "instance_id": address, "metadata": METADATA}
     instance = f"/services/{service}/instances/{address}:{PORT}:DEFAULT"
     publication = request("PUT", f"/configs/{config}", _TEXT)
     return Requests(
-        register=_of_instance(request("POST", f"/services/{service}/instances", json.dumps(body).encode())),
-        deregister=_of_instance(request("DELETE", instance)),
-        heartbeat=_of_instance(request("PUT", f"{instance}/beat?term=1")),
+        register=_instance_request_builder(
+            request("POST", f"/services/{service}/instances", json.dumps(body).encode())
+        ),
+        deregister=_instance_request_builder(request("DELETE", instance)),
+        heartbeat=_instance_request_builder(request("PUT", f"{instance}/beat?term=1")),
         list_instances=lambda name: request("GET", f"/services/{name}"),
-        publish=_of_config(publication.replace(b"application/json", b"text/plain")),
-        read_config=_of_config(request("GET", f"/configs/{config}")),
+        publish=_config_request_builder(publication.replace(b"application/json", b"text/plain")),
+        read_config=_config_request_builder(request("GET", f"/configs/{config}")),
         registered=201,
         deregistered=204,
-        heard=202,
+        renewed=202,
         created=201,
     )

@@ -1,7 +1,7 @@
-"""Starts other registries that understand Nacos' clients.
+"""Starts Nacos and r-nacos.
 
-Their settings are the defaults, except that instances stay without heartbeats, and that only warnings are
-logged, as by Rollbook.
+They use their default settings, except for long heartbeat timeouts and the warning log level, which match
+Rollbook's settings in the comparison.
 """
 
 from __future__ import annotations
@@ -22,17 +22,16 @@ R_NACOS_VERSION: Final = "0.8.8"
 NACOS_JAR: Final = "target/nacos-server.jar"
 NACOS_PORT: Final = 18_848
 
-SILENCE: Final = "600"
-"""Seconds that instances stay without heartbeats."""
+HEARTBEAT_TIMEOUT_SECONDS: Final = "600"
 
 
 def install_r_nacos() -> Path:
-    """Return the program, which Cargo installs into ``~/.cache/rollbook/peers`` unless it is there."""
+    """Return the path of r-nacos, installing it into ``~/.cache/rollbook/peers`` with Cargo if needed."""
     home = BUILDS / f"r-nacos-{R_NACOS_VERSION}"
     program = home / "bin" / "rnacos"
     if not program.exists():
         install = f"cargo install rnacos@{R_NACOS_VERSION} --locked --jobs 1".split()
-        # An interrupted build goes on where it was.
+        # A persistent target directory lets an interrupted build resume.
         unfinished = BUILDS / "cargo"
         subprocess.run([*install, "--root", str(home), "--target-dir", str(unfinished)], check=True)
         shutil.rmtree(unfinished)
@@ -58,8 +57,8 @@ class RNacos(Process):
                 "RNACOS_HTTP_PORT": str(port),
                 "RNACOS_GRPC_PORT": str(self.grpc_port),
                 "RNACOS_HTTP_CONSOLE_PORT": "0",
-                "RNACOS_NAMING_HEALTH_TIMEOUT_SECOND": SILENCE,
-                "RNACOS_NAMING_INSTANCE_TIMEOUT_SECOND": SILENCE,
+                "RNACOS_NAMING_HEALTH_TIMEOUT_SECOND": HEARTBEAT_TIMEOUT_SECONDS,
+                "RNACOS_NAMING_INSTANCE_TIMEOUT_SECOND": HEARTBEAT_TIMEOUT_SECONDS,
                 "RUST_LOG": "warn",
             },
         )
@@ -70,12 +69,12 @@ class RNacos(Process):
 
 
 class Nacos(Process):
-    """Nacos alone, with its embedded database and the memory of its own start script.
+    """Standalone Nacos with its embedded database and the heap size from its startup script.
 
-    It needs a network of its own, since it listens at all addresses, on ports with fixed distances.
+    It needs an isolated network, because it listens on all interfaces and uses ports at fixed offsets.
 
     Args:
-        home: an unpacked release, with ``conf/`` and ``target/nacos-server.jar``.
+        home: An unpacked release that contains ``conf/`` and ``target/nacos-server.jar``.
     """
 
     start_timeout = 300.0
@@ -103,7 +102,7 @@ class Nacos(Process):
             f"--server.port={NACOS_PORT}",
             f"--server.tomcat.basedir={data}",
             "--server.tomcat.accesslog.enabled=false",
-            # Otherwise connections end after 100 requests.
+            # By default, Tomcat closes a connection after 100 requests.
             "--server.tomcat.max-keep-alive-requests=-1",
             name="nacos",
             port=NACOS_PORT,

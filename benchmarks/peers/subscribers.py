@@ -1,6 +1,4 @@
-"""The time from a change until Nacos' gRPC clients have it: subscribers of a service, and a configuration's
-listener.
-"""
+"""Nacos gRPC clients that measure the latency of instance and configuration changes."""
 
 from __future__ import annotations
 
@@ -12,7 +10,13 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from benchmarks.harness import sample_instances
-from benchmarks.nacos.nacos_grpc import AT_ONCE, PATIENCE, STANDING, connect_client, encode_request
+from benchmarks.nacos.nacos_grpc import (
+    CONNECT_BATCH_SIZE,
+    SERVICE_SIZE,
+    TIMEOUT,
+    connect_client,
+    encode_request,
+)
 from benchmarks.registry.configs import make_text
 from rollbook.model.configs import compute_md5
 from rollbook_common.nacos.payload import decode_payload
@@ -23,20 +27,20 @@ if TYPE_CHECKING:
     from benchmarks.clients.grpc_client import GrpcClient
 
 WARM_UP: Final = 4
-"""Changes that don't count."""
+"""The number of unmeasured changes before the first round."""
 
 PAUSE: Final = 0.3
-"""Seconds from a change to the next one, in which the servers read the acknowledgements."""
+"""Seconds between changes, which gives the server time to read the acknowledgments."""
 
-NOT_YET: Final = (301, -401)
-"""Nacos' errors for requests on a connection that one of its parts doesn't know yet."""
+CONNECTION_NOT_READY_CODES: Final = (301, -401)
+"""The error codes that Nacos returns until it has fully registered a new connection."""
 
 _TYPE: Final = re.compile(rb"\x1a.([A-Z][A-Za-z]+)Request", re.DOTALL)
 _REQUEST_ID: Final = re.compile(rb'"requestId":"([^"]+)"')
 
 
 async def _connect(port: int, on_push: Callable[[bytes], object] = lambda _: None) -> GrpcClient:
-    """Set a connection up that acknowledges pushes, after ``on_push`` got them."""
+    """Open a connection that passes each push to ``on_push`` and then acknowledges it."""
 
     def receive(client: GrpcClient, push: bytes) -> None:
         on_push(push)
@@ -46,29 +50,25 @@ async def _connect(port: int, on_push: Callable[[bytes], object] = lambda _: Non
 
 
 async def _request(client: GrpcClient, kind: str, **body: Any) -> dict[str, Any]:
-    """Return the body of a request's answer.
-
-    Raises:
-        RuntimeError: the server refused it.
-    """
+    """Send a request and return the response body, or raise `RuntimeError` if it is rejected."""
     data = encode_request(kind, **body)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             answer: dict[str, Any] = json.loads(decode_payload(await client.request(data)).body)
             if answer.get("resultCode") == 200:
                 return answer
-            # SDKs wait as well until the server has read the connection's setup.
-            if answer.get("errorCode") not in NOT_YET:
-                raise RuntimeError(f"{kind} was refused: {answer}")
+            # Like the Nacos SDKs, retry until the server has processed the setup message.
+            if answer.get("errorCode") not in CONNECTION_NOT_READY_CODES:
+                raise RuntimeError(f"{kind} was rejected: {answer}")
             await asyncio.sleep(0.01)
 
 
 def encode_ack(push: bytes) -> bytes:
-    """Return the answer to a push. Nothing is parsed, since a thousand subscribers get a list at once."""
+    """Build the acknowledgment for a push. Full parsing would be too slow with 1,000 subscribers."""
     kind, request_id = _TYPE.search(push), _REQUEST_ID.search(push)
     if kind is None or request_id is None:
-        raise ValueError(f"this is no push: {push[:500]!r}")
-    # With its quotes, the placeholder is in no other place of the message.
+        raise ValueError(f"not a push message: {push[:500]!r}")
+    # Include the quotes so that the placeholder cannot match elsewhere in the message.
     return _encode_ack(kind[1], len(request_id[1])).replace(
         b'"%b"' % (b"?" * len(request_id[1])), b'"%b"' % request_id[1]
     )
@@ -102,11 +102,11 @@ class Subscribers:
     async def connect(self) -> None:
         self._publisher = await _connect(self._port)
         await self._publish()
-        for first in range(0, self._count, AT_ONCE):
+        for first in range(0, self._count, CONNECT_BATCH_SIZE):
             self._subscribers += await asyncio.gather(
-                *(self._subscribe(n) for n in range(first, min(first + AT_ONCE, self._count)))
+                *(self._subscribe(n) for n in range(first, min(first + CONNECT_BATCH_SIZE, self._count)))
             )
-        # Nacos sends each new subscriber a first list, later than the answer, and gets faster.
+        # Warm up the JVM, and consume the delayed initial push that Nacos sends to each new subscriber.
         for _ in range(WARM_UP):
             await self.change()
 
@@ -125,7 +125,7 @@ class Subscribers:
         instances = [
             {
                 "ip": sample_instances.address(n),
-                # r-nacos sends nothing if only metadata differ.
+                # Change the port, because r-nacos does not push metadata-only changes.
                 "port": sample_instances.PORT + self._changes,
                 "weight": 1.0,
                 "healthy": True,
@@ -135,7 +135,7 @@ class Subscribers:
                 "serviceName": self._service["serviceName"],
                 "metadata": sample_instances.METADATA | {"change": self._mark.decode()},
             }
-            for n in range(STANDING)
+            for n in range(SERVICE_SIZE)
         ]
         await _request(
             self._publisher,
@@ -152,7 +152,7 @@ class Subscribers:
         self._all.clear()
         began = time.perf_counter()
         await self._publish()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self._all.wait()
         took = (time.perf_counter() - began) * 1000
         await asyncio.sleep(PAUSE)
@@ -164,12 +164,12 @@ class Subscribers:
 
 
 def _mark(change: int) -> bytes:
-    """Return what a list has after the change. Being long and unlike the rest, it is found quickly."""
+    """Return a marker that identifies a change. It is long and distinctive to make searching fast."""
     return f"{change:~^24}".encode()
 
 
 class ConfigListener:
-    """A configuration's listener, which asks for the text after it was notified, as SDKs do."""
+    """Listens to a configuration and fetches its content after each notification, like the Nacos SDKs."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -189,7 +189,7 @@ class ConfigListener:
             self._notified.set()
 
     async def change(self) -> float:
-        """Return the milliseconds from a publish until the listener has the text."""
+        """Return the milliseconds from a publish until the listener has the new content."""
         md5 = compute_md5(make_text(self._changes)) if self._changes else ""
         await _request(
             self._connection,
@@ -202,12 +202,12 @@ class ConfigListener:
         self._notified.clear()
         began = time.perf_counter()
         await _request(self._publisher, "ConfigPublishRequest", content=text, **self._config)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self._notified.wait()
         answer = await _request(self._connection, "ConfigQueryRequest", **self._config)
         took = (time.perf_counter() - began) * 1000
         if answer["content"] != text:
-            raise RuntimeError(f"the listener was notified, and has read {answer['content'][:20]!r}")
+            raise RuntimeError(f"the listener fetched unexpected content: {answer['content'][:20]!r}")
         return took
 
     def close(self) -> None:

@@ -1,8 +1,7 @@
-"""The cost of catalog operations with 1,000, 10,000 and 100,000 instances.
+"""The cost of catalog operations with 1,000, 10,000, and 100,000 instances.
 
-Only the catalog, without sockets: commands, merge, digests, change logs and writes for other replicas. All
-sizes take turns, so that each is compared with the smallest one in the same round. Rates are in processor
-time.
+This covers commands, merging, digests, change logs, and replication records, but no network I/O. The sizes
+are interleaved, and each is compared with the smallest size in the same round. Rates are per CPU second.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ SIZES: Final = (1_000, 10_000, 100_000)
 SMALLEST: Final = SIZES[0]
 TICK: Final = 0.25
 DUE: Final = 100
-"""Leases that are due in one tick, for every size."""
+"""The number of leases that are due in each tick, regardless of the catalog's size."""
 
 OPERATOR: Final = LeaseId("operator")
 
@@ -47,9 +46,9 @@ _encode = msgspec.json.Encoder().encode
 
 
 class MeasuredCatalog:
-    """A catalog with its timer wheel and a number of instances: ten to a service, each with its own session.
+    """A catalog of ``size`` instances, with one session per instance and ten instances per service.
 
-    One operator's lease registers half as many again for pods, to measure the cost of a large lease.
+    An operator lease holds another ``size // 2`` instances, to measure the cost of a large lease.
     """
 
     def __init__(self, size: int) -> None:
@@ -60,32 +59,32 @@ class MeasuredCatalog:
         self.expiry = _make_expiry(self.catalog, self.timer_wheel)
         self.fresh = 2 * size
         for number in range(size):
-            self.enter(number)
+            self.register(number)
         self.catalog.registrations.attach_lease(
             OPERATOR, kind=LeaseKind.OPERATOR, term=0, holder=self, now=0.0
         )
         self.operator_entries = [self.pod(number) for number in range(size // 2)]
         self.catalog.registrations.register_entries(OPERATOR, self.operator_entries, 0.0)
         self.drain()
-        self.bare = {_lease(number): _Bare() for number in range(size)}
+        self.bare = {_lease(number): _BaselineLease() for number in range(size)}
 
     def drain(self) -> None:
         _drain(self.catalog, self.expiry)
 
-    def enter(self, number: int) -> None:
+    def register(self, number: int) -> None:
         """Attach a session and register its instance."""
         lease = _lease(number)
         self.catalog.registrations.attach_lease(
             lease, kind=LeaseKind.SESSION, term=0, holder=self, now=self.now
         )
-        # Encoded and decoded, so that no objects are shared.
+        # Round-trip through JSON so that entries share no objects.
         entry = _decode(
             _encode(sample_instances.entry(number, f"orders-{number // sample_instances.PER_SERVICE}"))
         )
         self.catalog.registrations.register_entries(lease, [entry], self.now)
         self.drain()
 
-    def leave(self, number: int) -> None:
+    def release(self, number: int) -> None:
         self.catalog.registrations.release_lease(_lease(number), self.now)
         self.drain()
 
@@ -101,12 +100,12 @@ class MeasuredCatalog:
 
 
 def _make_expiry(catalog: Catalog, timer_wheel: TimerWheel[LeaseId]) -> LeaseExpiry:
-    no_self_preservation = SelfPreservation(SelfPreservationLimits(share=1.0), random.Random(1))  # seeded
+    no_self_preservation = SelfPreservation(SelfPreservationLimits(share=1.0), random.Random(1))
     return LeaseExpiry(catalog.expiry, timer_wheel, no_self_preservation)
 
 
 def _drain(catalog: Catalog, expiry: LeaseExpiry) -> None:
-    """Take the events as the registry does."""
+    """Process the catalog's events as the registry does."""
     for event in catalog.take_events():
         if isinstance(event, LeaseDeadline):
             expiry.schedule_lease_check(event)
@@ -122,25 +121,25 @@ def _register(measured: MeasuredCatalog, count: int) -> float:
     first, measured.fresh = measured.fresh, measured.fresh + count
     began = time.process_time()
     for number in range(first, first + count):
-        measured.enter(number)
+        measured.register(number)
     took = time.process_time() - began
     for number in range(first, first + count):
-        measured.leave(number)
+        measured.release(number)
     return took
 
 
 def _deregister(measured: MeasuredCatalog, count: int) -> float:
     first, measured.fresh = measured.fresh, measured.fresh + count
     for number in range(first, first + count):
-        measured.enter(number)
+        measured.register(number)
     began = time.process_time()
     for number in range(first, first + count):
-        measured.leave(number)
+        measured.release(number)
     return time.process_time() - began
 
 
 def _renew(measured: MeasuredCatalog, count: int) -> float:
-    # In random order, as in practice.
+    # Real heartbeats arrive in random order.
     leases = [_lease(n) for n in random.Random(1).choices(range(measured.size), k=count)]
     nothing: frozenset[EntryRef] = frozenset()
     began = time.process_time()
@@ -150,8 +149,8 @@ def _renew(measured: MeasuredCatalog, count: int) -> float:
     return time.process_time() - began
 
 
-class _Bare:
-    """An object of the comparison for heartbeats."""
+class _BaselineLease:
+    """A minimal stand-in for a lease in the heartbeat baseline."""
 
     __slots__ = ("seen",)
 
@@ -160,7 +159,7 @@ class _Bare:
 
 
 def _renew_bare(measured: MeasuredCatalog, count: int) -> float:
-    """A dict with as many objects as there are leases, looked up in the same order; one attribute is set."""
+    """Time the heartbeat baseline, which looks up the same keys in a dict and sets one attribute."""
     leases = [_lease(n) for n in random.Random(1).choices(range(measured.size), k=count)]
     began = time.process_time()
     for lease in leases:
@@ -182,10 +181,10 @@ def _change_operator_entries(measured: MeasuredCatalog, count: int) -> float:
 
 
 def _check_renewed_leases(measured: MeasuredCatalog, count: int) -> float:
-    """Ticks with deadlines of leases that have sent heartbeats since."""
+    """Time the deadline checks for leases that have been renewed since the check was scheduled."""
     timer_wheel: TimerWheel[LeaseId] = TimerWheel(0.0, tick=TICK)
     for number in range(measured.size):
-        # All others are due much later.
+        # Fill the timer wheel with deadlines that are not reached during the measurement.
         timer_wheel.schedule_key(_lease(number), 1000.0 + number % 240 * TICK)
     expiry = _make_expiry(measured.catalog, timer_wheel)
     took = 0.0
@@ -200,10 +199,10 @@ def _check_renewed_leases(measured: MeasuredCatalog, count: int) -> float:
 
 
 def _expire(measured: MeasuredCatalog, count: int) -> float:
-    """Many leases fall silent at once and expire. The others send heartbeats."""
+    """Time the expiration of ``count`` leases while all other leases keep sending heartbeats."""
     first, measured.fresh = measured.fresh, measured.fresh + count
     for number in range(first, first + count):
-        measured.enter(number)
+        measured.register(number)
     nothing: frozenset[EntryRef] = frozenset()
     took = 0.0
     for _ in range(2):
@@ -212,7 +211,7 @@ def _expire(measured: MeasuredCatalog, count: int) -> float:
             measured.catalog.registrations.renew_lease(_lease(number), term=1, down=nothing, now=measured.now)
         measured.catalog.registrations.renew_lease(OPERATOR, term=1, down=nothing, now=measured.now)
         measured.drain()
-        # The timers of the others are not part of this measurement.
+        # Exclude the timers of the live leases from the measurement.
         due = measured.timer_wheel.pop_due_keys(measured.now)
         mine = [_lease(number) for number in range(first, first + count)]
         rest = set(due) - set(mine)
@@ -224,7 +223,7 @@ def _expire(measured: MeasuredCatalog, count: int) -> float:
         measured.catalog.expiry.find_overdue_leases(rest, measured.now)
         measured.drain()
     if measured.catalog.get_lease(_lease(first)) is not None:
-        raise AssertionError("what was silent is still there")
+        raise AssertionError("a lease without heartbeats did not expire")
     return took
 
 
@@ -236,11 +235,11 @@ OPERATIONS: Final[dict[str, tuple[Callable[[MeasuredCatalog, int], float], int]]
     f"deadlines looked at, {DUE} a tick": (_check_renewed_leases, 10_000),
     "silences: not alive, then out": (_expire, 1_000),
 }
-"""Measured operations, and their number in a round."""
+"""The function that times each operation, and the number of operations per round."""
 
 
-def _bytes_each(kind: str, size: int, *, left: bool = False) -> float:
-    """Return an instance's memory, by Python's allocator; with ``left`` after its deregistration."""
+def _bytes_per_instance(kind: str, size: int, *, left: bool = False) -> float:
+    """Return the bytes allocated per instance. If ``left`` is set, deregister the instances first."""
     numbers = range(size)
     bodies = [
         _encode(sample_instances.entry(n, f"orders-{n // sample_instances.PER_SERVICE}")) for n in numbers
@@ -283,9 +282,9 @@ async def run(options: Options) -> Result:
         gc.unfreeze()
     del measured_catalogs
     memory = [
-        once("an instance of a plain HTTP client", "bytes", _bytes_each("http", 20_000)),
-        once("the same after it has left", "bytes", _bytes_each("http", 20_000, left=True)),
-        once("an instance of a session of a hundred", "bytes", _bytes_each("session", 20_000)),
+        once("an instance of a plain HTTP client", "bytes", _bytes_per_instance("http", 20_000)),
+        once("the same after it has left", "bytes", _bytes_per_instance("http", 20_000, left=True)),
+        once("an instance of a session of a hundred", "bytes", _bytes_per_instance("session", 20_000)),
     ]
     return Result(
         rows=rows + memory,

@@ -1,7 +1,7 @@
 """Health checks per second, compared with a loop that only opens connections.
 
-Every instance is always due, so the maximum number of checks is always running. The figures include the
-schedule, the results' evaluation and the metrics.
+Every instance is always due, so the checker runs at its concurrency limit. The measurement includes
+scheduling, evaluating results, and updating metrics.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from prometheus_client import CollectorRegistry
 
-from benchmarks.harness.process import Bare
+from benchmarks.harness.process import BaselineServer
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook.model import Entry
 from rollbook.model.records import Check
@@ -31,24 +31,24 @@ if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
     from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome
 
-UNDER_WAY: Final = 100
-"""Concurrent checks, ours and the limit's: the setting's default."""
+CONCURRENCY: Final = 100
+"""The registry's default number of concurrent checks, which the baseline also uses."""
 
 INSTANCES: Final = 1000
 
-ALWAYS: Final = 1e-6
-"""Seconds between two checks of an instance: it is always due."""
+CHECK_INTERVAL: Final = 1e-6
+"""An interval so short that every instance is always due."""
 
 
 class _Side(Protocol):
     def __call__(
         self, kind: str, port: int, done: collections.Counter[str]
     ) -> contextlib.AbstractAsyncContextManager[None]:
-        """Check until the context ends, and count the checks."""
+        """Run checks until the context exits, and count their outcomes in ``done``."""
 
 
 class _Meter(CheckMetrics):
-    """Counts for the registry's metrics and for this benchmark."""
+    """Counts check outcomes for the benchmark, in addition to updating the registry's metrics."""
 
     def __init__(self, done: collections.Counter[str]) -> None:
         super().__init__(CollectorRegistry())
@@ -70,8 +70,8 @@ async def _running(task: asyncio.Task[None]) -> AsyncIterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _ours(kind: str, port: int, done: collections.Counter[str]) -> AsyncIterator[None]:
-    check = Check(type=kind, port=port, interval=ALWAYS, timeout=5.0)  # type: ignore[arg-type]  # tcp or http
+async def _run_checker(kind: str, port: int, done: collections.Counter[str]) -> AsyncIterator[None]:
+    check = Check(type=kind, port=port, interval=CHECK_INTERVAL, timeout=5.0)  # type: ignore[arg-type]  # tcp or http
     with Prober(AddressFilter(allow=("127.0.0.0/8",))) as probes:
         checker = ActiveHealthChecker(
             default=check,
@@ -80,7 +80,7 @@ async def _ours(kind: str, port: int, done: collections.Counter[str]) -> AsyncIt
             metrics=_Meter(done),
             clock=time.monotonic,
             rng=random.random,
-            concurrency=UNDER_WAY,
+            concurrency=CONCURRENCY,
             first_rate=1e9,
         )
         for n in range(INSTANCES):
@@ -91,7 +91,7 @@ async def _ours(kind: str, port: int, done: collections.Counter[str]) -> AsyncIt
 
 
 @contextlib.asynccontextmanager
-async def _limit(kind: str, port: int, done: collections.Counter[str]) -> AsyncIterator[None]:
+async def _run_baseline(kind: str, port: int, done: collections.Counter[str]) -> AsyncIterator[None]:
     request = f"GET / HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n".encode()
 
     async def work() -> None:
@@ -105,7 +105,7 @@ async def _limit(kind: str, port: int, done: collections.Counter[str]) -> AsyncI
 
     async def all_work() -> None:
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(UNDER_WAY):
+            for _ in range(CONCURRENCY):
                 tasks.create_task(work())
 
     async with _running(asyncio.create_task(all_work())):
@@ -113,7 +113,7 @@ async def _limit(kind: str, port: int, done: collections.Counter[str]) -> AsyncI
 
 
 async def _measure(side: _Side, kind: str, port: int, options: Options) -> tuple[float, float]:
-    """Return checks per second, and per second of this process' processor time."""
+    """Return the checks per wall-clock second and per CPU second."""
     done: collections.Counter[str] = collections.Counter()
     async with side(kind, port, done):
         await asyncio.sleep(options.warm_up)
@@ -130,9 +130,9 @@ async def _row(kind: str, port: int, options: Options) -> Row:
     ours: list[tuple[float, float]] = []
     limit: list[tuple[float, float]] = []
     for n in range(options.rounds + 1):
-        for side, found in ((_ours, ours), (_limit, limit)):
+        for side, found in ((_run_checker, ours), (_run_baseline, limit)):
             measured = await _measure(side, kind, port, options)
-            if n:  # in the first round both sides warm up
+            if n:  # the first round warms up
                 found.append(measured)
     return Row(
         name=f"{kind} checks",
@@ -149,14 +149,14 @@ async def run(options: Options) -> Result:
     logs.configure_logging(
         "warning", "json"
     )  # the checker runs in this process, whose logging is not configured
-    with Bare() as server:
+    with BaselineServer() as server:
         rows = [await _row(kind, server.port, options) for kind in ("tcp", "http")]
     return Result(
         rows=rows,
         limit="a loop that opens connections with asyncio's streams, asks and reads one line if it is HTTP, "
         "and closes them, as many at a time",
         notes=[
-            f"{INSTANCES} instances that are always due, at most {UNDER_WAY} checks under way",
+            f"{INSTANCES} instances that are always due, at most {CONCURRENCY} checks under way",
             "all of them ask one bare aiohttp server on loopback; both sides on uvloop",
         ],
     )

@@ -1,7 +1,7 @@
-"""Pauses of the garbage collector: the registry's configuration, compared with Python's defaults.
+"""Garbage collection pauses with the registry's tuning, compared with Python's defaults.
 
-Sessions register 100,000 instances in a registry, a few at a time, and then change them. Another session
-sends 200 pings a second. A ping's time counts from when it was due, so a pause affects all pings in it.
+Sessions register 100,000 instances in small batches and then update them, while another session sends 200
+pings per second. Latency is measured from each ping's scheduled time to avoid coordinated omission.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ if TYPE_CHECKING:
 INSTANCES: Final = 100_000
 SESSIONS: Final = 100
 CHANGES: Final = 50_000
-AT_ONCE: Final = 20
-"""Instances in a frame: few, so that frames do not hold the loop for longer than pauses."""
+PER_FRAME: Final = 20
+"""Frames are small so that handling one takes less time than the pauses being measured."""
 
-TIMES: Final = 2
+ROUNDS: Final = 2
 PING: Final = 0.005
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
 class _Pings:
-    """A session that measures the time of its pings."""
+    """A session that measures ping latency."""
 
     def __init__(self) -> None:
         self._waits: list[tuple[float, float]] = []
-        """When each ping was due, and its time."""
+        """The scheduled time and the latency of each ping."""
         self._due: dict[int, float] = {}
 
     async def run(self, port: int) -> None:
@@ -65,18 +65,18 @@ class _Pings:
             socket.close()
 
     def _on_message(self, _: WebSocket, payload: bytes) -> None:
-        match _answers.decode_registry_frame(payload):
+        match _codec.decode_registry_frame(payload):
             case protocol.Pong(n=n):
                 due = self._due.pop(n)
                 self._waits.append((due, time.perf_counter() - due))
 
     def since(self, began: float) -> list[float]:
-        """Return the times of all pings that were due since then."""
+        """Return the latencies of the pings that were scheduled at or after ``began``."""
         return [wait for due, wait in self._waits if due >= began]
 
 
 class _Publisher:
-    """A session that registers instances, one frame after the other."""
+    """A session that registers instances with one frame in flight at a time."""
 
     def __init__(self, number: int) -> None:
         self._number = number
@@ -87,11 +87,11 @@ class _Publisher:
         self._socket = await connect(port, self._on_message)
         await self._ask(protocol.Attach(lease=f"bench-{self._number}"))
 
-    async def enter(self, entries: Iterable[Entry]) -> None:
+    async def register(self, entries: Iterable[Entry]) -> None:
         """Register or change instances."""
         portion = list(entries)
-        for at in range(0, len(portion), AT_ONCE):
-            await self._ask(protocol.Register(id=1, entries=portion[at : at + AT_ONCE]))
+        for at in range(0, len(portion), PER_FRAME):
+            await self._ask(protocol.Register(id=1, entries=portion[at : at + PER_FRAME]))
 
     async def _ask(self, frame: protocol.Frame) -> None:
         assert self._socket is not None
@@ -100,7 +100,7 @@ class _Publisher:
         await self._done.wait()
 
     def _on_message(self, _: WebSocket, payload: bytes) -> None:
-        answer = _answers.decode_registry_frame(payload)
+        answer = _codec.decode_registry_frame(payload)
         if isinstance(answer, protocol.Refused):
             raise TypeError(f"expected attached or done, got {answer}")
         self._done.set()
@@ -111,7 +111,7 @@ class _Publisher:
 
 
 async def _measure(registry: Registry) -> dict[str, float]:
-    """Fill a registry and change its instances. Returns the figures."""
+    """Measure a registry while it is filled and while its instances are updated."""
     pings = _Pings()
     pinging = asyncio.create_task(pings.run(registry.session_port))
     each = INSTANCES // SESSIONS
@@ -127,7 +127,7 @@ async def _measure(registry: Registry) -> dict[str, float]:
     try:
         for publisher in publishers:
             await publisher.connect(registry.session_port)
-        registry.profile_from_here()
+        registry.reset_profile()
         for phase, count in (("filling", each), ("changing", CHANGES // SESSIONS)):
             changed = [
                 [
@@ -136,17 +136,17 @@ async def _measure(registry: Registry) -> dict[str, float]:
                 ]
                 for portion in entries
             ]
-            began = await asyncio.to_thread(_collected, registry)
+            began = await asyncio.to_thread(_read_gc_seconds, registry)
             used, at = registry.cpu_seconds or 0.0, time.perf_counter()
-            # A few at a time, as when a cluster starts.
+            # Run a few publishers concurrently, as during a cluster's startup.
             for first in range(0, SESSIONS, 4):
                 several = zip(publishers[first : first + 4], changed[first : first + 4], strict=True)
-                await asyncio.gather(*(p.enter(portion) for p, portion in several))
+                await asyncio.gather(*(p.register(portion) for p, portion in several))
             waits = pings.since(at)
             found[f"{phase}: a ping waits, p99, ms"] = percentile(waits, 0.99) * 1000
             found[f"{phase}: a ping waits at most, ms"] = max(waits) * 1000
             found[f"{phase}: processor time, s"] = (registry.cpu_seconds or 0.0) - used
-            collected = await asyncio.to_thread(_collected, registry) - began
+            collected = await asyncio.to_thread(_read_gc_seconds, registry) - began
             found[f"{phase}: of it the collector's, s"] = collected
     finally:
         pinging.cancel()
@@ -157,7 +157,7 @@ async def _measure(registry: Registry) -> dict[str, float]:
     return found
 
 
-def _collected(registry: Registry) -> float:
+def _read_gc_seconds(registry: Registry) -> float:
     """Return the registry's total garbage collection time in seconds."""
     text = get(registry.port, "/metrics").decode()
     found = re.findall(r'^rollbook_collector_pause_seconds_sum\{generation="."\} (\S+)$', text, re.MULTILINE)
@@ -167,11 +167,11 @@ def _collected(registry: Registry) -> float:
 async def run(_: Options) -> Result:
     sides: dict[str, list[dict[str, float]]] = {"plan": [], "defaults": []}
     defaults = (sys.executable, "-m", "benchmarks.harness.default_collector")
-    # This process has as many objects. Its own garbage collection must not delay the pings.
+    # This process also holds many objects, and its own collection pauses would delay the pings.
     gc.disable()
-    for _round in range(TIMES):
+    for _round in range(ROUNDS):
         for side, command in (("plan", ()), ("defaults", defaults)):
-            with Registry(sample_instances.LONG, command=command) as registry:
+            with Registry(sample_instances.LONG_TIMEOUTS, command=command) as registry:
                 sides[side].append(await _measure(registry))
     gc.enable()
     return Result(
@@ -186,7 +186,7 @@ async def run(_: Options) -> Result:
         ],
         limit="no limit but the other side: the same registry with Python's own thresholds",
         notes=[
-            f"{INSTANCES:,} instances over {SESSIONS} sessions, {AT_ONCE} in a frame; {CHANGES:,} changes",
+            f"{INSTANCES:,} instances over {SESSIONS} sessions, {PER_FRAME} in a frame; {CHANGES:,} changes",
             "a ping counts from the moment at which it was due",
         ],
     )

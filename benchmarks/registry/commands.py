@@ -1,7 +1,7 @@
-"""Processor time of a registration, a heartbeat and a deregistration, without sockets.
+"""The CPU time of registrations, heartbeats, and deregistrations, excluding network I/O.
 
-The commands run in a whole registry with all its listeners (history, metrics, journal, sessions), as the
-HTTP API calls them. They are compared with plain dicts.
+The commands are called as the HTTP API calls them, in a complete registry with all of its listeners (history,
+metrics, journal, and sessions). The baseline uses plain dicts.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
     from rollbook.model import Entry, Instance
 
-STANDING: Final = 10_000
-"""Instances that stay registered, and send the heartbeats."""
+BASE_INSTANCES: Final = 10_000
+"""The number of instances that stay registered and send heartbeats."""
 
 COUNT: Final = 4_000
-"""Commands of one kind in a round."""
+"""The number of commands of each kind per round."""
 
 _decode = msgspec.json.Decoder(InstanceBody).decode
 _encode = msgspec.json.Encoder().encode
@@ -59,7 +59,7 @@ def _body(number: int) -> bytes:
 
 
 def _service(number: int) -> ServiceKey:
-    # A new object each time, as parsed from a URL.
+    # Create a new object each time, as parsing a URL would.
     return ServiceKey("public", "DEFAULT_GROUP", f"orders-{number // sample_instances.PER_SERVICE}")
 
 
@@ -81,14 +81,14 @@ class RegistryCommands:
         return _encode(RegistrationResult(instance=shown, term=term))
 
     def register(self, entry: Entry) -> None:
-        """Without JSON and permissions."""
+        """Register an entry without JSON decoding or permission checks."""
         lease = http_lease_id(entry.ref)
         self.registry.apply(
             lambda c, now: c.http_instances.register_http_instance(lease, entry, term=0, now=now)
         )
 
     def put(self, key: ServiceKey, name: str) -> None:
-        """With the parsed URL of a heartbeat."""
+        """Handle a heartbeat request, starting from its path parameters."""
         ip, port, cluster, owner = parse_instance_key(name)
         namespace, group, service = key
         ref = EntryRef(
@@ -118,7 +118,7 @@ class _Seen:
 
 
 class PlainDicts:
-    """The limit: dicts, and msgspec for JSON."""
+    """The baseline, which stores instances in dicts and uses msgspec for JSON."""
 
     def __init__(self) -> None:
         self._services: dict[ServiceKey, dict[str, _Seen]] = {}
@@ -145,19 +145,19 @@ class PlainDicts:
 
 
 class Work:
-    """The same instances for both sides."""
+    """Chooses the instances for each round."""
 
     def __init__(self, seed: int) -> None:
-        self._fresh = itertools.count(STANDING)
+        self._fresh = itertools.count(BASE_INSTANCES)
         self._rng = random.Random(seed)
 
     def fresh(self) -> list[int]:
-        """New instances, ten to a service."""
+        """Return the numbers of instances that have not been registered yet."""
         return list(itertools.islice(self._fresh, COUNT))
 
-    def standing(self) -> list[int]:
-        """Registered instances in random order."""
-        return self._rng.choices(range(STANDING), k=COUNT)
+    def registered(self) -> list[int]:
+        """Return the numbers of randomly chosen registered instances."""
+        return self._rng.choices(range(BASE_INSTANCES), k=COUNT)
 
 
 def _entry(number: int) -> Entry:
@@ -166,7 +166,7 @@ def _entry(number: int) -> Entry:
 
 
 def _ref(number: int) -> EntryRef:
-    # Without a cached hash, as it comes out of a request.
+    # Like a reference parsed from a request, this one has no cached hash.
     return _entry(number).ref
 
 
@@ -213,14 +213,14 @@ def _measure_deregistrations(side: RegistryCommands | PlainDicts, numbers: list[
 
 
 def _round(side: RegistryCommands | PlainDicts, work: Work, took: dict[str, list[float]]) -> None:
-    """Measure each command once. The registry is the same afterwards."""
+    """Measure each kind of command, and leave the set of registered instances unchanged."""
     posted, registered = work.fresh(), work.fresh()
     found = {
         "registration, new: from the body to the answer": _measure_registration_requests(side, posted),
         "registration, new: from the entry to its events": _measure_registrations(side, registered),
         "registration, repeated: from the entry to its events": _measure_registrations(side, registered),
-        "beat: from the URL's parts to being heard": _measure_heartbeat_requests(side, work.standing()),
-        "beat: from the instance's name to being heard": _measure_heartbeats(side, work.standing()),
+        "beat: from the URL's parts to being heard": _measure_heartbeat_requests(side, work.registered()),
+        "beat: from the instance's name to being heard": _measure_heartbeats(side, work.registered()),
         "deregistration: from the instance's name to its events": _measure_deregistrations(
             side, posted + registered
         )
@@ -231,7 +231,7 @@ def _round(side: RegistryCommands | PlainDicts, work: Work, took: dict[str, list
 
 
 async def run(options: Options) -> Result:
-    # As the registry's command line sets it up.
+    # Configure logging as the registry's CLI does.
     configure_logging("warning", "json")
     with tempfile.TemporaryDirectory(prefix="rollbook-bench-") as directory:
         settings = RegistrySettings(
@@ -254,7 +254,7 @@ async def run(options: Options) -> Result:
         ),
         notes=[
             "one process, no sockets; microseconds of its processor time for one command",
-            f"{STANDING:,} instances are registered, each by a plain HTTP client, ten to a service",
+            f"{BASE_INSTANCES:,} instances are registered, each by a plain HTTP client, ten to a service",
             "there are no subscribers; the journal is written, and the debug log is off",
         ],
     )
@@ -264,13 +264,13 @@ def _measure(ours: RegistryCommands, bare: PlainDicts, options: Options) -> list
     took: dict[RegistryCommands | PlainDicts, dict[str, list[float]]] = {ours: {}, bare: {}}
     works = {side: Work(seed) for seed, side in enumerate(took)}
     for side in took:
-        _measure_registration_requests(side, list(range(STANDING)))
+        _measure_registration_requests(side, list(range(BASE_INSTANCES)))
     gc.collect()
     gc.freeze()
     try:
         for turn in range(options.rounds + 1):
             for side, found in took.items():
-                _round(side, works[side], found if turn else {})  # the first is to get warm
+                _round(side, works[side], found if turn else {})  # the first round warms up
         if process.profile_directory is not None:
             _profile(ours, works[ours], process.profile_directory)
     finally:
@@ -282,7 +282,7 @@ def _measure(ours: RegistryCommands, bare: PlainDicts, options: Options) -> list
 
 
 def _profile(ours: RegistryCommands, work: Work, directory: Path) -> None:
-    """Count calls, in a round of their own; what a call costs looks larger than it is."""
+    """Profile a separate round, because cProfile inflates the cost of function calls."""
     profile = cProfile.Profile()
     profile.runcall(_round, ours, work, {})
     directory.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,7 @@
-"""Configurations: reads, publishes, the time from a publish until clients have the text, and memory.
+"""Read and publish throughput, push latency, and memory usage for configurations.
 
-A publish is a ``PUT`` whose text is flushed to the disk before any client gets it. All texts have 5 KB.
+Each configuration is 5 KB. A publish is a ``PUT`` request whose content is flushed to disk before any client
+receives it.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from benchmarks.clients.http_load import HttpLoad, get, request
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine
 from benchmarks.harness.comparison import Options, Side, compare
-from benchmarks.harness.process import Bare, Registry, free_port
+from benchmarks.harness.process import BaselineServer, Registry, free_port
 from benchmarks.harness.report import Result, Row, Spread
-from benchmarks.harness.sample_instances import LONG
+from benchmarks.harness.sample_instances import LONG_TIMEOUTS
 from benchmarks.nacos.nacos_grpc import connect_client, encode_request
-from benchmarks.registry.push_latency import BarePush, Push, measure, percentile
+from benchmarks.registry.push_latency import BaselinePush, Push, measure, percentile
 from rollbook import protocol
 from rollbook.model.configs import compute_md5
 from rollbook_common.nacos.payload import decode_payload
@@ -44,24 +45,24 @@ LISTENERS: Final = 10_000
 PUBLISHERS: Final = 100
 CONNECTING: Final = 50
 CHANGES: Final = 200
-"""For Nacos' listeners."""
+"""The number of changes for each Nacos listener."""
 
 PAUSE: Final = 0.005
-"""Seconds until the next change, in which the listeners ask again. After longer ones processors wake late."""
+"""Seconds for listeners to resubscribe between changes. A longer pause would add CPU wakeup latency."""
 
-PATIENCE: Final = 30.0
-SETTLE: Final = 1.0
-"""Seconds until memory is measured."""
+TIMEOUT: Final = 30.0
+SETTLE_SECONDS: Final = 1.0
+"""The delay before memory is measured."""
 
 SUBSCRIBERS: Final = ((1, 400), (1000, 60))
-"""Sessions, and changes of each side in all rounds."""
+"""Pairs of the number of sessions and the total number of changes per side."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
 def make_text(number: int) -> bytes:
-    """Return a text of which one line is new."""
+    """Return configuration content whose first line depends on ``number``."""
     text = f"change: {number}\n" + "".join(f"key-{n}: value of this key\n" for n in range(200))
     return text[:TEXT_BYTES].encode()
 
@@ -77,7 +78,7 @@ async def publish_all(port: int, count: int) -> None:
 
 
 class _Publisher(asyncio.Protocol):
-    """An HTTP connection that ignores the answers to what is written."""
+    """An HTTP connection that sends requests without waiting, and records only error responses."""
 
     failure = ""
 
@@ -96,11 +97,7 @@ class _Publisher(asyncio.Protocol):
 
 
 class ConfigPush(Push):
-    """Publishes by HTTP, and has sessions that subscribe.
-
-    Args:
-        http_port: of the registry.
-    """
+    """Publishes a configuration over HTTP and subscribes to it over sessions."""
 
     def __init__(self, http_port: int) -> None:
         super().__init__()
@@ -112,8 +109,8 @@ class ConfigPush(Push):
         _, publisher = await loop.create_connection(_Publisher, "127.0.0.1", self._http_port)
         return cast("WebSocket", publisher)
 
-    async def introduce(self) -> None:
-        """HTTP needs no preparation."""
+    async def prepare_publisher(self) -> None:
+        """HTTP publishers do not need a lease."""
 
     def subscription(self) -> bytes:
         return masked(_encode(protocol.SubscribeConfig(id=1, data_id=NAME)))
@@ -125,14 +122,14 @@ class ConfigPush(Push):
         return publish_request(NAME, number)
 
     def ack(self, payload: bytes, number: int) -> bytes:
-        answer = _answers.decode_registry_frame(payload)
+        answer = _codec.decode_registry_frame(payload)
         if not isinstance(answer, protocol.Config) or (answer.text or "").encode() != make_text(number):
             raise RuntimeError(f"expected text {number}, got {answer}")
         return _encode(_acknowledge(payload))
 
 
-class BareDurablePush(BarePush):
-    """The limit: SQLite commits the text alone, and then a bare server broadcasts it."""
+class BaselineDurablePush(BaselinePush):
+    """The baseline, which commits the content to SQLite and then broadcasts it from a minimal server."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(**_sizes())
@@ -154,7 +151,7 @@ class BareDurablePush(BarePush):
 
 
 def _acknowledge(payload: bytes) -> protocol.AckConfig:
-    answer = _answers.decode_registry_frame(payload)
+    answer = _codec.decode_registry_frame(payload)
     if not isinstance(answer, protocol.Config):
         raise TypeError(f"expected a configuration, got {answer}")
     return protocol.AckConfig(data_id=answer.data_id, md5=answer.md5)
@@ -174,12 +171,12 @@ def _sizes() -> dict[str, int]:
 
 
 async def _read_and_write_rows(options: Options) -> list[Row]:
-    with Registry(LONG) as registry:
+    with Registry(LONG_TIMEOUTS) as registry:
         await publish_all(registry.port, 100)
         text = get(registry.port, "/configs/1.yaml")
         reads = itertools.cycle([request("GET", f"/configs/{n}.yaml") for n in range(100)])
         writes = _endless_publishes()
-        with Bare(list=len(text), register=400) as bare:
+        with BaselineServer(list=len(text), register=400) as bare:
             bare_reads = itertools.cycle([request("GET", "/services/1.yaml")])
             bare_writes = itertools.cycle([request("POST", "/services/1/instances", make_text(1))])
             return [
@@ -199,18 +196,22 @@ async def _read_and_write_rows(options: Options) -> list[Row]:
 
 
 def _endless_publishes() -> Iterator[bytes]:
-    """Change the first hundred configurations in turn."""
+    """Return requests that update the first 100 configurations in a cycle."""
     return (publish_request(f"{n % 100}.yaml", n) for n in itertools.count(1000))
 
 
 async def _session_rows(options: Options) -> list[Row]:
     rows = []
     for subscribers, changes in SUBSCRIBERS:
-        with Registry(LONG) as registry, Bare() as bare, tempfile.TemporaryDirectory() as directory:
-            ours, limit = ConfigPush(registry.port), BareDurablePush(Path(directory) / "texts.db")
+        with (
+            Registry(LONG_TIMEOUTS) as registry,
+            BaselineServer() as bare,
+            tempfile.TemporaryDirectory() as directory,
+        ):
+            ours, limit = ConfigPush(registry.port), BaselineDurablePush(Path(directory) / "texts.db")
             await ours.connect(registry.session_port, subscribers)
             await limit.connect(bare.port, subscribers)
-            registry.profile_from_here()
+            registry.reset_profile()
             rows += await measure(ours, limit, subscribers, changes, options)
             ours.close()
             limit.close()
@@ -218,9 +219,9 @@ async def _session_rows(options: Options) -> list[Row]:
 
 
 async def _listener_rows(options: Options) -> list[Row]:
-    """Measure a listener of each of Nacos' protocols, which asks for the text after it was notified."""
+    """Measure a Nacos long-polling listener and a gRPC listener, including their fetch of the content."""
     grpc_port = free_port()
-    with Registry({**LONG, "ROLLBOOK_GRPC_PORT": str(grpc_port)}) as registry:
+    with Registry({**LONG_TIMEOUTS, "ROLLBOOK_GRPC_PORT": str(grpc_port)}) as registry:
         publisher = await _NumberedPublisher.open(registry.port)
         rows = []
         async with aiohttp.ClientSession(f"http://127.0.0.1:{registry.port}") as http:
@@ -242,7 +243,7 @@ async def _listener_row(
     listen: Callable[[int], Coroutine[None, None, float]],
     options: Options,
 ) -> Row:
-    """Measure one listener alone, since this process makes the requests of all."""
+    """Measure a single listener, because several would compete for this process's CPU."""
     answered: list[list[float]] = [[] for _ in range(options.rounds)]
     arrived: list[list[float]] = [[] for _ in range(options.rounds)]
     for answers, arrivals in zip(answered, arrived, strict=True):
@@ -252,7 +253,7 @@ async def _listener_row(
             began = time.perf_counter()
             await publisher.publish()
             answers.append((time.perf_counter() - began) * 1000)
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 arrivals.append((await listener - began) * 1000)
     return Row(
         name=f"publish → a listener by {name} has the text: p50",
@@ -263,7 +264,7 @@ async def _listener_row(
 
 
 class _NumberedPublisher:
-    """Publishes texts with rising numbers, one at a time, as cheaply as Python allows."""
+    """A lightweight client that publishes consecutively numbered versions, one at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -299,7 +300,7 @@ async def _poll(http: aiohttp.ClientSession, number: int) -> float:
     parameters = {"dataId": NAME, "group": "DEFAULT_GROUP"}
     async with http.get("/nacos/v1/cs/configs", params=parameters) as response:
         if await response.read() != make_text(number):
-            raise RuntimeError("the long poll's client has read another text")
+            raise RuntimeError("the long-polling client fetched unexpected content")
     return time.perf_counter()
 
 
@@ -315,34 +316,34 @@ async def _await_push(stream: GrpcClient, number: int) -> float:
     answer = json.loads(decode_payload(await stream.request(query)).body)
     arrived = time.perf_counter()
     if answer["content"].encode() != make_text(number):
-        raise RuntimeError("the gRPC client has read another text")
+        raise RuntimeError("the gRPC client fetched unexpected content")
     await stream.request(_listen_request(make_text(number)))
     return arrived
 
 
 async def _memory_rows() -> list[Row]:
-    """Measure a registry with many configurations, and then with as many sessions that listen to one each."""
+    """Measure memory with many configurations, and again with one subscribed session per configuration."""
     listeners = min(LISTENERS, raise_descriptor_limit(LISTENERS))
-    with Registry({**LONG, "ROLLBOOK_MAX_SESSIONS": str(LISTENERS + 100)}) as registry:
+    with Registry({**LONG_TIMEOUTS, "ROLLBOOK_MAX_SESSIONS": str(LISTENERS + 100)}) as registry:
         idle = machine.resident_mib(registry.pid)
         await publish_all(registry.port, CONFIGS)
-        await asyncio.sleep(SETTLE)
+        await asyncio.sleep(SETTLE_SECONDS)
         full = machine.resident_mib(registry.pid)
         sockets: list[WebSocket] = []
         for first in range(0, listeners, CONNECTING):
             numbers = range(first, min(first + CONNECTING, listeners))
             sockets += await asyncio.gather(*(_listen(registry.session_port, n) for n in numbers))
-        await asyncio.sleep(SETTLE)
+        await asyncio.sleep(SETTLE_SECONDS)
         listening = machine.resident_mib(registry.pid)
         for socket in sockets:
             socket.close()
-    with Bare() as bare:
+    with BaselineServer() as bare:
         before = machine.resident_mib(bare.pid)
         sockets = []
         for first in range(0, listeners, CONNECTING):
             count = min(CONNECTING, listeners - first)
             sockets += await asyncio.gather(*(connect(bare.port, _ignore) for _ in range(count)))
-        await asyncio.sleep(SETTLE)
+        await asyncio.sleep(SETTLE_SECONDS)
         bare_listening = machine.resident_mib(bare.pid) - before
         for socket in sockets:
             socket.close()

@@ -1,4 +1,4 @@
-"""HTTP heartbeats: ``PUT .../beat`` of 1,000 instances in turn, over keep-alive connections."""
+"""The throughput of HTTP heartbeats (``PUT .../beat``) for 1,000 instances over keep-alive connections."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result
 
 INSTANCES = 1000
@@ -15,7 +15,7 @@ INSTANCES = 1000
 
 async def run(options: Options) -> Result:
     heartbeats = [sample_instances.heartbeat(n) for n in range(INSTANCES)]
-    with Registry(sample_instances.LONG) as registry, Bare() as bare:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry, BaselineServer() as bare:
         await sample_instances.register(registry.port, range(INSTANCES))
         row = await compare(
             "light beats",

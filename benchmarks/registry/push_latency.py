@@ -1,8 +1,8 @@
-"""Time from a registration over a session until all subscribers have it, and the bytes that they get.
+"""The time from a registration until all subscribers receive it, and the size of the push.
 
-The next change is sent a moment after the last subscriber has received and acknowledged the previous
-one. The publisher and the subscribers are WebSockets of this process, so one clock measures both ends.
-The limit is a server that broadcasts frames of the same size.
+Each change is sent shortly after the last subscriber has acknowledged the previous change. The publisher and
+the subscribers are WebSocket sessions in this process, so they share a clock. The baseline is a server that
+broadcasts frames of the same size.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import sample_instances
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import Instance, protocol
 from rollbook.model.identifiers import format_instance_key
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from rollbook import Entry
 
 SERVICE: Final = "orders"
-PATIENCE: Final = 60.0
+TIMEOUT: Final = 60.0
 PAUSE: Final = 0.001
-"""Seconds until the next change, in which acknowledgements are read."""
+"""Seconds between changes, which gives the server time to read the acknowledgments."""
 
 WARM_UP: Final = 20
 CHANGES_AT_100: Final = 1000
@@ -39,19 +39,18 @@ CHANGES_AT_1000: Final = 100
 MANY: Final = 10_000
 CHANGES_AT_MANY: Final = 10
 ROUNDS_AT_MANY: Final = 2
-AT_ONCE: Final = 50
-"""Subscribers connecting at the same time."""
+CONNECT_BATCH_SIZE: Final = 50
 
 CHANGED: Final = 5
-"""The instance that changes, the same in services of any size."""
+"""The index of the instance to update, which is the same for every service size."""
 
 SIZES: Final = (10, 1000)
-"""Sizes of the services in which the bytes of a change are counted."""
+"""The service sizes for which the size of a push is measured."""
 
-_ROOM: Final = {"ROLLBOOK_MAX_SESSIONS": str(MANY + 100)}
+_SETTINGS: Final = {"ROLLBOOK_MAX_SESSIONS": str(MANY + 100)}
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
 class Push:
@@ -74,18 +73,18 @@ class Push:
         return self._publisher
 
     async def connect(self, port: int, subscribers: int, *, publisher: int = 0) -> None:
-        """Open all connections, and subscribe.
+        """Open all connections and subscribe.
 
         Args:
-            port: the subscribers' server.
-            subscribers: their number.
-            publisher: the publisher's server; 0: the same.
+            port: The port that the subscribers connect to.
+            subscribers: The number of subscribers.
+            publisher: The port that the publisher connects to. Defaults to ``port``.
         """
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             self._publisher = await self.open_publisher(publisher or port)
-            await self.introduce()
-            for first in range(0, subscribers, AT_ONCE):
-                self._wanted = min(AT_ONCE, subscribers - first)
+            await self.prepare_publisher()
+            for first in range(0, subscribers, CONNECT_BATCH_SIZE):
+                self._wanted = min(CONNECT_BATCH_SIZE, subscribers - first)
                 self._ready.clear()
                 some = await asyncio.gather(*(connect(port, self._subscribed) for _ in range(self._wanted)))
                 for socket in some:
@@ -95,10 +94,10 @@ class Push:
         self._wanted = subscribers
 
     async def change(self, number: int) -> list[float]:
-        """Make a change, and return its time to each subscriber in seconds.
+        """Make a change, and return each subscriber's latency in seconds.
 
         Raises:
-            RuntimeError: a connection ended, or another message arrived.
+            RuntimeError: A subscriber did not receive the change in time.
         """
         self.arrivals, self._expected = [], number
         self._all.clear()
@@ -106,11 +105,11 @@ class Push:
         began = time.perf_counter()
         self.publisher.write(frame)
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 await self._all.wait()
         except TimeoutError:
             failures = {s.failure for s in (self.publisher, *self._subscribers) if s.failure}
-            raise RuntimeError(f"{len(self.arrivals)} of {self._wanted} got it; {failures}") from None
+            raise RuntimeError(f"{len(self.arrivals)} of {self._wanted} pushes arrived; {failures}") from None
         await asyncio.sleep(PAUSE)
         return [arrival - began for arrival in self.arrivals]
 
@@ -135,20 +134,19 @@ class Push:
         if len(self.arrivals) == self._wanted:
             self._all.set()
 
-    # --- messages, which differ for the limit ---
+    # --- Protocol messages, which subclasses override ---
 
     async def open_publisher(self, port: int) -> WebSocket:
-        return await connect(port, self.answered)
+        return await connect(port, self.on_publisher_message)
 
-    async def introduce(self) -> None:
-        """Prepare the publisher to register."""
+    async def prepare_publisher(self) -> None:
+        """Attach the publisher's lease."""
         self._ready.clear()
         self.publisher.write(masked(_encode(protocol.Attach(lease="bench"))))
         await self._ready.wait()
 
-    def answered(self, _: WebSocket, payload: bytes) -> None:
-        """Handle a message to the publisher."""
-        match _answers.decode_registry_frame(payload):
+    def on_publisher_message(self, _: WebSocket, payload: bytes) -> None:
+        match _codec.decode_registry_frame(payload):
             case protocol.Attached() | protocol.Done():
                 self._ready.set()
             case other:
@@ -160,24 +158,20 @@ class Push:
 
     def first_ack(self, payload: bytes) -> bytes:
         """Return the acknowledgement of the first list."""
-        answer = _answers.decode_registry_frame(payload)
+        answer = _codec.decode_registry_frame(payload)
         if not isinstance(answer, protocol.Snapshot):
             raise TypeError(f"expected a snapshot, got {answer}")
         return masked(_encode(protocol.Ack(service=SERVICE, revision=answer.revision)))
 
     def registration(self, number: int) -> bytes:
-        """Return the frame of a change: a new instance."""
+        """Return a frame that registers a new instance."""
         return masked(
             _encode(protocol.Register(id=number, entries=[sample_instances.entry(number, SERVICE)]))
         )
 
     def ack(self, payload: bytes, number: int) -> bytes:
-        """Return the acknowledgement of a change.
-
-        Raises:
-            RuntimeError: it is not the expected change.
-        """
-        answer = _answers.decode_registry_frame(payload)
+        """Return the acknowledgment for a change, or raise `RuntimeError` if the change is unexpected."""
+        answer = _codec.decode_registry_frame(payload)
         if not isinstance(answer, protocol.Delta) or [i.ip for i in answer.put] != [
             sample_instances.address(number)
         ]:
@@ -185,21 +179,21 @@ class Push:
         return _encode(protocol.Ack(service=SERVICE, revision=answer.revision))
 
 
-class BarePush(Push):
-    """The same for the limit.
+class BaselinePush(Push):
+    """A publisher and its subscribers on the baseline server.
 
     Args:
-        register: size of a registration in bytes.
-        delta: size of a change.
-        ack: size of an acknowledgement.
+        register: The size of a registration in bytes.
+        delta: The size of a push in bytes.
+        ack: The size of an acknowledgment in bytes.
     """
 
     def __init__(self, *, register: int, delta: int, ack: int) -> None:
         super().__init__()
         self._sizes = register, delta, ack
 
-    async def introduce(self) -> None:
-        """The limit needs no preparation."""
+    async def prepare_publisher(self) -> None:
+        """The baseline has no leases."""
 
     def subscription(self) -> bytes:
         return masked(b"S")
@@ -228,7 +222,7 @@ def _instance(entry: Entry) -> Instance:
     )
 
 
-def sizes_of_a_change() -> dict[str, int]:
+def estimate_frame_sizes() -> dict[str, int]:
     """Return the approximate sizes of the registry's frames for one change."""
     entry = sample_instances.entry(500, SERVICE)
     revision = "01234567.500"
@@ -247,7 +241,7 @@ def sizes_of_a_change() -> dict[str, int]:
     }
 
 
-class _Found:
+class _Measurements:
     """All latencies of one side, in milliseconds."""
 
     def __init__(self) -> None:
@@ -264,36 +258,28 @@ class _Found:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Return the smallest value that at least this share of the values does not exceed."""
+    """Return the nearest-rank percentile. ``share`` is between 0 and 1."""
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
 
 
-class _Reader:
-    """A publisher and subscriber in one session that counts the pushed bytes.
-
-    Args:
-        service: which it follows.
-    """
+class _PushSizeProbe:
+    """Measures the size of a push, using one session to both update and subscribe to a service."""
 
     def __init__(self, service: str) -> None:
         self._service = service
         self._pushed: asyncio.Queue[bytes] = asyncio.Queue()
 
     async def change(self, port: int, size: int) -> int:
-        """Fill the service, change one instance, and return the size of the pushed frame.
-
-        Raises:
-            TypeError: it is not a delta.
-        """
+        """Fill the service, update one instance, and return the size of the resulting delta in bytes."""
         entries = [sample_instances.entry(n, self._service) for n in range(size)]
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             socket = await connect(port, lambda _, payload: self._pushed.put_nowait(payload))
             socket.write(masked(_encode(protocol.Attach(lease=self._service))))
             await self._pushed.get()
             socket.write(masked(_encode(protocol.Register(id=1, entries=entries))))
             await self._pushed.get()
             socket.write(masked(_encode(protocol.Subscribe(id=2, service=self._service))))
-            snapshot = _answers.decode_registry_frame(await self._pushed.get())
+            snapshot = _codec.decode_registry_frame(await self._pushed.get())
             if not isinstance(snapshot, protocol.Snapshot) or len(snapshot.instances) != size:
                 raise TypeError(f"expected a snapshot of {size}, got {snapshot}")
             socket.write(masked(_encode(protocol.Ack(service=self._service, revision=snapshot.revision))))
@@ -301,7 +287,7 @@ class _Reader:
             socket.write(masked(_encode(protocol.Register(id=3, entries=[changed]))))
             await self._pushed.get()
             delta = await self._pushed.get()
-            if not isinstance(_answers.decode_registry_frame(delta), protocol.Delta):
+            if not isinstance(_codec.decode_registry_frame(delta), protocol.Delta):
                 raise TypeError(f"expected a delta, got {delta!r}")
             socket.close()
         return len(delta)
@@ -310,12 +296,12 @@ class _Reader:
 async def _bytes_of_a_change() -> list[Row]:
     entry = sample_instances.entry(CHANGED, SERVICE)
     least = len(_encode(_instance(entry)))
-    with Registry(sample_instances.LONG) as registry:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry:
         return [
             Row(
                 name=f"a change in a service of {size:,}: bytes to each subscriber",
                 unit="bytes",
-                ours=Spread((await _Reader(f"size-{size:05}").change(registry.session_port, size),)),
+                ours=Spread((await _PushSizeProbe(f"size-{size:05}").change(registry.session_port, size),)),
                 limit=Spread((least,)),
             )
             for size in SIZES
@@ -324,14 +310,14 @@ async def _bytes_of_a_change() -> list[Row]:
 
 async def run(options: Options) -> Result:
     rows: list[Row] = []
-    sizes = sizes_of_a_change()
+    sizes = estimate_frame_sizes()
     for subscribers, changes in ((100, CHANGES_AT_100), (1000, CHANGES_AT_1000)):
-        with Registry(sample_instances.LONG) as registry, Bare() as bare:
-            ours, limit = Push(), BarePush(**sizes)
+        with Registry(sample_instances.LONG_TIMEOUTS) as registry, BaselineServer() as bare:
+            ours, limit = Push(), BaselinePush(**sizes)
             await ours.connect(registry.session_port, subscribers)
             await limit.connect(bare.port, subscribers)
-            registry.profile_from_here()
-            bare.profile_from_here()
+            registry.reset_profile()
+            bare.reset_profile()
             rows += await measure(ours, limit, subscribers, changes, options)
             ours.close()
             limit.close()
@@ -350,16 +336,19 @@ async def run(options: Options) -> Result:
 
 
 async def _measure_many(subscribers: int, sizes: dict[str, int]) -> list[Row]:
-    """Measure a number of subscribers for which only one side's connections fit into a process."""
-    ours, limit = _Found(), _Found()
+    """Connect one side at a time, because both together could exceed the limit on open files."""
+    ours, limit = _Measurements(), _Measurements()
     for _ in range(ROUNDS_AT_MANY):
-        for found, process in ((ours, Registry({**sample_instances.LONG, **_ROOM})), (limit, Bare())):
+        for found, process in (
+            (ours, Registry({**sample_instances.LONG_TIMEOUTS, **_SETTINGS})),
+            (limit, BaselineServer()),
+        ):
             with process:
-                push = Push() if isinstance(process, Registry) else BarePush(**sizes)
+                push = Push() if isinstance(process, Registry) else BaselinePush(**sizes)
                 port = process.session_port if isinstance(process, Registry) else process.port
                 await push.connect(port, subscribers)
                 await push.change(1)
-                process.profile_from_here()
+                process.reset_profile()
                 found.begin()
                 for n in range(CHANGES_AT_MANY):
                     found.add(await push.change(n + 2))
@@ -368,8 +357,8 @@ async def _measure_many(subscribers: int, sizes: dict[str, int]) -> list[Row]:
 
 
 async def measure(ours: Push, limit: Push, subscribers: int, changes: int, options: Options) -> list[Row]:
-    """Make changes at both in turns, and return their times to the subscribers."""
-    found = {ours: _Found(), limit: _Found()}
+    """Measure the push latency of Rollbook and the baseline in interleaved rounds."""
+    found = {ours: _Measurements(), limit: _Measurements()}
     number = 0
     for _ in range(WARM_UP):
         number += 1
@@ -384,7 +373,7 @@ async def measure(ours: Push, limit: Push, subscribers: int, changes: int, optio
     return _rows(subscribers, found[ours], found[limit])
 
 
-def _rows(subscribers: int, a: _Found, b: _Found) -> list[Row]:
+def _rows(subscribers: int, a: _Measurements, b: _Measurements) -> list[Row]:
     rows = []
     for what, x, y in (("any of them", a.each, b.each), ("the last", a.last, b.last)):
         for name, share in (("p50", 0.5), ("p99", 0.99), ("max", 1.0)):

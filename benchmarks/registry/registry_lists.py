@@ -1,4 +1,4 @@
-"""Lists of the registry: ``GET /services/{service}`` with 10 and with 100 instances."""
+"""The throughput of registry lookups (``GET /services/{service}``) with 10 and 100 instances."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get, request
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ SIZES = (10, 100)
 
 
 async def run(options: Options) -> Result:
-    with Registry(sample_instances.LONG) as registry:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry:
         rows = [await _row(registry, size, options) for size in SIZES]
     return Result(
         rows=rows,
@@ -32,7 +32,7 @@ async def _row(registry: Registry, size: int, options: Options) -> Row:
     await sample_instances.register(registry.port, range(size), f"of-{size}")
     answer = get(registry.port, path)
     requests = itertools.cycle([request("GET", path)])
-    with Bare(list=len(answer)) as bare:
+    with BaselineServer(list=len(answer)) as bare:
         return await compare(
             f"list of {size} ({len(answer):,} bytes)",
             Side(registry, lambda: HttpLoad(registry.port, requests)),

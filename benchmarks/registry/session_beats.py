@@ -1,7 +1,7 @@
-"""Session heartbeats: ``beat`` frames for leases of one instance and of a hundred.
+"""The throughput of session heartbeats (``beat`` frames) for leases with 1 and 100 instances.
 
-Heartbeats have no response. To limit the pending ones as a client would, each batch ends with a ping, and the
-next batch follows its response. Only heartbeats with an answered ping count.
+Heartbeats have no response, so each batch ends with a ping to provide backpressure. When the pong arrives,
+the batch is counted and the next batch is sent.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ import msgspec
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result
 from rollbook import protocol
 
 if TYPE_CHECKING:
     import ssl
 
-PATIENCE: Final = 20.0
+TIMEOUT: Final = 20.0
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
 class Publisher:
-    """A session that has registered its instances and sends heartbeats in batches.
+    """A session that registers instances and sends heartbeats in batches.
 
     Args:
-        number: determines its lease and addresses.
-        entries: the number of its instances.
-        batch: heartbeats between two pings.
-        tls: verifies the server; ``None`` for no TLS.
+        number: Determines the lease ID and the instance addresses.
+        entries: The number of instances to register.
+        batch: The number of heartbeats per ping.
+        tls: The client's TLS context, or ``None`` for plaintext.
     """
 
     def __init__(self, number: int, entries: int, batch: int, *, tls: ssl.SSLContext | None = None) -> None:
@@ -46,19 +46,18 @@ class Publisher:
         self._tls = tls
         self._frames = b""
         self._socket: WebSocket | None = None
-        self._entered = asyncio.Event()
+        self._registered = asyncio.Event()
         self._beating = False
         self.batches = 0
 
-    async def enter(self, port: int) -> None:
-        """Attach and register."""
-        self._socket = await connect(port, self._answered, self._tls)
+    async def set_up(self, port: int) -> None:
+        self._socket = await connect(port, self._on_response, self._tls)
         self._socket.write(masked(_encode(protocol.Attach(lease=self._lease))))
-        await self._entered.wait()
+        await self._registered.wait()
 
-    async def listen_bare(self, port: int) -> None:
-        """Connect to the limit, and send it as many bytes."""
-        self._socket = await connect(port, self._ponged)
+    async def connect_to_baseline(self, port: int) -> None:
+        """Connect to the baseline server, and prepare frames of the same size as the real ones."""
+        self._socket = await connect(port, self._on_pong)
         heartbeat = _encode(protocol.Beat(term=1))
         ping = _encode(protocol.Ping(n=1))
         self._frames = masked(b"D" + bytes(len(heartbeat) - 1)) * self._batch + masked(
@@ -83,19 +82,19 @@ class Publisher:
         if self._socket is not None:
             self._socket.close()
 
-    def _answered(self, socket: WebSocket, payload: bytes) -> None:
-        match _answers.decode_registry_frame(payload):
+    def _on_response(self, socket: WebSocket, payload: bytes) -> None:
+        match _codec.decode_registry_frame(payload):
             case protocol.Attached(term=term):
                 heartbeat = masked(_encode(protocol.Beat(term=term)))
                 self._frames = heartbeat * self._batch + masked(_encode(protocol.Ping(n=1)))
                 socket.write(masked(_encode(protocol.Register(id=1, entries=self._entries))))
             case protocol.Done():
-                socket.on_message = self._ponged
-                self._entered.set()
+                socket.on_message = self._on_pong
+                self._registered.set()
             case other:
                 raise RuntimeError(f"expected attached or done, got {other}")
 
-    def _ponged(self, socket: WebSocket, payload: bytes) -> None:
+    def _on_pong(self, socket: WebSocket, payload: bytes) -> None:
         if len(payload) > 32:
             raise RuntimeError(f"expected a pong, got {payload!r}")
         self.batches += 1
@@ -104,7 +103,7 @@ class Publisher:
 
 
 class Publishers:
-    """Several sessions with one server, which stay open between rounds."""
+    """A group of sessions that stay connected to one server between rounds."""
 
     def __init__(self, publishers: list[Publisher]) -> None:
         self._publishers = publishers
@@ -114,11 +113,7 @@ class Publishers:
             publisher.start_heartbeats()
 
     def done(self) -> int:
-        """Return the number of acknowledged batches.
-
-        Raises:
-            RuntimeError: a session has ended.
-        """
+        """Return the number of acknowledged batches, or raise `RuntimeError` if a session has closed."""
         for publisher in self._publishers:
             if publisher.failure:
                 raise RuntimeError(publisher.failure)
@@ -133,7 +128,7 @@ class Publishers:
             await asyncio.sleep(0.02)
 
 
-SCENES: Final = (
+SCENARIOS: Final = (
     # name, sessions, instances of each lease, heartbeats between pings
     ("leases of 1, 64 frames at a time", 16, 1, 64),
     ("leases of 1, each frame alone", 500, 1, 1),
@@ -143,14 +138,14 @@ SCENES: Final = (
 
 async def run(options: Options) -> Result:
     rows = []
-    with Registry(sample_instances.LONG) as registry, Bare() as bare:
-        for scene, (name, sessions, entries, batch) in enumerate(SCENES):
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry, BaselineServer() as bare:
+        for scene, (name, sessions, entries, batch) in enumerate(SCENARIOS):
             ours = [Publisher(1000 * scene + n, entries, batch) for n in range(sessions)]
             limit = [Publisher(1000 * scene + n, entries, batch) for n in range(sessions)]
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 for a, b in zip(ours, limit, strict=True):
-                    await a.enter(registry.session_port)
-                    await b.listen_bare(bare.port)
+                    await a.set_up(registry.session_port)
+                    await b.connect_to_baseline(bare.port)
             rows.append(
                 await compare(
                     f"{name}: frames",

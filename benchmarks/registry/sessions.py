@@ -1,7 +1,7 @@
-"""Processor time and memory of 10,000 sessions while nothing changes.
+"""The CPU and memory usage of 10,000 idle sessions.
 
-Each has one instance and three subscriptions, and sends a heartbeat every five seconds. The limit is a
-server that discards as many frames of the same size on as many WebSockets.
+Each session has one instance and three subscriptions, and sends a heartbeat every five seconds. The baseline
+is a server that receives and discards equivalent traffic on the same number of WebSockets.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine, sample_instances
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import protocol
 from rollbook_common.program.system_resources import raise_descriptor_limit
@@ -29,23 +29,22 @@ SESSIONS: Final = 10_000
 SERVICES: Final = SESSIONS // sample_instances.PER_SERVICE
 SUBSCRIPTIONS: Final = 3
 INTERVAL: Final = 5.0
-AT_ONCE: Final = 50
-"""Sessions opened at the same time."""
+CONNECT_BATCH_SIZE: Final = 50
 
 SLICES: Final = 500
 """Groups of sessions that send their heartbeats together."""
 
-TIMES: Final = 2
-"""Intervals in each round."""
+INTERVALS_PER_ROUND: Final = 2
+"""The number of heartbeat intervals per round."""
 
-_SETTINGS: Final = {**sample_instances.LONG, "ROLLBOOK_MAX_SESSIONS": str(SESSIONS + 100)}
-"""No session sends heartbeats before the last is connected."""
+_SETTINGS: Final = {**sample_instances.LONG_TIMEOUTS, "ROLLBOOK_MAX_SESSIONS": str(SESSIONS + 100)}
+"""The timeouts are long because heartbeats start only after all sessions have connected."""
 
-SETTLE: Final = 1.0
-PATIENCE: Final = 60.0
+SETTLE_SECONDS: Final = 1.0
+TIMEOUT: Final = 60.0
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
 class BenchmarkSession:
@@ -59,31 +58,26 @@ class BenchmarkSession:
         self._heartbeat_frame = b""
         self._socket: WebSocket | None = None
 
-    async def enter(self, port: int) -> None:
-        """Attach and register."""
-        self._socket = await connect(port, self._answered, self._tls)
+    async def set_up(self, port: int) -> None:
+        self._socket = await connect(port, self._on_response, self._tls)
         self._socket.write(masked(_encode(protocol.Attach(lease=f"bench-{self._number}"))))
         await self._ready.wait()
         self._ready.clear()
 
     async def subscribe(self) -> None:
-        """Subscribe to three services, of which the first is its own, and acknowledge their lists."""
+        """Subscribe to the session's own service and two others, and acknowledge their snapshots."""
         assert self._socket is not None
         for n in range(SUBSCRIPTIONS):
             service = f"orders-{(self._number // sample_instances.PER_SERVICE + n) % SERVICES}"
             self._socket.write(masked(_encode(protocol.Subscribe(id=n + 1, service=service))))
         await self._ready.wait()
 
-    async def enter_bare(self, port: int) -> None:
-        self._socket = await connect(port, self._answered)
+    async def connect_to_baseline(self, port: int) -> None:
+        self._socket = await connect(port, self._on_response)
         self._heartbeat_frame = masked(b"D" + bytes(len(_encode(protocol.Beat(term=1))) - 1))
 
     def heartbeat(self) -> None:
-        """Send a heartbeat.
-
-        Raises:
-            RuntimeError: the session has ended.
-        """
+        """Send a heartbeat, or raise `RuntimeError` if the session has closed."""
         assert self._socket is not None
         if self._socket.failure:
             raise RuntimeError(self._socket.failure)
@@ -93,8 +87,8 @@ class BenchmarkSession:
         if self._socket is not None:
             self._socket.close()
 
-    def _answered(self, socket: WebSocket, payload: bytes) -> None:
-        match _answers.decode_registry_frame(payload):
+    def _on_response(self, socket: WebSocket, payload: bytes) -> None:
+        match _codec.decode_registry_frame(payload):
             case protocol.Attached(term=term):
                 self._heartbeat_frame = masked(_encode(protocol.Beat(term=term)))
                 entry = sample_instances.entry(
@@ -114,44 +108,40 @@ class BenchmarkSession:
                 raise RuntimeError(f"expected attached, done or a list, got {other}")
 
 
-async def open_all(residents: list[BenchmarkSession], port: int, *, bare: bool) -> None:
-    async with asyncio.timeout(PATIENCE):
-        for first in range(0, len(residents), AT_ONCE):
-            some = residents[first : first + AT_ONCE]
-            await asyncio.gather(*(r.enter_bare(port) if bare else r.enter(port) for r in some))
-        # After all instances are registered, so that no list changes any more.
-        for first in range(0, 0 if bare else len(residents), AT_ONCE):
-            await asyncio.gather(*(r.subscribe() for r in residents[first : first + AT_ONCE]))
+async def open_all(clients: list[BenchmarkSession], port: int, *, bare: bool) -> None:
+    async with asyncio.timeout(TIMEOUT):
+        for first in range(0, len(clients), CONNECT_BATCH_SIZE):
+            some = clients[first : first + CONNECT_BATCH_SIZE]
+            await asyncio.gather(*(r.connect_to_baseline(port) if bare else r.set_up(port) for r in some))
+        # Subscribe only after all instances are registered, so that no deltas are pushed.
+        for first in range(0, 0 if bare else len(clients), CONNECT_BATCH_SIZE):
+            await asyncio.gather(*(r.subscribe() for r in clients[first : first + CONNECT_BATCH_SIZE]))
 
 
-async def _send_heartbeats(residents: list[BenchmarkSession]) -> None:
-    """Send one heartbeat for each, evenly over an interval."""
+async def _send_heartbeats(clients: list[BenchmarkSession]) -> None:
+    """Send one heartbeat per session, spread evenly over the heartbeat interval."""
     began = asyncio.get_running_loop().time()
-    each = -(-len(residents) // SLICES)
+    each = -(-len(clients) // SLICES)
     for n in range(SLICES):
-        for resident in residents[n * each : (n + 1) * each]:
-            resident.heartbeat()
+        for client in clients[n * each : (n + 1) * each]:
+            client.heartbeat()
         await asyncio.sleep(began + (n + 1) * INTERVAL / SLICES - asyncio.get_running_loop().time())
 
 
-class _Found:
+class _Measurements:
     def __init__(self) -> None:
         self.busy: list[float] = []
         self.empty = 0.0
         self.full: list[float] = []
 
-    async def measure(self, process: Process, residents: list[BenchmarkSession]) -> None:
-        """Measure one round.
-
-        Raises:
-            RuntimeError: the system does not report processor time.
-        """
+    async def measure(self, process: Process, clients: list[BenchmarkSession]) -> None:
+        """Measure one round, or raise `RuntimeError` if the system does not report CPU time."""
         before, began = process.cpu_seconds, time.perf_counter()
-        for _ in range(TIMES):
-            await _send_heartbeats(residents)
+        for _ in range(INTERVALS_PER_ROUND):
+            await _send_heartbeats(clients)
         after, took = process.cpu_seconds, time.perf_counter() - began
         if before is None or after is None:
-            raise RuntimeError("this system does not tell what processor time a process has used")
+            raise RuntimeError("this system does not report the CPU time of processes")
         self.busy.append(100 * (after - before) / took)
         self.full.append(machine.resident_mib(process.pid))
 
@@ -160,18 +150,18 @@ async def run(options: Options) -> Result:
     count = min(SESSIONS, raise_descriptor_limit(SESSIONS))
     found = {}
     for bare in (False, True):
-        with Bare() if bare else Registry(_SETTINGS) as process:
-            figures = found[bare] = _Found()
-            await asyncio.sleep(SETTLE)
+        with BaselineServer() if bare else Registry(_SETTINGS) as process:
+            figures = found[bare] = _Measurements()
+            await asyncio.sleep(SETTLE_SECONDS)
             figures.empty = machine.resident_mib(process.pid)
-            residents = [BenchmarkSession(n) for n in range(count)]
+            clients = [BenchmarkSession(n) for n in range(count)]
             port = process.session_port if isinstance(process, Registry) else process.port
-            await open_all(residents, port, bare=bare)
-            process.profile_from_here()
+            await open_all(clients, port, bare=bare)
+            process.reset_profile()
             for _ in range(min(options.rounds, 2)):
-                await figures.measure(process, residents)
-            for resident in residents:
-                resident.close()
+                await figures.measure(process, clients)
+            for client in clients:
+                client.close()
     ours, limit = found[False], found[True]
     what = f"{count:,} sessions"
     return Result(

@@ -1,7 +1,7 @@
-"""How long the event loop is blocked when 100,000 instances fall silent at once.
+"""How long the event loop is blocked when 100,000 instances stop sending heartbeats simultaneously.
 
-All are plain HTTP clients with their last heartbeat at the same moment, so all deadlines come in one tick.
-The program drives the registry's clock as fast as it can. Results are in processor time.
+All instances belong to HTTP clients and send their last heartbeat at the same moment, so their deadlines fall
+in the same tick. The registry runs on a simulated clock, and the results are CPU time.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
 
 INSTANCES: Final = 100_000
-TIMES: Final = 3
+ROUNDS: Final = 3
 
 
 class _SilentRegistry:
-    """A registry with all instances, and its clock."""
+    """A filled registry with a simulated clock."""
 
     def __init__(self, self_preservation_share: float) -> None:
         self.now = 0.0
@@ -55,7 +55,7 @@ class _SilentRegistry:
             )
 
     def wait(self, seconds: float) -> tuple[float, float]:
-        """Let time pass; returns the longest hold of the loop, and all of it, in ms."""
+        """Advance the clock, and return the longest and the total blocking time in milliseconds."""
         longest = total = 0.0
         end = self.now + seconds
         while self.now < end:
@@ -70,7 +70,7 @@ class _SilentRegistry:
         return longest * 1000, total * 1000
 
 
-class _Bare:
+class _BaselineLease:
     __slots__ = ("alive", "seen")
 
     def __init__(self) -> None:
@@ -78,9 +78,9 @@ class _Bare:
         self.alive = True
 
 
-def _bare(*, turn: bool) -> float:
-    """Check as many objects in a dict, in ms. It sets one attribute of those that change."""
-    objects = {f"lease-{number}": _Bare() for number in range(INSTANCES)}
+def _time_baseline(*, turn: bool) -> float:
+    """Time a scan of a dict of the same size, in milliseconds. ``turn`` also marks each item as dead."""
+    objects = {f"lease-{number}": _BaselineLease() for number in range(INSTANCES)}
     keys = list(objects)
     began = time.process_time()
     for key in keys:
@@ -99,11 +99,15 @@ def _measure(found: dict[str, list[tuple[float, float, float]]]) -> None:
             silent.wait(10.0)
             silent.renew_all()
             if share == 1.0:
-                found.setdefault("all have beaten", []).append((*silent.wait(10.0), _bare(turn=False)))
-                found.setdefault("all turn", []).append((*silent.wait(10.0), _bare(turn=True)))
+                found.setdefault("all have beaten", []).append(
+                    (*silent.wait(10.0), _time_baseline(turn=False))
+                )
+                found.setdefault("all turn", []).append((*silent.wait(10.0), _time_baseline(turn=True)))
             else:
                 silent.wait(20.0)
-            found.setdefault(f"all are to go, {protected}", []).append((*silent.wait(25.0), _bare(turn=True)))
+            found.setdefault(f"all are to go, {protected}", []).append(
+                (*silent.wait(25.0), _time_baseline(turn=True))
+            )
         finally:
             gc.unfreeze()
         left = silent.registry.catalog.lease_count
@@ -112,10 +116,10 @@ def _measure(found: dict[str, list[tuple[float, float, float]]]) -> None:
 
 
 async def run(options: Options) -> Result:
-    del options  # the number of rounds is its own
+    del options  # the number of rounds is fixed
     configure_logging("error", "json")
     found: dict[str, list[tuple[float, float, float]]] = {}
-    for _ in range(TIMES):
+    for _ in range(ROUNDS):
         _measure(found)
     rows = []
     for name, times in found.items():
@@ -128,7 +132,7 @@ async def run(options: Options) -> Result:
         rows=rows,
         limit="a loop that looks at as many objects in a dict, and sets an attribute of each that turns",
         notes=[
-            f"{INSTANCES:,} plain HTTP clients, ten to a service, no subscribers; {TIMES} times",
+            f"{INSTANCES:,} plain HTTP clients, ten to a service, no subscribers; {ROUNDS} times",
             "ms of this process' time; between two holds the event loop is free for others",
         ],
     )

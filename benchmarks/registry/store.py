@@ -33,14 +33,14 @@ if TYPE_CHECKING:
 VALUE: Final = b"v" * 250
 """About as long as a persistent instance's record."""
 
-TOGETHER: Final = 100
+CONCURRENT_WRITERS: Final = 100
 INSTANCES: Final = 100_000
 PER_LEASE: Final = (1, 20_000)
-"""Instances in a lease: a sidecar's, and an operator's."""
+"""Typical numbers of instances in a sidecar's lease and in an operator's lease."""
 
 
 async def _writes(store: SqliteStore, seconds: float, writers: int) -> float:
-    """Return acknowledged writes per second, by this number of writers that wait for each response."""
+    """Return the acknowledged writes per second when each writer has one write in flight."""
     done = 0
     end = time.perf_counter() + seconds
 
@@ -56,7 +56,7 @@ async def _writes(store: SqliteStore, seconds: float, writers: int) -> float:
 
 
 def _appends(path: Path, seconds: float) -> float:
-    """Return appends of the same bytes per second, each flushed: the disk's limit."""
+    """Return the baseline rate of appending the same value to a file and flushing it to disk."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     done, began = 0, time.perf_counter()
     while time.perf_counter() - began < seconds:
@@ -75,7 +75,7 @@ async def _store_rows(directory: Path, options: Options) -> list[Row]:
     for n in range(options.rounds + 1):
         measured = {
             "alone": await _writes(store, options.seconds, 1),
-            "together": await _writes(store, options.seconds, TOGETHER),
+            "together": await _writes(store, options.seconds, CONCURRENT_WRITERS),
             "limit": await asyncio.to_thread(_appends, directory / "appended", options.seconds),
         }
         if n:
@@ -86,7 +86,7 @@ async def _store_rows(directory: Path, options: Options) -> list[Row]:
     return [
         Row(name="writes, one after the other", unit="/s", ours=Spread(tuple(found["alone"])), limit=limit),
         Row(
-            name=f"writes, {TOGETHER} at a time",
+            name=f"writes, {CONCURRENT_WRITERS} at a time",
             unit="/s",
             ours=Spread(tuple(found["together"])),
             limit=limit,

@@ -1,7 +1,7 @@
-"""The cost of TLS, compared with the same registry without it.
+"""The cost of TLS compared with plaintext.
 
-One process serves both, as during a migration, so nothing else differs. TLS costs the client as much as the
-server. Where the load is as busy as the server, use the column that divides by the server's processor time.
+One registry process serves both, as it would during a migration. TLS costs the client as much as the server,
+so if the load generator is saturated, use the column that is normalized by the server's CPU time.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from benchmarks.harness import machine, sample_instances
 from benchmarks.harness.comparison import Side, compare
 from benchmarks.harness.process import Registry
 from benchmarks.harness.report import Result, Row, Spread
-from benchmarks.registry.session_beats import PATIENCE, Publisher, Publishers
-from benchmarks.registry.sessions import SETTLE, BenchmarkSession, open_all
+from benchmarks.registry.session_beats import TIMEOUT, Publisher, Publishers
+from benchmarks.registry.sessions import SETTLE_SECONDS, BenchmarkSession, open_all
 
 if TYPE_CHECKING:
     import ssl
@@ -30,22 +30,16 @@ if TYPE_CHECKING:
 
 INSTANCES: Final = 1000
 SESSIONS: Final = 200
-"""Sessions that send heartbeats, each in its own frame."""
+"""The number of sessions that send unbatched heartbeats."""
 
-RESTING: Final = 2000
-"""Sessions whose memory is measured."""
+IDLE_SESSIONS: Final = 2000
+"""The number of sessions in the memory measurement."""
 
-COMERS: Final = 16
-"""Clients that connect repeatedly."""
+CONNECTING_CLIENTS: Final = 16
 
 
-class Comings:
-    """Opens a connection for each request.
-
-    Args:
-        port: the server's.
-        tls: verifies it; ``None`` for no TLS.
-    """
+class NewConnectionLoad:
+    """A load generator that opens a new connection for each request."""
 
     def __init__(self, port: int, tls: ssl.SSLContext | None) -> None:
         self._port = port
@@ -54,17 +48,13 @@ class Comings:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._connect_repeatedly()) for _ in range(COMERS)]
+        self._tasks = [asyncio.create_task(self._connect_repeatedly()) for _ in range(CONNECTING_CLIENTS)]
 
     def done(self) -> int:
-        """Return the number of responses.
-
-        Raises:
-            RuntimeError: a request failed.
-        """
+        """Return the number of responses so far, or raise `RuntimeError` if a request failed."""
         for task in self._tasks:
             if task.done():
-                raise RuntimeError(f"a client has ended: {task.exception()}")
+                raise RuntimeError(f"a client failed: {task.exception()}")
         return self._count
 
     async def stop(self) -> None:
@@ -87,7 +77,7 @@ async def run(options: Options) -> Result:
     with tempfile.TemporaryDirectory(prefix="rollbook-bench-") as directory:
         authority = Authority(Path(directory))
         settings = {f"ROLLBOOK_{name.upper()}": str(path) for name, path in authority.settings().items()}
-        settings |= {"ROLLBOOK_TLS_REQUIRED": "false", **sample_instances.LONG}
+        settings |= {"ROLLBOOK_TLS_REQUIRED": "false", **sample_instances.LONG_TIMEOUTS}
         tls = authority.trusted()
         with Registry(settings) as registry:
             rows = await _rates(registry, tls, options)
@@ -99,7 +89,7 @@ async def run(options: Options) -> Result:
             "TLS 1.3, a certificate with a P-256 key, no resumption",
             f"lists and beats: {CONNECTIONS} connections, one request under way on each",
             f"session frames: a beat and a ping in one packet, on each of {SESSIONS} connections",
-            f"new connections: {COMERS} clients that connect, ask once and go",
+            f"new connections: {CONNECTING_CLIENTS} clients that connect, ask once and go",
         ],
     )
 
@@ -115,9 +105,9 @@ async def _rates(registry: Registry, tls: ssl.SSLContext, options: Options) -> l
         sessions[secure] = [
             Publisher(2 * n + secure + INSTANCES, 1, 1, tls=tls if secure else None) for n in range(SESSIONS)
         ]
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             for publisher in sessions[secure]:
-                await publisher.enter(registry.session_port)
+                await publisher.set_up(registry.session_port)
 
     async def row(name: str, ours: object, limit: object) -> Row:
         return await compare(name, Side(registry, ours), Side(registry, limit), options)  # type: ignore[arg-type]
@@ -132,7 +122,9 @@ async def _rates(registry: Registry, tls: ssl.SSLContext, options: Options) -> l
         await row(
             "session frames", partial(Publishers, sessions[True]), partial(Publishers, sessions[False])
         ),
-        await row("new connections", lambda: Comings(port, tls), lambda: Comings(port, None)),
+        await row(
+            "new connections", lambda: NewConnectionLoad(port, tls), lambda: NewConnectionLoad(port, None)
+        ),
     ]
     for publisher in (*sessions[True], *sessions[False]):
         publisher.close()
@@ -143,14 +135,17 @@ async def _memory(settings: dict[str, str], tls: ssl.SSLContext) -> Row:
     found = []
     for context in (tls, None):
         with Registry(settings) as registry:
-            await asyncio.sleep(SETTLE)
+            await asyncio.sleep(SETTLE_SECONDS)
             empty = machine.resident_mib(registry.pid)
-            residents = [BenchmarkSession(n, context) for n in range(RESTING)]
-            await open_all(residents, registry.session_port, bare=False)
-            await asyncio.sleep(SETTLE)
-            found.append((machine.resident_mib(registry.pid) - empty) * 1024 / RESTING)
-            for resident in residents:
-                resident.close()
+            clients = [BenchmarkSession(n, context) for n in range(IDLE_SESSIONS)]
+            await open_all(clients, registry.session_port, bare=False)
+            await asyncio.sleep(SETTLE_SECONDS)
+            found.append((machine.resident_mib(registry.pid) - empty) * 1024 / IDLE_SESSIONS)
+            for client in clients:
+                client.close()
     return Row(
-        name=f"each of {RESTING:,} sessions", unit="KiB", ours=Spread((found[0],)), limit=Spread((found[1],))
+        name=f"each of {IDLE_SESSIONS:,} sessions",
+        unit="KiB",
+        ours=Spread((found[0],)),
+        limit=Spread((found[1],)),
     )

@@ -1,9 +1,8 @@
-"""Durable writes with three replicas and three members of etcd: writes per second, and the delay of a change.
+"""The throughput and latency of durable writes with three replicas and a three-member etcd cluster.
 
-Many clients register persistent instances at one replica, each waiting for its response. The limit is the
-same transactions, sent to etcd by the same load. Then an override is written at one replica repeatedly, and
-the time until a subscriber of another replica has it is measured. All replicas and members share one core and
-one disk.
+For throughput, clients register persistent instances with one replica, each with one request in flight. For
+latency, an override is written to one replica and timed until it reaches a subscriber on another. The
+baseline sends the same transactions directly to etcd. All servers share one core and one disk.
 """
 
 from __future__ import annotations
@@ -36,15 +35,15 @@ if TYPE_CHECKING:
 
 WRITERS: Final = (1, 100)
 INSTANCES: Final = 1000
-"""Each is written repeatedly."""
+"""The writers cycle through this many instances."""
 
 CHANGES: Final = 200
 WARM_UP: Final = 20
 SERVICE: Final = "orders"
-PATIENCE: Final = 10.0
+TIMEOUT: Final = 10.0
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
 def _registration_request(number: int) -> bytes:
@@ -62,7 +61,7 @@ def _registration_request(number: int) -> bytes:
 
 
 def _transaction(change: RecordChange) -> bytes:
-    """Return the registry's request to etcd for it."""
+    """Return the etcd request that the registry would send for a change."""
     body = json_codec.encode_txn_request([([RECORD_CODEC.encode_record(change)], {})], prefix=b"/limit/")
     return request("POST", json_codec.TXN_PATH, body)
 
@@ -76,19 +75,15 @@ def _etcd_request(number: int) -> bytes:
     )
 
 
-class _Asking:
-    """A connection with one pending request."""
+class _HttpConnection:
+    """An HTTP connection that sends one request at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
 
     async def ask(self, request: bytes) -> None:
-        """Send a request, and wait for the response.
-
-        Raises:
-            RuntimeError: its status is not the expected one.
-        """
+        """Send a request and wait for the response. Raise `RuntimeError` unless the status is 200."""
         self._writer.write(request)
         head = await self._reader.readuntil(b"\r\n\r\n")
         body = await self._reader.readexactly(int(head.lower().split(b"content-length: ")[1].split(b"\r")[0]))
@@ -99,30 +94,30 @@ class _Asking:
         self._writer.close()
 
 
-async def _asking(port: int) -> _Asking:
-    return _Asking(*await asyncio.open_connection("127.0.0.1", port))
+async def _open_http_connection(port: int) -> _HttpConnection:
+    return _HttpConnection(*await asyncio.open_connection("127.0.0.1", port))
 
 
-class _Follower:
+class _Subscriber:
     """A subscriber that records when a change arrives."""
 
     def __init__(self) -> None:
-        self.came = 0.0
-        self.news = asyncio.Event()
+        self.arrived_at = 0.0
+        self.changed = asyncio.Event()
         self._socket: WebSocket | None = None
 
     async def start(self, port: int) -> None:
         self._socket = await connect(port, self._on_message)
         self._socket.write(masked(_encode(protocol.Subscribe(id=1, service=SERVICE))))
-        await self.news.wait()
+        await self.changed.wait()
 
     def _on_message(self, socket: WebSocket, payload: bytes) -> None:
         now = time.perf_counter()
-        answer = _answers.decode_registry_frame(payload)
+        answer = _codec.decode_registry_frame(payload)
         if isinstance(answer, protocol.Snapshot | protocol.Delta):
             socket.write(masked(_encode(protocol.Ack(service=SERVICE, revision=answer.revision))))
-            self.came = now
-            self.news.set()
+            self.arrived_at = now
+            self.changed.set()
 
     def close(self) -> None:
         if self._socket is not None:
@@ -130,16 +125,20 @@ class _Follower:
 
 
 async def _measure_notifications(replicas: Replicas, etcd: Etcd, options: Options) -> list[Row]:
-    """Measure the time of an override from one replica to a subscriber of another."""
+    """Measure how long an override takes to reach a subscriber on another replica."""
     one, other, _ = replicas.all
     await sample_instances.register(one.port, range(1), SERVICE)
     key = f"{sample_instances.address(0)}:{sample_instances.PORT}:DEFAULT"
     entry = sample_instances.entry(0, SERVICE)
-    follower, ours, limit = _Follower(), await _asking(one.port), await _asking(etcd.members[0].port)
+    subscriber, ours, limit = (
+        _Subscriber(),
+        await _open_http_connection(one.port),
+        await _open_http_connection(etcd.members[0].port),
+    )
     found: list[list[float]] = []
     bare: list[list[float]] = []
-    async with asyncio.timeout(PATIENCE):
-        await follower.start(other.session_port)
+    async with asyncio.timeout(TIMEOUT):
+        await subscriber.start(other.session_port)
     weights = count(2)
     for round_ in range(options.rounds + 1):
         found.append([])
@@ -147,17 +146,17 @@ async def _measure_notifications(replicas: Replicas, etcd: Etcd, options: Option
         for _ in range(CHANGES // options.rounds if round_ else WARM_UP):
             weight = next(weights)
             body = json.dumps({"weight": weight}).encode()
-            follower.news.clear()
+            subscriber.changed.clear()
             began = time.perf_counter()
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 await ours.ask(request("PUT", f"/services/{SERVICE}/instances/{key}/override", body))
-                await follower.news.wait()
-            found[-1].append((follower.came - began) * 1000)
+                await subscriber.changed.wait()
+            found[-1].append((subscriber.arrived_at - began) * 1000)
             override = Override(weight=weight, at=time.time())
             began = time.perf_counter()
             await limit.ask(_transaction(OverrideChange(entry.ref, override)))
             bare[-1].append((time.perf_counter() - began) * 1000)
-    for end in (follower, ours, limit):
+    for end in (subscriber, ours, limit):
         end.close()
     return [
         Row(
@@ -176,7 +175,7 @@ async def run(options: Options) -> Result:
     rows = []
     with (
         Etcd() as etcd,
-        Replicas({**sample_instances.LONG, "ROLLBOOK_ETCD_ENDPOINTS": etcd.endpoints}) as replicas,
+        Replicas({**sample_instances.LONG_TIMEOUTS, "ROLLBOOK_ETCD_ENDPOINTS": etcd.endpoints}) as replicas,
     ):
         replica, member = replicas.all[0], etcd.members[0]
         rows += [

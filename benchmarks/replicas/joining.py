@@ -1,7 +1,7 @@
-"""How long a new replica takes to load a large catalog and to answer clients.
+"""How long a new replica takes to load a large catalog and become ready.
 
-It has no snapshot, and gets every lease from the others. For comparison, a similar process reads and decodes
-as many records from a file.
+The replica has no snapshot, so it pulls every lease from its peers. The baseline is a process that reads and
+decodes the same number of records from a file.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import msgspec
 from benchmarks.clients.http_load import get
 from benchmarks.harness import sample_instances
 from benchmarks.harness.process import Process
-from benchmarks.harness.replicas import COUNT, PATIENCE, Replicas, instances
+from benchmarks.harness.replicas import COUNT, TIMEOUT, Replicas, instances
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, http_lease_id
 
@@ -30,13 +30,13 @@ STARTS: Final = 3
 INTERVAL: Final = 0.002
 """Seconds between readiness checks of a replica."""
 
-_SETTINGS: Final = {**sample_instances.LONG, "ROLLBOOK_MAX_INSTANCES": str(2 * INSTANCES)}
+_SETTINGS: Final = {**sample_instances.LONG_TIMEOUTS, "ROLLBOOK_MAX_INSTANCES": str(2 * INSTANCES)}
 
 
-async def _taken_back(replicas: Replicas) -> None:
-    """Wait until the others have the new replica's own leases. Until then they treat it as lost."""
+async def _wait_until_rejoined(replicas: Replicas) -> None:
+    """Wait until the peers have synced the new replica's leases and no longer consider it lost."""
     others, newcomer = replicas.all[:-1], str(COUNT - 1)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         for other in others:
             while True:
                 own = json.loads(get(other.port, "/cluster"))["streams"].get(newcomer)
@@ -45,26 +45,22 @@ async def _taken_back(replicas: Replicas) -> None:
                 await asyncio.sleep(0.1)
 
 
-async def _starts(replicas: Replicas) -> tuple[Spread, Spread | None]:
-    """Start a replica without a disk repeatedly.
-
-    Returns:
-        The time until it answered, and the processor time used by then.
-    """
+async def _measure_joins(replicas: Replicas) -> tuple[Spread, Spread | None]:
+    """Restart a replica without its data, and return the wall-clock and CPU times until it is ready."""
     newcomer = replicas.all[-1]
     took, used = [], []
     for _ in range(STARTS):
-        newcomer.end()
-        newcomer.forget()
+        newcomer.stop_and_keep_data()
+        newcomer.delete_data()
         began = time.perf_counter()
-        newcomer.start(beside=True)
+        newcomer.start(on_load_core=True)
         await asyncio.to_thread(newcomer.wait_ready, INTERVAL)
         took.append(time.perf_counter() - began)
         if (cpu := newcomer.cpu_seconds) is not None:
             used.append(cpu)
         if (count := instances(newcomer)) != INSTANCES:
             raise RuntimeError(f"the new replica has {count} instances of {INSTANCES}")
-        await _taken_back(replicas)
+        await _wait_until_rejoined(replicas)
     return Spread(tuple(took)), Spread(tuple(used)) if used else None
 
 
@@ -77,8 +73,8 @@ msgspec.msgpack.decode(Path(sys.argv[1]).read_bytes(), type=list[LeaseWrite])
 """
 
 
-def _decodes() -> Spread:
-    """Return the time of a process that starts, reads and decodes as many records."""
+def _measure_baseline() -> Spread:
+    """Time the baseline, a process that starts up and decodes the same number of records."""
     writes = []
     for n in range(INSTANCES):
         entry = sample_instances.entry(n, sample_instances.service(n))
@@ -106,14 +102,14 @@ def _decodes() -> Spread:
 
 
 async def run(options: Options) -> Result:
-    del options  # the number of starts is its own
+    del options  # the number of rounds is fixed
     with Replicas(_SETTINGS) as replicas:
         await replicas.fill(range(INSTANCES))
-        ready, used = await _starts(replicas)
+        ready, used = await _measure_joins(replicas)
     name = f"until a new replica has {INSTANCES:,} and answers"
     more = {"processor time": used}
     return Result(
-        rows=[Row(name=name, unit="s", ours=ready, limit=_decodes(), more=more)],
+        rows=[Row(name=name, unit="s", ours=ready, limit=_measure_baseline(), more=more)],
         limit="a process that reads as many records from a file",
         notes=[
             f"{COUNT} replicas; each instance has a lease of its own",

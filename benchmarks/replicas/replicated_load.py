@@ -1,7 +1,8 @@
-"""Load on three replicas and on a single registry: heartbeats, registrations and lists of plain HTTP clients.
+"""The throughput of HTTP heartbeats, registrations, and lookups with three replicas and with one.
 
-Both get the same load, with each connection to one replica. All share one core, so the difference is the cost
-of replication. With a core each, three replicas answer three times as much.
+Both setups receive the same load, with the connections divided among the replicas. All processes share one
+core, so the difference is the cost of replication. With a core each, the replicas would handle three times as
+many requests.
 """
 
 from __future__ import annotations
@@ -23,15 +24,12 @@ if TYPE_CHECKING:
     from benchmarks.harness.report import Row
 
 INSTANCES: Final = 1000
-EACH: Final = CONNECTIONS // COUNT
+POOL_SIZE: Final = CONNECTIONS // COUNT
+"""The number of connections to each replica."""
 
 
-class Divided:
-    """One load, divided among several registries.
-
-    Args:
-        loads: of each registry.
-    """
+class CombinedLoad:
+    """Combines the load generators of several replicas."""
 
     def __init__(self, loads: list[HttpLoad]) -> None:
         self._loads = loads
@@ -41,7 +39,7 @@ class Divided:
             await load.start()
 
     def done(self) -> int:
-        """Return the number of all responses."""
+        """Return the total number of responses so far."""
         return sum(load.done() for load in self._loads)
 
     async def stop(self) -> None:
@@ -51,21 +49,26 @@ class Divided:
 
 async def run(options: Options) -> Result:
     heartbeats = [sample_instances.heartbeat(n) for n in range(INSTANCES)]
-    with Replicas(sample_instances.LONG) as replicas, Registry(sample_instances.LONG) as alone:
+    with (
+        Replicas(sample_instances.LONG_TIMEOUTS) as replicas,
+        Registry(sample_instances.LONG_TIMEOUTS) as alone,
+    ):
         await sample_instances.register(replicas.all[0].port, range(INSTANCES))
         await sample_instances.register(alone.port, range(INSTANCES))
 
         async def row(name: str, ours: Iterator[bytes], limit: Iterator[bytes], status: int) -> Row:
             def three() -> Load:
-                return Divided([HttpLoad(r.port, ours, status, connections=EACH) for r in replicas.all])
+                return CombinedLoad(
+                    [HttpLoad(r.port, ours, status, connections=POOL_SIZE) for r in replicas.all]
+                )
 
             def one() -> Load:
-                return HttpLoad(alone.port, limit, status, connections=COUNT * EACH)
+                return HttpLoad(alone.port, limit, status, connections=COUNT * POOL_SIZE)
 
             return await compare(name, Side(replicas, three), Side(alone, one), options)
 
         lists = [request("GET", "/services/orders-1")]
-        # Each request registers an instance that is new to its side.
+        # Each side has its own counter, so every request registers a new instance.
         new, same = (map(sample_instances.registration, itertools.count(INSTANCES)) for _ in range(2))
         rows = [
             await row("beats", itertools.cycle(heartbeats), itertools.cycle(heartbeats), 202),
@@ -76,7 +79,7 @@ async def run(options: Options) -> Result:
         rows=rows,
         limit="one registry that is alone, on the same core",
         notes=[
-            f"{COUNT * EACH} connections, one request under way on each, divided among {COUNT} replicas",
+            f"{COUNT * POOL_SIZE} connections, one request under way on each, divided among {COUNT} replicas",
             "a beat that comes to another replica than its instance's owner is passed on",
         ],
     )

@@ -1,8 +1,8 @@
-"""Push across replicas: the time from a registration at one of three until another's subscribers have it.
+"""The time from a registration on one replica until it reaches the subscribers on another.
 
-It is measured like :mod:`benchmarks.registry.push_latency`. All three replicas share one core. The limit is
-two bare servers: the first gets a frame of the same size and broadcasts as many bytes to the second, which
-forwards them to as many WebSockets.
+The method is the same as in :mod:`benchmarks.registry.push_latency`, with three replicas on one core. The
+baseline is a pair of minimal servers in which the second relays the broadcasts of the first. It uses the same
+frame sizes and number of WebSockets.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from benchmarks.harness import sample_instances
-from benchmarks.harness.process import Bare
+from benchmarks.harness.process import BaselineServer
 from benchmarks.harness.replicas import COUNT, Replicas
 from benchmarks.harness.report import Result
-from benchmarks.registry.push_latency import BarePush, Push, measure, sizes_of_a_change
+from benchmarks.registry.push_latency import BaselinePush, Push, estimate_frame_sizes, measure
 
 if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
@@ -25,15 +25,19 @@ CHANGES: Final = 1000
 
 async def run(options: Options) -> Result:
     rows: list[Row] = []
-    sizes = sizes_of_a_change()
+    sizes = estimate_frame_sizes()
     for subscribers in SUBSCRIBERS:
-        with Replicas(sample_instances.LONG) as replicas, Bare() as first, Bare(follow=first.port) as second:
+        with (
+            Replicas(sample_instances.LONG_TIMEOUTS) as replicas,
+            BaselineServer() as first,
+            BaselineServer(follow=first.port) as second,
+        ):
             one, other, _ = replicas.all
-            ours, limit = Push(), BarePush(**sizes)
+            ours, limit = Push(), BaselinePush(**sizes)
             await ours.connect(other.session_port, subscribers, publisher=one.session_port)
             await limit.connect(second.port, subscribers, publisher=first.port)
-            one.profile_from_here()
-            other.profile_from_here()
+            one.reset_profile()
+            other.reset_profile()
             rows += await measure(ours, limit, subscribers, CHANGES, options)
             ours.close()
             limit.close()

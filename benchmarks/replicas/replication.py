@@ -1,6 +1,7 @@
-"""Bytes that replicas send each other.
+"""The network traffic between replicas.
 
-The replicas count their messages without the headers of WebSocket (2 to 14 bytes each) and TCP.
+The byte counts come from the replicas' metrics, which exclude TCP headers and WebSocket framing (2 to 14
+bytes per message).
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ SMALL: Final = 1000
 INSTANCES: Final = 100_000
 CHANGES: Final = 200
 ROUNDS: Final = 2
-SETTLE: Final = 0.2
+SETTLE_SECONDS: Final = 0.2
 IDLE: Final = 10.0
-"""Seconds: two digest rounds."""
+"""Long enough, in seconds, for two digest rounds."""
 
 TICK: Final = 0.25
-"""Seconds for which forwarded heartbeats are collected."""
+"""The interval, in seconds, at which forwarded heartbeats are batched."""
 
-_SETTINGS: Final = {**sample_instances.LONG, "ROLLBOOK_MAX_INSTANCES": str(2 * INSTANCES)}
+_SETTINGS: Final = {**sample_instances.LONG_TIMEOUTS, "ROLLBOOK_MAX_INSTANCES": str(2 * INSTANCES)}
 
 
-class _Found:
-    """The figures of a catalog of one size."""
+class _Measurements:
+    """The measurements for one catalog size."""
 
     def __init__(self) -> None:
         self.change: list[float] = []
@@ -45,7 +46,7 @@ class _Found:
 
 
 def _changed(number: int, weight: int) -> bytes:
-    """Return the request by which a client changes an instance's weight."""
+    """Return a request that changes an instance's weight."""
     entry = sample_instances.entry(number, sample_instances.service(number))
     body = {
         "ip": entry.ip,
@@ -57,7 +58,7 @@ def _changed(number: int, weight: int) -> bytes:
     return request("POST", f"/services/{entry.service}/instances", json.dumps(body).encode())
 
 
-async def _traffic(replicas: Replicas, found: _Found) -> None:
+async def _traffic(replicas: Replicas, found: _Measurements) -> None:
     """Measure the traffic of single changes, and of idle replicas."""
     links = COUNT * (COUNT - 1)
     for round_ in range(ROUNDS):
@@ -65,7 +66,7 @@ async def _traffic(replicas: Replicas, found: _Found) -> None:
         for n in range(CHANGES):
             load = HttpLoad(replicas.all[0].port, iter([_changed(n, round_ + 2)]), 201)
             await load.until(1)
-        await asyncio.sleep(SETTLE)
+        await asyncio.sleep(SETTLE_SECONDS)
         found.change.append((replicas.sent()["change"] - before) / CHANGES / (COUNT - 1))
         began, before = time.perf_counter(), sum(replicas.sent().values())
         await asyncio.sleep(IDLE)
@@ -74,11 +75,11 @@ async def _traffic(replicas: Replicas, found: _Found) -> None:
 
 
 async def _forwarded(replicas: Replicas) -> Spread:
-    """Send HTTP heartbeats to replicas that don't own the leases, and return the forwarded bytes of each."""
+    """Send heartbeats to a replica that does not own the leases. Return the bytes forwarded for each."""
     all_replicas = set(range(COUNT))
     heartbeats = [
         sample_instances.heartbeat(n)
-        for n in range(CHANGES, SMALL)  # the earlier instances have another term since they were changed
+        for n in range(CHANGES, SMALL)  # skip the updated instances, whose terms have changed
         if membership.choose_lease_owner(
             http_lease_id(sample_instances.entry(n, sample_instances.service(n)).ref), all_replicas
         )
@@ -88,14 +89,14 @@ async def _forwarded(replicas: Replicas) -> Spread:
     for round_ in range(ROUNDS + 1):
         before = replicas.sent().get("forward", 0)
         await HttpLoad(replicas.all[0].port, iter(heartbeats), 202).until(len(heartbeats))
-        await asyncio.sleep(SETTLE + TICK)
+        await asyncio.sleep(SETTLE_SECONDS + TICK)
         if round_:  # the first heartbeat moves a lease to its owner
             found.append((replicas.sent()["forward"] - before) / len(heartbeats))
     return Spread(tuple(found))
 
 
 async def run(options: Options) -> Result:
-    del options  # the duration is its own
+    del options  # the number of rounds is fixed
     least = Spread(
         (len(msgspec.msgpack.encode(sample_instances.entry(CHANGES, sample_instances.service(CHANGES)))),)
     )
@@ -105,7 +106,7 @@ async def run(options: Options) -> Result:
         for size in (SMALL, INSTANCES):
             await replicas.fill(range(there, size))
             there = size
-            found = _Found()
+            found = _Measurements()
             await _traffic(replicas, found)
             what = f"a catalog of {size:,}"
             rows += [

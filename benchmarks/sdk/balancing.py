@@ -1,10 +1,9 @@
-"""Picks per second of each strategy, including all work of the SDK and the sidecar.
+"""Picks per CPU second for each load-balancing strategy of the SDK and the sidecar.
 
-Lists have 10, 100 and 1,000 instances with different weights. Load-aware strategies get reports of each
-request's start and end, which are included. The limit is a bare ``random.choice``.
+The lists have 10, 100, and 1,000 instances with different weights. For load-aware strategies, the time
+includes reporting the start and end of each request. The baseline is ``random.choice``.
 
-"After a change" picks once from each of many lists that differ by one weight; its limit is copying the list.
-Times are processor times.
+In the "after a change" rows, one weight changes before every pick, and the baseline is copying the list.
 """
 
 from __future__ import annotations
@@ -30,7 +29,12 @@ if TYPE_CHECKING:
 SIZES: Final = (10, 100, 1_000)
 CALLS: Final = 20_000
 CHANGES: Final = 100
-BY_LOAD: Final = {"least-connections", "power-of-two-choices", "consistent-hash", "response-time"}
+LOAD_AWARE_STRATEGIES: Final = {
+    "least-connections",
+    "power-of-two-choices",
+    "consistent-hash",
+    "response-time",
+}
 
 
 def _instance(n: int, weight: float) -> Instance:
@@ -69,7 +73,7 @@ def _picks(name: str, instances: tuple[Instance, ...]) -> tuple[float, float]:
             feedback.begun(chosen.key)
             feedback.ended(chosen.key, 0.01)
 
-    pick = pick_and_report if name in BY_LOAD else pick_only
+    pick = pick_and_report if name in LOAD_AWARE_STRATEGIES else pick_only
     pick()
     choice = random.Random(1).choice
     return _rate(pick, CALLS), _rate(lambda: choice(instances), CALLS)
@@ -90,7 +94,7 @@ def _changing(name: str, instances: tuple[Instance, ...]) -> tuple[float, float]
 async def run(options: Options) -> Result:
     subjects: dict[str, Callable[[], tuple[float, float]]] = {}
     for name, size in itertools.product(balance.STRATEGIES, SIZES):
-        suffix = ", told of each request" if name in BY_LOAD else ""
+        suffix = ", told of each request" if name in LOAD_AWARE_STRATEGIES else ""
         subjects[f"{name} of {size:,}{suffix}"] = functools.partial(_picks, name, _list(size))
     for name, size in itertools.product((balance.DEFAULT_STRATEGY, "consistent-hash"), SIZES):
         subjects[f"{name} of {size:,}, after a change"] = functools.partial(_changing, name, _list(size))

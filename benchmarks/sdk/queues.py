@@ -1,8 +1,8 @@
-"""Simulated response times of each strategy.
+"""Simulated response times for each load-balancing strategy.
 
-Four callers with a balancer each send requests at random moments to ten instances, which process one request
-at a time. Time is simulated, so the figures don't depend on the machine. The limit is a caller that knows all
-queues and speeds.
+Four callers, each with its own balancer, send requests at random times to ten instances that process one
+request at a time. Time is simulated, so the results do not depend on the machine. The baseline is an ideal
+balancer that knows every instance's queue and speed.
 """
 
 from __future__ import annotations
@@ -28,30 +28,30 @@ USERS: Final = 50
 SECONDS: Final = 30.0
 
 
-class Scene(NamedTuple):
+class Scenario(NamedTuple):
     times: tuple[float, ...]
     rate: float
 
 
 SCENES: Final = {
-    "all alike": Scene((0.01,) * 10, 700),
-    "one takes 5 times as long": Scene((0.05, *(0.01,) * 9), 550),
-    "half take 3 times as long": Scene((0.03,) * 5 + (0.01,) * 5, 400),
+    "all alike": Scenario((0.01,) * 10, 700),
+    "one takes 5 times as long": Scenario((0.05, *(0.01,) * 9), 550),
+    "half take 3 times as long": Scenario((0.03,) * 5 + (0.01,) * 5, 400),
 }
 
 
-def waits(scene: Scene, strategy: str, *, seed: int, seconds: float = SECONDS) -> list[float]:
+def waits(scenario: Scenario, strategy: str, *, seed: int, seconds: float = SECONDS) -> list[float]:
     now = 0.0
     rng = random.Random(seed)
     instances = tuple(
-        Instance(key=InstanceKey(str(n)), ip=f"10.0.0.{n}", port=80) for n in range(len(scene.times))
+        Instance(key=InstanceKey(str(n)), ip=f"10.0.0.{n}", port=80) for n in range(len(scenario.times))
     )
     free = [0.0] * len(instances)
     callers = [_caller(strategy, random.Random(rng.random()), lambda: now) for _ in range(CALLERS)]
     serial = itertools.count()
     coming: list[tuple[float, int, int, InstanceKey | None, float]] = []
     at = 0.0
-    while (at := at + rng.expovariate(scene.rate)) < seconds:
+    while (at := at + rng.expovariate(scenario.rate)) < seconds:
         coming.append((at, next(serial), rng.randrange(CALLERS), None, at))
     took = []
     while coming:
@@ -66,10 +66,10 @@ def waits(scene: Scene, strategy: str, *, seed: int, seconds: float = SECONDS) -
             chosen = balancer.pick(instances, instances, user)
             place = 0 if chosen is None else int(chosen.key)
         else:
-            place = min(range(len(free)), key=lambda n: max(now, free[n]) + scene.times[n])
+            place = min(range(len(free)), key=lambda n: max(now, free[n]) + scenario.times[n])
         key = instances[place].key
         feedback.begun(key)
-        free[place] = max(now, free[place]) + rng.expovariate(1 / scene.times[place])
+        free[place] = max(now, free[place]) + rng.expovariate(1 / scenario.times[place])
         heapq.heappush(coming, (free[place], next(serial), caller, key, now))
     return sorted(took)
 
@@ -82,22 +82,22 @@ def _caller(
     return balance.Balancer(context, Balancing(strategy=strategy or None)), feedback
 
 
-def _slowest(took: list[float]) -> float:
+def _p99_ms(took: list[float]) -> float:
     return 1000 * took[int(0.99 * len(took))]
 
 
 async def run(options: Options) -> Result:
     rows = []
-    for title, scene in SCENES.items():
-        best = [waits(scene, "", seed=seed) for seed in range(options.rounds)]
+    for title, scenario in SCENES.items():
+        best = [waits(scenario, "", seed=seed) for seed in range(options.rounds)]
         for name in balance.STRATEGIES:
-            found = [waits(scene, name, seed=seed) for seed in range(options.rounds)]
+            found = [waits(scenario, name, seed=seed) for seed in range(options.rounds)]
             rows.append(
                 Row(
                     name=f"{title}: {name}",
                     unit="ms",
-                    ours=Spread(tuple(_slowest(took) for took in found)),
-                    limit=Spread(tuple(_slowest(took) for took in best)),
+                    ours=Spread(tuple(_p99_ms(took) for took in found)),
+                    limit=Spread(tuple(_p99_ms(took) for took in best)),
                 )
             )
     return Result(

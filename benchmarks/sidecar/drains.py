@@ -1,8 +1,8 @@
-"""How long a terminating pod must wait until no client sends it requests any more.
+"""How long a terminating pod must wait until clients stop sending it requests.
 
-Applications with sidecars end one after the other, as in a rolling update. As the kubelet does, the benchmark
-calls both hooks; the second one responds when all subscribers have acknowledged the removal. The limit is the
-time until the last subscriber has received it. The delay after that (``--linger``) is a setting, and 0 here.
+Pods terminate one at a time, as in a rolling update. Like the kubelet, the benchmark calls both drain hooks.
+The second hook returns when all subscribers have acknowledged the removal. The baseline is the time until the
+last subscriber receives the removal. The additional ``--linger`` delay is disabled.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 PODS: Final = 20
 SUBSCRIBERS: Final = 200
 SERVICE: Final = "orders"
-PATIENCE: Final = 60.0
+TIMEOUT: Final = 60.0
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
-class _Audience:
-    """Subscribers that acknowledge each change at once."""
+class _Subscribers:
+    """Subscribers that acknowledge each change immediately."""
 
     def __init__(self) -> None:
         self.listed: dict[WebSocket, set[str]] = {}
@@ -49,8 +49,8 @@ class _Audience:
             socket.write(masked(_encode(protocol.Subscribe(id=1, service=SERVICE))))
 
     async def until_listed(self, count: int) -> None:
-        """Wait until all subscribers list this number of instances."""
-        async with asyncio.timeout(PATIENCE):
+        """Wait until every subscriber sees exactly ``count`` instances."""
+        async with asyncio.timeout(TIMEOUT):
             while any(len(known) != count for known in self.listed.values()):
                 self._changed.clear()
                 await self._changed.wait()
@@ -60,7 +60,7 @@ class _Audience:
             socket.close()
 
     def _on_message(self, socket: WebSocket, payload: bytes) -> None:
-        answer = _answers.decode_registry_frame(payload)
+        answer = _codec.decode_registry_frame(payload)
         if isinstance(answer, protocol.Snapshot):
             self.listed[socket] = {instance.key for instance in answer.instances}
         elif isinstance(answer, protocol.Delta):
@@ -87,28 +87,28 @@ def _pod(registry: Registry, hooks: int) -> Sidecar:
 
 
 async def run(options: Options) -> Result:
-    del options  # each pod ends once
+    del options  # each pod can terminate only once
     waited, received = [], []
-    audience = _Audience()
+    subscribers = _Subscribers()
     with Registry() as registry:
         pods = {port: _pod(registry, port) for port in (free_port() for _ in range(PODS))}
         try:
             for pod in pods.values():
                 await asyncio.to_thread(pod.__enter__)
-            await audience.connect(registry.session_port)
+            await subscribers.connect(registry.session_port)
             for gone, port in enumerate(pods):
-                await audience.until_listed(PODS - gone)
+                await subscribers.until_listed(PODS - gone)
                 began = time.perf_counter()
                 _, drained = await asyncio.gather(
                     *(asyncio.to_thread(get, port, f"/drain/{hook}") for hook in ("self", "wait"))
                 )
                 waited.append(1000 * (time.perf_counter() - began))
                 if (outcome := json.loads(drained)["outcome"]) != "acknowledged":
-                    raise RuntimeError(f"a drain ended otherwise: {outcome}")
-                await audience.until_listed(PODS - gone - 1)
-                received.append(1000 * (audience.last - began))
+                    raise RuntimeError(f"unexpected drain outcome: {outcome}")
+                await subscribers.until_listed(PODS - gone - 1)
+                received.append(1000 * (subscribers.last - began))
         finally:
-            audience.disconnect()
+            subscribers.disconnect()
             for pod in pods.values():
                 pod.stop()
     return Result(

@@ -1,4 +1,4 @@
-"""The sidecar's proxy: requests per second, and the time that it adds to each."""
+"""The throughput and added latency of the sidecar's proxy."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
 
 SIZES: Final = (200, 10_000)
-"""Bytes of the responses."""
+"""The response sizes in bytes."""
 
-SINGLE: Final = 1000
-"""Consecutive requests in a round."""
+SAMPLES: Final = 1000
+"""The number of requests in each round of the latency measurement."""
 
 PATH: Final = "/proxy/orders/items/7?page=2"
 
@@ -38,7 +38,7 @@ class Instance(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not data.endswith(b"\r\n\r\n"):
-            raise RuntimeError(f"no whole request: {data!r}")
+            raise RuntimeError(f"incomplete request: {data!r}")
         self._transport.write(Instance.answer)
 
 
@@ -50,7 +50,7 @@ def _answer(size: int) -> bytes:
 async def run(options: Options) -> Result:
     server = await asyncio.get_running_loop().create_server(Instance, "127.0.0.1", 0)
     instance = int(server.sockets[0].getsockname()[1])
-    with Registry(sample_instances.LONG) as registry, Sidecar(registry.session_port) as sidecar:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry, Sidecar(registry.session_port) as sidecar:
         entry = json.dumps({"ip": "127.0.0.1", "port": instance}).encode()
         entered = iter([request("POST", "/services/orders/instances", entry)])
         await HttpLoad(registry.port, entered, 201, connections=1).until(1)
@@ -62,7 +62,7 @@ async def run(options: Options) -> Result:
         with bare:
             for size in SIZES:
                 Instance.answer = _answer(size)
-                await _listening(port)
+                await _wait_until_listening(port)
                 rows.append(
                     await compare(
                         f"answers of {size:,} bytes",
@@ -72,19 +72,19 @@ async def run(options: Options) -> Result:
                     )
                 )
             Instance.answer = _answer(SIZES[0])
-            rows.append(await _added(sidecar.port, port, instance, options))
+            rows.append(await _measure_added_latency(sidecar.port, port, instance, options))
     server.close()
     return Result(
         rows=rows,
         limit="a bare reverse proxy of thirty lines, with aiohttp's server and client, to one place",
         notes=[
             f"{CONNECTIONS} connections, one request under way on each; the load is the instance, too",
-            f"added time: the median of {SINGLE} requests in a row, less that of as many without a proxy",
+            f"added time: the median of {SAMPLES} requests in a row, less that of as many without a proxy",
         ],
     )
 
 
-async def _listening(port: int) -> None:
+async def _wait_until_listening(port: int) -> None:
     async with asyncio.timeout(10):
         while True:
             try:
@@ -96,8 +96,8 @@ async def _listening(port: int) -> None:
                 return
 
 
-async def _added(sidecar: int, bare: int, instance: int, options: Options) -> Row:
-    """Measure the added time of both in turns."""
+async def _measure_added_latency(sidecar: int, bare: int, instance: int, options: Options) -> Row:
+    """Measure the latency that each proxy adds to a direct request, in interleaved rounds."""
     found: dict[int, list[float]] = {sidecar: [], bare: []}
     for _ in range(options.rounds):
         straight = await _median(instance)
@@ -114,7 +114,7 @@ async def _added(sidecar: int, bare: int, instance: int, options: Options) -> Ro
 async def _median(port: int) -> float:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     sent, times = request("GET", PATH), []
-    for _ in range(SINGLE):
+    for _ in range(SAMPLES):
         began = time.perf_counter()
         writer.write(sent)
         head = await reader.readuntil(b"\r\n\r\n")

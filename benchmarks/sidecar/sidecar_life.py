@@ -1,8 +1,8 @@
-"""A sidecar's lookup latency, memory, idle load and start time.
+"""A sidecar's lookup latency, memory usage, idle CPU usage, and startup time.
 
-It has an application, saves its lists, and follows 50 services of 20 instances. Latencies are the time from a
-change at the registry until a lookup has it, and the time of a request at half the rate that a bare aiohttp
-server can answer.
+The sidecar registers an application, keeps a disk cache, and subscribes to 50 services of 20 instances. Two
+latencies are measured: the time until a registry change appears in lookups, and the response time at half of
+the baseline server's maximum throughput.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import msgspec
 from benchmarks.clients.http_load import HttpLoad, get, request
 from benchmarks.clients.web_socket import connect, masked
 from benchmarks.harness import machine, sample_instances, stolen_time
-from benchmarks.harness.process import Bare, Process, Registry, Sidecar
+from benchmarks.harness.process import BaselineServer, Process, Registry, Sidecar
 from benchmarks.harness.report import Result, Row, Spread
 from rollbook import protocol
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 SERVICES: Final = 50
 INSTANCES: Final = 20
-TIMES: Final = 3
-SETTLE: Final = 1.0
+ROUNDS: Final = 3
+SETTLE_SECONDS: Final = 1.0
 IDLE: Final = 10.0
-"""Seconds without any change."""
+"""The duration of the idle CPU measurement in seconds."""
 
 CHANGES: Final = 300
 STARTS: Final = 8
@@ -45,31 +45,33 @@ CONNECTIONS: Final = 32
 TICK: Final = 0.001
 """Seconds between two checks for due requests."""
 
-PATIENCE: Final = 30.0
+TIMEOUT: Final = 30.0
 
 _encode = msgspec.msgpack.Encoder().encode
-_answers = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
+_codec = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
 
-def _highest(values: Sequence[float], share: float) -> float:
+def _percentile(values: Sequence[float], share: float) -> float:
     return sorted(values)[min(len(values) - 1, int(len(values) * share))]
 
 
-def _late(name: str, ours: list[list[Span]], limits: list[list[Span]], away: list[Span]) -> list[Row]:
-    """Return rows of the 99th percentile: of all values, and of those during which the core was not away."""
+def _latency_rows(
+    name: str, ours: list[list[Span]], limits: list[list[Span]], stolen: list[Span]
+) -> list[Row]:
+    """Return a p99 row for all samples and, if CPU time was stolen, another for the unaffected samples."""
 
     def row(name: str, ours: list[list[Span]], limits: list[list[Span]]) -> Row:
         times = [
             [[1000 * (ended - began) for began, ended in spans] for spans in side] for side in (ours, limits)
         ]
-        late = [Spread(tuple(_highest(found, 0.99) for found in side)) for side in times]
-        middle = Spread(tuple(_highest(found, 0.5) for found in times[0]))
+        late = [Spread(tuple(_percentile(found, 0.99) for found in side)) for side in times]
+        middle = Spread(tuple(_percentile(found, 0.5) for found in times[0]))
         count = Spread(tuple(float(len(found)) for found in times[0]))
         return Row(name=name, unit="ms", ours=late[0], limit=late[1], more={"p50": middle, "count": count})
 
     rows = [row(name, ours, limits)]
-    if away:
-        left = [[stolen_time.without(away, spans) for spans in side] for side in (ours, limits)]
+    if stolen:
+        left = [[stolen_time.without(stolen, spans) for spans in side] for side in (ours, limits)]
         rows.append(row(f"{name}, while no core was taken away", *left))
     return rows
 
@@ -77,8 +79,8 @@ def _late(name: str, ours: list[list[Span]], limits: list[list[Span]], away: lis
 # --- requests at a fixed rate ---
 
 
-class _Asker(asyncio.Protocol):
-    def __init__(self, paced: _Paced) -> None:
+class _Connection(asyncio.Protocol):
+    def __init__(self, paced: _FixedRateLoad) -> None:
         self._paced = paced
         self._transport: asyncio.Transport | None = None
         self._due = 0.0
@@ -96,13 +98,13 @@ class _Asker(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._missing -= len(data)
         if self._missing <= 0:
-            self._paced.answered(self, self._due)
+            self._paced.record_response(self, self._due)
 
 
-class _Paced:
-    """Sends requests at a fixed rate, however long the responses take.
+class _FixedRateLoad:
+    """Sends requests at a fixed rate, regardless of how long the responses take.
 
-    A request without a free connection waits for one. Its time counts from when it was due.
+    Latency is measured from each request's scheduled time, so it includes any wait for a free connection.
     """
 
     def __init__(self, port: int, path: str) -> None:
@@ -110,11 +112,11 @@ class _Paced:
         self.length = 0
         self._answers: list[Span] = []
         self._due: collections.deque[float] = collections.deque()
-        self._free: collections.deque[_Asker] = collections.deque()
+        self._free: collections.deque[_Connection] = collections.deque()
         self._port = port
 
     async def run(self, rate: float, seconds: float) -> list[Span]:
-        """Return when each request was due and answered."""
+        """Return the scheduled time and the completion time of each request."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
         writer.write(self.request)
         head = await reader.readuntil(b"\r\n\r\n")
@@ -122,10 +124,10 @@ class _Paced:
         writer.close()
         loop = asyncio.get_running_loop()
         made = [
-            await loop.create_connection(lambda: _Asker(self), "127.0.0.1", self._port)
+            await loop.create_connection(lambda: _Connection(self), "127.0.0.1", self._port)
             for _ in range(CONNECTIONS)
         ]
-        self._free.extend(asker for _, asker in made)
+        self._free.extend(connection for _, connection in made)
         began, sent = time.perf_counter(), 0
         while (now := time.perf_counter()) < began + seconds:
             while sent < (now - began) * rate:
@@ -133,17 +135,16 @@ class _Paced:
                 sent += 1
             self._ask()
             await asyncio.sleep(TICK)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while len(self._answers) < sent:
                 await asyncio.sleep(TICK)
         for transport, _ in made:
             transport.close()
         return self._answers
 
-    def answered(self, asker: _Asker, due: float) -> None:
-        """Record a response."""
+    def record_response(self, connection: _Connection, due: float) -> None:
         self._answers.append((due, time.perf_counter()))
-        self._free.append(asker)
+        self._free.append(connection)
         self._ask()
 
     def _ask(self) -> None:
@@ -151,12 +152,12 @@ class _Paced:
             self._free.popleft().ask(self._due.popleft())
 
 
-async def _half_of_the_limit(sidecar: Sidecar, options: Options) -> list[Row]:
+async def _measure_at_half_load(sidecar: Sidecar, options: Options) -> list[Row]:
     path = "/services/orders-0"
     size = len(get(sidecar.port, path))
     ours: list[list[Span]] = []
     limits: list[list[Span]] = []
-    with Bare(list=size) as bare:
+    with BaselineServer(list=size) as bare:
         load = HttpLoad(bare.port, iter(lambda: request("GET", path), None))
         await load.start()
         await asyncio.sleep(options.warm_up)
@@ -164,18 +165,18 @@ async def _half_of_the_limit(sidecar: Sidecar, options: Options) -> list[Row]:
         await asyncio.sleep(options.seconds)
         rate = (load.done() - done) / options.seconds / 2
         await load.stop()
-        with stolen_time.noted() as away:
+        with stolen_time.record() as stolen:
             for _ in range(options.rounds):
                 for port, found in ((sidecar.port, ours), (bare.port, limits)):
-                    found.append(await _Paced(port, path).run(rate, options.seconds))
-    return _late(f"lookup, p99 at {rate:,.0f} a second", ours, limits, away)
+                    found.append(await _FixedRateLoad(port, path).run(rate, options.seconds))
+    return _latency_rows(f"lookup, p99 at {rate:,.0f} a second", ours, limits, stolen)
 
 
-# --- from a change until lookups have it ---
+# --- propagation of changes to lookups ---
 
 
 class _Changes:
-    """Makes changes over one session, and follows them over another for the limit."""
+    """Makes changes over one session. A second session subscribes to them as the baseline."""
 
     def __init__(self) -> None:
         self.arrived = asyncio.Event()
@@ -184,8 +185,8 @@ class _Changes:
         self._subscribed = asyncio.Event()
 
     async def run(self, registry: Registry, sidecar: Sidecar) -> tuple[list[Span], list[Span]]:
-        """Return the start and end of each change, for a lookup and for a plain subscriber."""
-        publisher = await connect(registry.session_port, self._answered)
+        """Return the time span of each change, as seen by sidecar lookups and by the direct subscriber."""
+        publisher = await connect(registry.session_port, self._on_response)
         publisher.write(masked(_encode(protocol.Attach(lease="changes"))))
         await self._attached.wait()
         subscriber = await connect(registry.session_port, self._on_push)
@@ -204,7 +205,7 @@ class _Changes:
             )
             began = time.perf_counter()
             publisher.write(frame)
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while True:
                     writer.write(lookup)
                     head = await reader.readuntil(b"\r\n\r\n")
@@ -229,13 +230,13 @@ class _Changes:
         writer.close()
         return lookups, pushes
 
-    def _answered(self, _: WebSocket, payload: bytes) -> None:
-        if isinstance(_answers.decode_registry_frame(payload), protocol.Attached):
+    def _on_response(self, _: WebSocket, payload: bytes) -> None:
+        if isinstance(_codec.decode_registry_frame(payload), protocol.Attached):
             self._attached.set()
 
     def _on_push(self, socket: WebSocket, payload: bytes) -> None:
         now = time.perf_counter()
-        answer = _answers.decode_registry_frame(payload)
+        answer = _codec.decode_registry_frame(payload)
         if isinstance(answer, protocol.Snapshot | protocol.Delta):
             socket.write(masked(_encode(protocol.Ack(service="changing", revision=answer.revision))))
             self._subscribed.set()
@@ -247,26 +248,26 @@ class _Changes:
 async def _change_to_lookup(registry: Registry, sidecar: Sidecar, options: Options) -> list[Row]:
     ours: list[list[Span]] = []
     limits: list[list[Span]] = []
-    with stolen_time.noted() as away:
+    with stolen_time.record() as stolen:
         for _ in range(options.rounds):
             lookups, pushes = await _Changes().run(registry, sidecar)
             ours.append(lookups)
             limits.append(pushes)
-    return _late("a change at the registry, until a lookup has it, p99", ours, limits, away)
+    return _latency_rows("a change at the registry, until a lookup has it, p99", ours, limits, stolen)
 
 
-# --- memory, idle load and start ---
+# --- memory, idle CPU usage, and startup ---
 
 
 def _running_seconds(process: Process) -> float:
-    """Return a process' processor time with a finer resolution than 10 ms."""
+    """Return the CPU time of a process from ``schedstat``, which is more precise than 10 ms clock ticks."""
     tasks = Path(f"/proc/{process.pid}/task").iterdir()
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
 
 
 @contextlib.asynccontextmanager
-async def _beside_application(registry: Registry, service: str) -> AsyncIterator[Sidecar]:
-    """Yield a sidecar that is not started yet, with an application and a cache file."""
+async def _sidecar_with_application(registry: Registry, service: str) -> AsyncIterator[Sidecar]:
+    """Start a stub application, and yield an unstarted sidecar for it that has a disk cache."""
     application = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     with tempfile.TemporaryDirectory(prefix="rollbook-bench-") as directory:
         sidecar = Sidecar(
@@ -285,8 +286,8 @@ async def _beside_application(registry: Registry, service: str) -> AsyncIterator
 
 
 async def _time_first_heartbeat(registry: Registry, service: str) -> float:
-    """Start a sidecar beside a running application. Returns the time until it is registered and healthy."""
-    async with _beside_application(registry, service) as sidecar, asyncio.timeout(PATIENCE):
+    """Start a sidecar, and return the seconds until its application is registered and healthy."""
+    async with _sidecar_with_application(registry, service) as sidecar, asyncio.timeout(TIMEOUT):
         began = time.perf_counter()
         sidecar.start()
         while True:
@@ -296,8 +297,8 @@ async def _time_first_heartbeat(registry: Registry, service: str) -> float:
             await asyncio.sleep(TICK)
 
 
-def _listens() -> float:
-    bare = Bare()
+def _time_baseline_startup() -> float:
+    bare = BaselineServer()
     began = time.perf_counter()
     try:
         bare.start()
@@ -307,11 +308,11 @@ def _listens() -> float:
         bare.stop()
 
 
-async def _rest(sidecar: Sidecar) -> tuple[float, float]:
-    """Return an idle sidecar's memory in MiB, and its processor use in percent of a core."""
+async def _measure_idle(sidecar: Sidecar) -> tuple[float, float]:
+    """Return an idle sidecar's memory in MiB and its CPU usage as a percentage of one core."""
     for number in range(SERVICES):
         await asyncio.to_thread(get, sidecar.port, f"/services/orders-{number}")
-    await asyncio.sleep(SETTLE)
+    await asyncio.sleep(SETTLE_SECONDS)
     size, used = machine.resident_mib(sidecar.pid), _running_seconds(sidecar)
     await asyncio.sleep(IDLE)
     return size, 100 * (_running_seconds(sidecar) - used) / IDLE
@@ -320,30 +321,30 @@ async def _rest(sidecar: Sidecar) -> tuple[float, float]:
 async def run(options: Options) -> Result:
     sizes, bare_sizes, idle = [], [], []
     rows: list[Row] = []
-    with Registry(sample_instances.LONG) as registry:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry:
         for number in range(SERVICES):
             first = number * INSTANCES
             await sample_instances.register(
                 registry.port, range(first, first + INSTANCES), f"orders-{number}"
             )
-        for last in range(TIMES):
-            async with _beside_application(registry, "resting") as sidecar:
+        for last in range(ROUNDS):
+            async with _sidecar_with_application(registry, "resting") as sidecar:
                 sidecar.start()
                 await asyncio.to_thread(sidecar.wait_ready)
-                size, busy = await _rest(sidecar)
+                size, busy = await _measure_idle(sidecar)
                 sizes.append(size)
                 idle.append(busy)
-                if last == TIMES - 1:
+                if last == ROUNDS - 1:
                     rows = [
                         *await _change_to_lookup(registry, sidecar, options),
-                        *await _half_of_the_limit(sidecar, options),
+                        *await _measure_at_half_load(sidecar, options),
                     ]
-            with Bare() as bare:
+            with BaselineServer() as bare:
                 bare_sizes.append(machine.resident_mib(bare.pid))
         starts, bare_starts = [], []
         for number in range(STARTS + 1):
             began = await _time_first_heartbeat(registry, f"started-{number}")
-            listened = await asyncio.to_thread(_listens)
+            listened = await asyncio.to_thread(_time_baseline_startup)
             if number:  # the first start compiles modules and fills the page cache
                 starts.append(1000 * began)
                 bare_starts.append(1000 * listened)
@@ -365,6 +366,6 @@ async def run(options: Options) -> Result:
     return Result(
         rows=rows,
         limit="a bare subscriber's WebSocket; for the others a bare aiohttp server",
-        notes=[f"{CHANGES} changes a round; {TIMES} sidecars, {IDLE:g} s of rest each; {STARTS} starts"],
+        notes=[f"{CHANGES} changes a round; {ROUNDS} sidecars, {IDLE:g} s of rest each; {STARTS} starts"],
         steady=False,
     )

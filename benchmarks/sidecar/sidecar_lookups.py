@@ -1,4 +1,4 @@
-"""Lookups at the sidecar: ``GET /services/{service}`` and ``/pick`` with 10 and 100 instances."""
+"""The throughput of sidecar lookups (``GET /services/{service}`` and ``/pick``)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get, request
 from benchmarks.harness import sample_instances
 from benchmarks.harness.comparison import Options, Side, compare
-from benchmarks.harness.process import Bare, Registry, Sidecar
+from benchmarks.harness.process import BaselineServer, Registry, Sidecar
 from benchmarks.harness.report import Result
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ SIZES = (10, 100)
 
 
 async def run(options: Options) -> Result:
-    with Registry(sample_instances.LONG) as registry, Sidecar(registry.session_port) as sidecar:
+    with Registry(sample_instances.LONG_TIMEOUTS) as registry, Sidecar(registry.session_port) as sidecar:
         rows = []
         for size in SIZES:
             service = f"of-{size}"
@@ -37,7 +37,7 @@ async def run(options: Options) -> Result:
 async def _row(sidecar: Sidecar, path: str, name: str, options: Options) -> Row:
     answer = get(sidecar.port, path)
     requests = itertools.cycle([request("GET", path)])
-    with Bare(list=len(answer), pick=len(answer)) as bare:
+    with BaselineServer(list=len(answer), pick=len(answer)) as bare:
         return await compare(
             f"{name} ({len(answer):,} bytes)",
             Side(sidecar, lambda: HttpLoad(sidecar.port, requests)),

@@ -1,13 +1,11 @@
-"""A soak test: ten minutes of churn in a fleet, with the registry's default timeouts.
+"""Run a soak test that applies ten minutes of churn to a registry with the default timeouts.
 
-``python -m benchmarks.soak [--seconds 600] [--scale 1.0] [--seed N] [--profile] [--out FILE]``
+Sessions and HTTP clients register 20,000 instances, and 500 subscribers verify the digest of every change.
+Instances are continually added, updated, and removed, while sessions disconnect and reconnect. No client
+misses enough heartbeats to time out, so any expiration is an error.
 
-20,000 instances are held by sessions and by plain HTTP clients, and 500 subscribers check each change's
-digest. Meanwhile instances come, go and change, and sessions break and return. No client is silent for longer
-than the timeouts, so every expired instance is an error.
-
-It prints the result of each check and writes ``build/benchmarks/soak.json``; the exit status is 1 if one
-failed. The seed determines the changes, but not their times.
+The test prints the result of each check, writes ``build/benchmarks/soak.json``, and exits with status 1 if a
+check failed. The seed determines the changes, but not their timing.
 """
 
 from __future__ import annotations
@@ -31,10 +29,10 @@ import uvloop
 
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine, process, report, sample_instances
-from benchmarks.harness.process import Bare, Registry
+from benchmarks.harness.process import BaselineServer, Registry
 from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.soak.changes import LOST_AFTER, ChangeLog, percentile
-from benchmarks.soak.clients import Arrivals, Follower, Publisher
+from benchmarks.soak.clients import Arrivals, Publisher, Subscriber
 from rollbook import ServiceKey
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, format_instance_key
 
@@ -47,41 +45,42 @@ if TYPE_CHECKING:
 HEARTBEAT_INTERVAL: Final = 5.0
 
 UNHEALTHY_AFTER: Final = 15.0
-"""The registry's default. After a longer stall of this process, expired instances are no error."""
+"""The registry's default. If this process stalls for longer, expirations are expected."""
 
 PING: Final = 20.0
-BREAK: Final = 4.0
-"""The longest disconnection of a session: two heartbeats may be missing, but not three."""
+MAX_DISCONNECT_SECONDS: Final = 4.0
+"""The longest disconnection in seconds. A session can miss two heartbeats, but not three."""
 
-WATCH: Final = 10.0
+MEMORY_SAMPLE_INTERVAL: Final = 10.0
 
 ROUND_TRIP: Final = 0.05
 MAX_PUSH_P99: Final = 0.020
 MAX_GROWTH: Final = 0.05
-"""Growth of memory from the third fifth of the time to the last."""
+"""The allowed relative growth in memory between the middle fifth and the last fifth of the run."""
 
 WIDE: Final = "wide"
 """A service with many subscribers and average churn."""
 
 EVENTS: Final = 5000
-"""The capacity of ``/events``, which is filled before the measurement."""
+"""The capacity of ``/events``, which is small enough to fill up before the measurement starts."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The size of the test.
+    """The duration and size of the test.
 
     Attributes:
-        seconds: of churn.
-        sessions: that hold instances.
-        entries: instances of each session.
-        plain: instances of plain HTTP clients.
-        services: few enough for each to fill its history of changes before the last third of the time.
-        followers: subscribers.
-        follows: services of each subscriber.
-        wide_followers: subscribers of the wide service.
-        changes: per second.
-        breaks: broken sessions per second.
+        seconds: The duration of the churn.
+        sessions: The number of sessions that register instances.
+        entries: The number of instances per session.
+        plain: The number of instances that are registered over HTTP.
+        services: The number of services. It is low enough that every service's change history fills up before
+            the last third of the run.
+        followers: The number of subscribers.
+        follows: The number of services per subscriber.
+        wide_followers: The number of subscribers to the `WIDE` service.
+        changes: Instance changes per second.
+        breaks: Session disconnections per second.
     """
 
     seconds: float = 600.0
@@ -134,12 +133,12 @@ class Schedule:
                 due, order, interval, action = self._due[0]
                 self.lateness.append(now - due)
                 action()
-                # After a stall of this process, skipped calls are not made up for.
+                # Do not catch up on calls that were missed while this process was stalled.
                 heapq.heapreplace(self._due, (max(due, now - interval) + interval, order, interval, action))
             await asyncio.sleep(max(0.0, min(0.01, self._due[0][0] - now)) if self._due else 0.01)
 
 
-class Plain:
+class HttpClients:
     def __init__(self, http: aiohttp.ClientSession, url: str, failed: Callable[[str], None]) -> None:
         self._http = http
         self._url = url
@@ -149,7 +148,7 @@ class Plain:
         self._last_heartbeat: dict[str, float] = {}
         self.longest_silence = 0.0
 
-    async def enter(self, entry: Entry) -> Callable[[], None]:
+    async def set_up(self, entry: Entry) -> Callable[[], None]:
         body = {"ip": entry.ip, "port": entry.port, "instance_id": entry.instance_id}
         url = f"{self._url}/services/{entry.service}/instances"
         async with self._http.post(url, json=body) as answer:
@@ -170,13 +169,13 @@ class Plain:
         try:
             async with self._http.put(path) as answer:
                 if answer.status != 202:
-                    self._failed(f"a heartbeat was answered {answer.status}: {await answer.text()}")
+                    self._failed(f"a heartbeat returned {answer.status}: {await answer.text()}")
         except aiohttp.ClientError as error:
-            self._failed(f"a heartbeat was not answered: {error}")
+            self._failed(f"a heartbeat failed: {error}")
 
 
 class Soak:
-    def __init__(self, plan: Plan, registry: Registry, bare: Bare) -> None:
+    def __init__(self, plan: Plan, registry: Registry, bare: BaselineServer) -> None:
         self._plan = plan
         self._registry = registry
         self._bare = bare
@@ -201,10 +200,10 @@ class Soak:
 
     async def run(self) -> Findings:
         async with aiohttp.ClientSession() as http:
-            plain = Plain(http, f"http://127.0.0.1:{self._registry.port}", self._failed)
+            plain = HttpClients(http, f"http://127.0.0.1:{self._registry.port}", self._failed)
             keeping = asyncio.create_task(self._schedule.run(), name="schedule")
             try:
-                await self._enter(plain)
+                await self._start_clients(plain)
                 used, began = self._registry.cpu_seconds or 0.0, time.monotonic()
                 await self._churn()
                 took = time.monotonic() - began
@@ -231,11 +230,11 @@ class Soak:
         ]
         return Publisher(number, entries, self._failed)
 
-    def _follower(self, number: int, arrivals: Arrivals) -> Follower:
+    def _follower(self, number: int, arrivals: Arrivals) -> Subscriber:
         wide = number < self._plan.wide_followers
         count = min(self._plan.follows, self._plan.services - 1) - wide
         services = [*self._rng.sample(self._services[1:], count), *(self._services[:1] if wide else ())]
-        return Follower(
+        return Subscriber(
             number,
             services,
             arrivals=arrivals,
@@ -244,10 +243,10 @@ class Soak:
             failed=self._failed,
         )
 
-    async def _enter(self, plain: Plain) -> None:
+    async def _start_clients(self, plain: HttpClients) -> None:
         port = self._registry.session_port
         for publisher in self._publishers:
-            await publisher.enter(port)
+            await publisher.set_up(port)
             self._schedule.every(
                 HEARTBEAT_INTERVAL,
                 self._heartbeats_of(publisher),
@@ -255,7 +254,7 @@ class Soak:
             )
         first = self._plan.sessions * self._plan.entries
         for n in range(first, first + self._plan.plain):
-            heartbeat = await plain.enter(self._entry(n, 1 + n % (self._plan.services - 1)))
+            heartbeat = await plain.set_up(self._entry(n, 1 + n % (self._plan.services - 1)))
             self._schedule.every(
                 HEARTBEAT_INTERVAL, heartbeat, first=self._rng.uniform(0, HEARTBEAT_INTERVAL)
             )
@@ -268,14 +267,18 @@ class Soak:
         return lambda: publisher.heartbeat() if publisher.ready else None
 
     @staticmethod
-    def _pinging(follower: Follower) -> Callable[[], None]:
+    def _pinging(follower: Subscriber) -> Callable[[], None]:
         return lambda: follower.ping() if follower.ready else None
 
     async def _churn(self) -> None:
         plan = self._plan
         trips = asyncio.create_task(self._round_trips(), name="round trips")
-        self._schedule.every(1.0, self._look, first=1.0)
-        self._schedule.every(WATCH if plan.seconds > 10 * WATCH else 1.0, self._weigh, first=0.0)
+        self._schedule.every(1.0, self._check_for_failures, first=1.0)
+        self._schedule.every(
+            MEMORY_SAMPLE_INTERVAL if plan.seconds > 10 * MEMORY_SAMPLE_INTERVAL else 1.0,
+            self._sample_memory,
+            first=0.0,
+        )
         end = time.monotonic() + plan.seconds
         change = broken = time.monotonic()
         while (now := time.monotonic()) < end:
@@ -283,7 +286,7 @@ class Soak:
                 self._change()
                 change += self._rng.expovariate(plan.changes)
             while broken <= now:
-                self._break()
+                self._disconnect_random_client()
                 broken += self._rng.expovariate(plan.breaks)
             await asyncio.sleep(max(0.0, min(change, broken, end) - time.monotonic()))
         trips.cancel()
@@ -301,33 +304,33 @@ class Soak:
         if index in publisher.absent:
             publisher.register(index, entry)
         elif index in publisher.down or kind < 0.4:
-            # An instance that is down is changed first, because registering it would mark it as healthy.
-            publisher.flip(index)
+            # Bring a down instance back up first, because registering it would also mark it as healthy.
+            publisher.toggle_health(index)
         elif kind < 0.8:
             metadata = {**sample_instances.METADATA, "change": str(self._changed)}
             publisher.register(index, msgspec.structs.replace(entry, metadata=metadata))
         else:
             publisher.deregister(index)
 
-    def _break(self) -> None:
+    def _disconnect_random_client(self) -> None:
         publishes = self._rng.random() < 0.5
-        pool: Sequence[Publisher | Follower] = self._publishers if publishes else self._followers
+        pool: Sequence[Publisher | Subscriber] = self._publishers if publishes else self._followers
         client = self._rng.choice(pool)
-        away = self._rng.uniform(0.0, BREAK)
+        away = self._rng.uniform(0.0, MAX_DISCONNECT_SECONDS)
         if client.ready:
             self._broken += 1
             client.disconnect()
-            task = asyncio.create_task(self._return(client, away))
+            task = asyncio.create_task(self._reconnect(client, away))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _return(self, client: Publisher | Follower, away: float) -> None:
+    async def _reconnect(self, client: Publisher | Subscriber, away: float) -> None:
         await asyncio.sleep(away)
         try:
             async with asyncio.timeout(LOST_AFTER):
                 await client.connect(self._registry.session_port)
         except (OSError, TimeoutError) as error:
-            self._failed(f"{type(client).__name__} could not come back: {error!r}")
+            self._failed(f"{type(client).__name__} could not reconnect: {error!r}")
 
     async def _round_trips(self) -> None:
         answered = asyncio.Event()
@@ -348,14 +351,14 @@ class Soak:
         finally:
             socket.close()
 
-    def _look(self) -> None:
-        self._change_log.give_up(time.perf_counter())
-        clients: list[Publisher | Follower] = [*self._publishers, *self._followers]
+    def _check_for_failures(self) -> None:
+        self._change_log.mark_overdue_as_lost(time.perf_counter())
+        clients: list[Publisher | Subscriber] = [*self._publishers, *self._followers]
         for client in clients:
-            if client.cut_off:
-                self._failed(f"{type(client).__name__} was cut off: {client.cut_off}")
+            if client.connection_error:
+                self._failed(f"{type(client).__name__} was disconnected: {client.connection_error}")
 
-    def _weigh(self) -> None:
+    def _sample_memory(self) -> None:
         self._memory.append(machine.resident_mib(self._registry.pid))
 
     def _failed(self, why: str) -> None:
@@ -367,7 +370,7 @@ class Soak:
         until = time.monotonic() + 2 * LOST_AFTER
         while not self._change_log.quiet and time.monotonic() < until:
             await asyncio.sleep(0.05)
-            self._change_log.give_up(time.perf_counter())
+            self._change_log.mark_overdue_as_lost(time.perf_counter())
         for follower in self._followers:
             self._differing += await follower.compare()
 
@@ -440,20 +443,20 @@ class _Metrics:
 
 
 async def soak(plan: Plan) -> Findings:
-    with Registry({"ROLLBOOK_MAX_EVENTS": str(EVENTS)}) as registry, Bare() as bare:
+    with Registry({"ROLLBOOK_MAX_EVENTS": str(EVENTS)}) as registry, BaselineServer() as bare:
         return await Soak(plan, registry, bare).run()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=Plan.seconds, help="of churn")
-    parser.add_argument("--scale", type=float, default=1.0, help="size of the fleet, and of its churn")
-    parser.add_argument("--seed", type=int, default=None, help="of the churn; none: any")
-    parser.add_argument("--profile", action="store_true", help="sample what the registry does meanwhile")
-    parser.add_argument("--out", type=Path, default=None, help="the file to write")
+    parser.add_argument("--seconds", type=float, default=Plan.seconds, help="duration of the churn")
+    parser.add_argument("--scale", type=float, default=1.0, help="scale factor for the fleet and its churn")
+    parser.add_argument("--seed", type=int, default=None, help="seed for the churn (default: random)")
+    parser.add_argument("--profile", action="store_true", help="profile the registry during the run")
+    parser.add_argument("--out", type=Path, default=None, help="path of the JSON result file")
     given = parser.parse_args()
     if given.seconds <= 0 or not 0 < given.scale <= 10:
-        parser.error("--seconds must be positive, --scale too and at most 10")
+        parser.error("--seconds and --scale must be positive, and --scale must be at most 10")
     seed = random.SystemRandom().randrange(2**32) if given.seed is None else given.seed
     plan = Plan(seconds=given.seconds, seed=seed).scaled(given.scale)
     out = process.ROOT / "build" / "benchmarks"
@@ -461,14 +464,14 @@ def main() -> None:
         process.profile_directory = out / "profile" / "soak"
     machine.pin_load()
     print(f"soaking for {plan.seconds:g} s, seed {seed}", flush=True)
-    watch = machine.Watch()
+    watch = machine.BackgroundLoad()
     findings = uvloop.run(soak(plan))
     others = watch.others()
     print(report.table("soak", findings.result, others))
     for failure in findings.failures:
         print(f"! {failure}")
     for promise, kept in findings.promises.items():
-        print(f"{'kept  ' if kept else 'BROKEN'}  {promise}")
+        print(f"{'passed' if kept else 'FAILED'}  {promise}")
     path = given.out or out / "soak.json"
     report.save(path, "soak", findings.result, watch=watch, others=others, options=plan)
     document = json.loads(path.read_text()) | {"promises": findings.promises, "failures": findings.failures}

@@ -51,7 +51,7 @@ class ChangeLog:
             if not change.waiting:
                 del changes[key]
 
-    def left(self, subscriber: int, services: Sequence[str]) -> None:
+    def remove_subscriber(self, subscriber: int, services: Sequence[str]) -> None:
         for service in services:
             changes = self._open.get(service, {})
             for key, change in list(changes.items()):
@@ -59,7 +59,7 @@ class ChangeLog:
                 if not change.waiting:
                     del changes[key]
 
-    def give_up(self, now: float) -> None:
+    def mark_overdue_as_lost(self, now: float) -> None:
         for service, changes in self._open.items():
             for key, change in list(changes.items()):
                 if now - change.at > LOST_AFTER:

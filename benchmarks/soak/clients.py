@@ -47,14 +47,14 @@ class Publisher:
         self._attached = asyncio.Event()
         self._entered = asyncio.Event()
         self.last_heartbeat = time.monotonic()
-        # The longest time between two heartbeats, because of this process' stalls.
+        # The longest gap between heartbeats, which reveals stalls in this process.
         self.longest_silence = 0.0
 
     @property
     def ready(self) -> bool:
         return self._socket is not None and not self._socket.failure and self._attached.is_set()
 
-    async def enter(self, port: int) -> None:
+    async def set_up(self, port: int) -> None:
         await self.connect(port)
         self.send_frame(protocol.Register(id=self._next(), entries=self.entries))
         await self._entered.wait()
@@ -67,7 +67,7 @@ class Publisher:
         self.heartbeat()
 
     @property
-    def cut_off(self) -> str:
+    def connection_error(self) -> str:
         return self._socket.failure if self._socket is not None and self._attached.is_set() else ""
 
     def disconnect(self) -> None:
@@ -91,7 +91,7 @@ class Publisher:
         self.down.pop(index, None)
         self.send_frame(protocol.Deregister(id=self._next(), entries=[self.entries[index].ref]))
 
-    def flip(self, index: int) -> None:
+    def toggle_health(self, index: int) -> None:
         if self.down.pop(index, None) is None:
             self.down[index] = self.entries[index].ref
         self.heartbeat()
@@ -108,7 +108,7 @@ class Publisher:
         match _codec.decode_registry_frame(payload):
             case protocol.Attached(term=term, resumed=resumed):
                 if self._term and not resumed:
-                    self._failed(f"{self._lease}: its lease had ended when it came back in time")
+                    self._failed(f"{self._lease}: the lease expired despite a timely reconnect")
                 self._term = term
                 self._attached.set()
             case protocol.Done():
@@ -121,13 +121,13 @@ class Publisher:
 
 
 class Arrivals:
-    """Records the time of each message when it arrives, and has it processed later."""
+    """Timestamps messages on arrival and defers their processing, so that it does not inflate latencies."""
 
     def __init__(self) -> None:
-        self._waiting: deque[tuple[float, Follower, WebSocket, bytes]] = deque()
+        self._waiting: deque[tuple[float, Subscriber, WebSocket, bytes]] = deque()
         self._soon: asyncio.Handle | None = None
 
-    def add(self, follower: Follower, socket: WebSocket, payload: bytes) -> None:
+    def add(self, follower: Subscriber, socket: WebSocket, payload: bytes) -> None:
         self._waiting.append((time.perf_counter(), follower, socket, payload))
         if self._soon is None:
             self._soon = asyncio.get_running_loop().call_soon(self._read)
@@ -141,8 +141,8 @@ class Arrivals:
             self._soon = asyncio.get_running_loop().call_soon(self._read)
 
 
-class Follower:
-    """A subscriber of some services."""
+class Subscriber:
+    """A session that subscribes to several services."""
 
     def __init__(
         self,
@@ -181,12 +181,12 @@ class Follower:
         self._lists = 0
         self._answered.clear()
         for name, view in self._views.items():
-            self._ask(name, view)
+            self._subscribe(name, view)
         await self._answered.wait()
         return self._lists
 
     @property
-    def cut_off(self) -> str:
+    def connection_error(self) -> str:
         return self._socket.failure if self._socket is not None and not self._gone else ""
 
     def disconnect(self) -> None:
@@ -195,13 +195,13 @@ class Follower:
         self._socket.close()
         for name in self._views:
             self._followers[name].discard(self.number)
-        self._change_log.left(self.number, list(self._views))
+        self._change_log.remove_subscriber(self.number, list(self._views))
 
     def ping(self) -> None:
         assert self._socket is not None
         self._socket.write(_encode_frame(protocol.Ping()))
 
-    def _ask(self, name: str, view: ServiceView) -> None:
+    def _subscribe(self, name: str, view: ServiceView) -> None:
         assert self._socket is not None
         self._pending_lists.add(name)
         digest = view.digest if view.known else ""
@@ -224,15 +224,15 @@ class Follower:
                 keys = [*(i.key for i in change.put), *change.drop]
                 self._change_log.record_received(self.number, snapshot.service, keys, at)
                 self._ack(snapshot.service, snapshot.revision)
-                self._has(snapshot.service)
+                self._mark_synced(snapshot.service)
             case protocol.Current() as current:
                 try:
                     self._views[current.service].apply_current(current)
                 except RevisionMismatchError:
-                    # A change was sent before its request arrived.
-                    self._ask(current.service, self._views[current.service])
+                    # The registry pushed a change before it received the subscribe request.
+                    self._subscribe(current.service, self._views[current.service])
                 else:
-                    self._has(current.service)
+                    self._mark_synced(current.service)
             case protocol.Settled():
                 for view in self._views.values():
                     view.drop_retained()
@@ -249,21 +249,21 @@ class Follower:
         except RevisionMismatchError as why:
             if delta.service not in self._pending_lists:
                 self._failed(f"subscriber {self.number}: {delta.service}: {why}")
-            self._ask(delta.service, view)
+            self._subscribe(delta.service, view)
             return
         keys = [*(i.key for i in change.put), *change.drop]
         self._change_log.record_received(self.number, delta.service, keys, at)
         self._ack(delta.service, delta.revision)
         if delta.service in self._pending_lists:
-            # The list in its request is older.
+            # The subscribe request carried an outdated revision.
             self._lists += 1
-            self._has(delta.service)
+            self._mark_synced(delta.service)
 
     def _ack(self, service: str, revision: str) -> None:
         assert self._socket is not None
         self._socket.write(_encode_frame(protocol.Ack(service=service, revision=revision)))
 
-    def _has(self, service: str) -> None:
+    def _mark_synced(self, service: str) -> None:
         self._pending_lists.discard(service)
         self._followers[service].add(self.number)
         if not self._pending_lists:

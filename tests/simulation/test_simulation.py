@@ -1,6 +1,7 @@
-"""Runs thousands of seeds, which takes minutes. ``simulation/observer.py`` has the invariants.
+"""Checks the invariants in ``simulation/observer.py`` for thousands of seeds, which takes minutes.
 
-``ROLLBOOK_SEEDS`` sets their number (2,000), ``ROLLBOOK_FIRST_SEED`` the first one (1).
+``ROLLBOOK_SEEDS`` sets the number of seeds (default: 2,000), and ``ROLLBOOK_FIRST_SEED`` sets the first seed
+(default: 1).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ SEEDS = int(os.environ.get("ROLLBOOK_SEEDS", "2000"))
 FIRST = int(os.environ.get("ROLLBOOK_FIRST_SEED", "1"))
 
 CAUGHT_WITHIN = 1500
-"""Seeds within which a broken rule must violate an invariant."""
+"""Each mutation must violate an invariant within this many seeds."""
 
 
 @pytest.mark.timeout(3000)

@@ -1,4 +1,4 @@
-"""Repeat a seed, or run many."""
+"""Replay one simulation seed, or run a range of seeds."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from simulation.run import many, simulate
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m simulation", description=__doc__)
-    parser.add_argument("seed", type=int, help="the seed to replay, or the first of many")
-    parser.add_argument("--count", type=int, default=1, help="how many seeds to try, from SEED on")
-    parser.add_argument("--plan", help="the plan of faults, instead of the seed's own")
-    parser.add_argument("--trace", action="store_true", help="print what happens")
-    parser.add_argument("--processes", type=int, default=None, help="how many to use; all cores by default")
+    parser.add_argument("seed", type=int, help="the seed to replay, or the first seed of a range")
+    parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds to run")
+    parser.add_argument("--plan", help="fault plan to use (default: selected by the seed)")
+    parser.add_argument("--trace", action="store_true", help="print each event")
+    parser.add_argument(
+        "--processes", type=int, default=None, help="worker processes (default: one per core)"
+    )
     args = parser.parse_args()
     if args.count == 1:
         result = simulate(args.seed, plan=args.plan, trace=args.trace)
@@ -31,7 +33,7 @@ def main() -> int:
             print(result, flush=True)
     seconds = time.monotonic() - started
     print(
-        f"{args.count} seeds, {failed} broken, {seconds:.1f} s, {seconds / args.count * 1000:.0f} ms a seed"
+        f"{args.count} seeds, {failed} broken, {seconds:.1f} s, {seconds / args.count * 1000:.0f} ms per seed"
     )
     print(plans)
     return bool(failed)

@@ -10,19 +10,19 @@ from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.service_view import RevisionMismatchError, ServiceView
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from simulation.replica import Unreachable
-from simulation.world import Broken
+from simulation.world import InvariantViolation
 
 HEARTBEAT_INTERVAL = 5.0
-GIVE_UP = 5.0
-"""Seconds without a response until a client moves to another replica."""
+FAILOVER_TIMEOUT = 5.0
+"""Seconds without a response before a client fails over to another replica."""
 
 RELEASED_WITHIN = 1.0
-"""Seconds until all replicas have a plain client's deregistration, without faults."""
+"""Seconds within which an HTTP deregistration must reach all replicas in a fault-free run."""
 
 RELEASED = "deregistered instances are removed everywhere"
 
 ANCHOR = "anchor"
-"""The service whose instances always run and reach every replica."""
+"""A service whose instances never stop, so its instance list must never become empty."""
 
 
 def service_key(name: str) -> ServiceKey:
@@ -30,12 +30,11 @@ def service_key(name: str) -> ServiceKey:
 
 
 class Client:
-    """A client with a name and a current replica.
+    """The base class for simulated clients.
 
     Attributes:
-        alive: whether it still runs; a dead client sends nothing.
-        released: whether its deregistration was acknowledged.
-        due: the time of its next heartbeat, which keeps the interval at five seconds or less.
+        alive: Whether the client is still running.
+        released: Whether the client's deregistration was acknowledged.
     """
 
     def __init__(self, world, network, nodes, name: str) -> None:
@@ -50,7 +49,7 @@ class Client:
         self.last_response = world.now
 
     def choose(self, *, other_than=None):
-        """Choose any ready, reachable replica, as a Service does."""
+        """Choose a random ready replica, as a Kubernetes Service does."""
         ready = [
             n for n in self.nodes if n.process is not None and n.process.ready and n.process is not other_than
         ]
@@ -59,17 +58,17 @@ class Client:
     def start(self, delay: float = 0.0) -> None:
         self.world.after(delay, self.act)
 
-    def die(self) -> None:
+    def crash(self) -> None:
         """Stop without deregistering."""
         if self.alive:
             self.alive = False
             self.world.note(self.name, "dies")
             process, self.process = self.process, None
-            if process is not None and self.network.passes(self.name, process.node.name):
-                self.closed(process)
+            if process is not None and self.network.can_reach(self.name, process.node.name):
+                self.on_connection_closed(process)
 
-    def closed(self, process) -> None:
-        """Handle a replica's detection of the closed connection."""
+    def on_connection_closed(self, process) -> None:
+        """Called when a replica notices that this client's connection has closed."""
 
 
 class Publisher(Client):
@@ -93,22 +92,22 @@ class Publisher(Client):
         if process is None:
             self.connect()
         elif process.node.process is not process:
-            # The replica was killed, and this client has not noticed: the next pings get no answer.
-            if self.world.now - self.last_response >= GIVE_UP:
-                self.lose()
+            # The replica was killed, which the client notices only when its pings time out.
+            if self.world.now - self.last_response >= FAILOVER_TIMEOUT:
+                self.drop_connection()
                 self.connect()
         elif self.pending:
             self.connect(process.node)
-            if self.pending and self.world.now - self.last_response >= GIVE_UP:
-                self.lose()
+            if self.pending and self.world.now - self.last_response >= FAILOVER_TIMEOUT:
+                self.drop_connection()
                 self.connect()
         else:
             try:
                 process.node.call(self.name, self.heartbeat, ready=False)
                 self.last_response = self.world.now
             except Unreachable:
-                if self.world.now - self.last_response >= GIVE_UP:
-                    self.lose()
+                if self.world.now - self.last_response >= FAILOVER_TIMEOUT:
+                    self.drop_connection()
                     self.connect()
             except Problem as problem:
                 self.last_response = self.world.now
@@ -120,24 +119,24 @@ class Publisher(Client):
         self.world.after(HEARTBEAT_INTERVAL if connected else 1.0, self.act)
 
     def handle_refusal(self) -> None:
-        """The pod is terminating or fenced."""
+        """Stop registering, because the pod is terminating or fenced."""
         self.refused = True
 
     def heartbeat(self, process, now: float) -> None:
         process.catalog.registrations.renew_lease(self.lease, term=self.term, down=frozenset(), now=now)
 
-    def lose(self) -> None:
+    def drop_connection(self) -> None:
         process, self.process = self.process, None
         if process is not None and process.node.process is process:
-            # The replica detects the lost connection later, when the client has long moved on.
-            self.world.after(self.world.rng.random() * 10.0, self.closed, process)
+            # The replica might not notice the lost connection until after the client has failed over.
+            self.world.after(self.world.rng.random() * 10.0, self.on_connection_closed, process)
 
-    def closed(self, process) -> None:
+    def on_connection_closed(self, process) -> None:
         if process.node.process is process and self.process is not process:
             if self.world.now < process.stalled_until:
-                self.world.at(process.stalled_until, self.closed, process)
+                self.world.at(process.stalled_until, self.on_connection_closed, process)
                 return
-            process.do(
+            process.run_command(
                 lambda p, now: p.catalog.registrations.detach_lease(self.lease, self.holder(process), now)
             )
 
@@ -177,7 +176,7 @@ class Publisher(Client):
         process.catalog.registrations.register_entries(self.lease, self.entries, now)
 
     def on_move_requested(self, process) -> None:
-        """An isolated replica asks the client to move. The client returns if it finds no other."""
+        """Move to another replica as requested, or stay connected if none is available."""
         if self.alive and self.process is process:
             other = self.choose(other_than=process)
             if other is not None:
@@ -186,7 +185,7 @@ class Publisher(Client):
                 if self.process is None:
                     self.process = before
                 else:
-                    self.closed(before)
+                    self.on_connection_closed(before)
 
     def change(self) -> None:
         """Register again with another weight."""
@@ -213,15 +212,14 @@ class Publisher(Client):
 
 
 class HttpPublisher(Client):
-    """A plain HTTP client. It sends separate heartbeats for each instance, through any replica."""
+    """An HTTP client that sends each instance's heartbeats to a random replica."""
 
     def __init__(self, world, network, nodes, name, entries: list[Entry]) -> None:
         super().__init__(world, network, nodes, name)
         self.entries = entries
         self.acknowledged: set = set()
         self.refused = False
-        self.calm = False
-        """Whether this run has no faults."""
+        self.fault_free = False
         self._next: dict = {}
 
     def act(self) -> None:
@@ -229,12 +227,12 @@ class HttpPublisher(Client):
             return
         for entry in self.entries:
             if self._next.get(entry.ref, 0.0) <= self.world.now:
-                done = self.one(entry)
+                done = self.renew_or_register(entry)
                 self._next[entry.ref] = self.world.now + (HEARTBEAT_INTERVAL if done else 1.0)
         self.world.after(max(0.1, min(self._next.values()) - self.world.now), self.act)
 
-    def one(self, entry: Entry) -> bool:
-        """Send an instance's heartbeat, or register it. Returns whether that was acknowledged."""
+    def renew_or_register(self, entry: Entry) -> bool:
+        """Renew or register an instance, and return whether a replica responded."""
         node = self.choose()
         if node is None:
             return False
@@ -280,11 +278,11 @@ class HttpPublisher(Client):
         self.acknowledged.clear()
 
     def release(self) -> None:
-        """Deregister at any replica, which must inform the owner."""
+        """Deregister through a random replica, which must notify the lease's owner."""
         node = self.choose()
         if not self.alive or node is None:
             return
-        self.die()
+        self.crash()
         self.world.note(self.name, "deregisters at", node.name)
         for entry in self.entries:
             lease, ref = http_lease_id(entry.ref), entry.ref
@@ -296,25 +294,25 @@ class HttpPublisher(Client):
             except Unreachable:
                 return
         self.released = True
-        self.world.after(RELEASED_WITHIN, self.look)
+        self.world.after(RELEASED_WITHIN, self.check_deregistered)
 
-    def look(self) -> None:
-        """Without faults, no replica lists a deregistered instance."""
-        if self.calm:
+    def check_deregistered(self) -> None:
+        """In a fault-free run, check that every replica has removed this client's instances."""
+        if self.fault_free:
             refs = {entry.ref for entry in self.entries}
             for node in self.nodes:
                 catalog = node.process.catalog if node.process is not None else None
                 for ref in refs if catalog is not None else ():
                     lease = catalog.get_lease(http_lease_id(ref))
                     if lease is not None and ref in lease.entries:
-                        raise Broken(RELEASED, f"{node.name} still has {ref.key} of {self.name}")
+                        raise InvariantViolation(RELEASED, f"{node.name} still has {ref.key} of {self.name}")
 
     def on_move_requested(self, process) -> None:
         pass
 
 
 class Operator(Publisher):
-    """Registers, terminates and fences pods. It repeats this at every replica that it connects to."""
+    """Registers, terminates, and fences pods, and resends that state to each replica it connects to."""
 
     kind = LeaseKind.OPERATOR
     epoch = 1
@@ -324,15 +322,15 @@ class Operator(Publisher):
         self.closed_pods: list[str] = []
         self.fenced_pods: list[protocol.GonePod] = []
         self.notified_boots: set[str] = set()
-        """Boots of replicas that have acknowledged all of it."""
+        """The boot IDs of the replicas that have acknowledged all terminating and fenced pods."""
 
     def act(self) -> None:
         super().act()
         if self.process is not None:
             self.report_ended_pods()
 
-    def succeed(self) -> None:
-        """Another operator takes over after this one's death."""
+    def start_successor(self) -> None:
+        """Simulate a new operator taking over after this one has crashed."""
         self.epoch += 1
         self.lease = LeaseId(f"lease-{self.name}-{self.epoch}")
         self.term, self.alive, self.pending = 0, True, True
@@ -355,7 +353,7 @@ class Operator(Publisher):
         process.catalog.pod_removal.fence_pods(self.fenced_pods, now)
 
     def end_pod(self, uid: str, *, fence: bool) -> None:
-        """A pod is terminating or confirmed gone: its entries are removed, and it is closed or fenced."""
+        """Remove a pod's entries, and report the pod as terminating or, with ``fence``, as gone."""
         gone = [e for e in self.entries if e.owner == uid]
         self.entries = [e for e in self.entries if e.owner != uid]
         if fence:
@@ -378,7 +376,7 @@ class Operator(Publisher):
                 return
 
     def register(self, process, now: float) -> None:
-        """Register the complete list. Missing entries are removed."""
+        """Register the current entries, and remove any others from the lease."""
         lease = process.catalog.get_lease(self.lease)
         wanted = {e.ref for e in self.entries}
         process.catalog.registrations.register_entries(self.lease, self.entries, now)
@@ -390,7 +388,7 @@ class Operator(Publisher):
 
 
 class Subscriber(Client):
-    """Holds the lists of some services, as the SDK does."""
+    """Maintains local copies of instance lists, as the SDK does."""
 
     def __init__(self, world, network, nodes, name, services: list[str], observer) -> None:
         super().__init__(world, network, nodes, name)
@@ -408,10 +406,10 @@ class Subscriber(Client):
         elif (
             process.node.process is not process
             or self.world.now < process.stalled_until
-            or not self.network.passes(process.node.name, self.name)
-            or not self.network.passes(self.name, process.node.name)
+            or not self.network.can_reach(process.node.name, self.name)
+            or not self.network.can_reach(self.name, process.node.name)
         ):
-            if self.world.now - self.last_response >= GIVE_UP:
+            if self.world.now - self.last_response >= FAILOVER_TIMEOUT:
                 self.drop()
                 self.connect()
         else:
@@ -422,11 +420,11 @@ class Subscriber(Client):
                 self.was_settled = True
                 for view in self.views.values():
                     view.drop_retained()
-                    self.observer.seen(self, view)
+                    self.observer.check_view(self, view)
         self.world.after(1.0, self.act)
 
     def on_move_requested(self, process) -> None:
-        """An isolated replica asks the subscriber to move."""
+        """Move to another replica as requested, if one is available."""
         if self.process is process and self.choose(other_than=process) is not None:
             self.drop()
             self.connect(other_than=process)
@@ -438,8 +436,7 @@ class Subscriber(Client):
         if process is not None and self in process.subscribers:
             process.subscribers.remove(self)
 
-    def broken(self, *, connections_closed: bool) -> None:
-        """Handle a killed replica."""
+    def on_replica_crash(self, *, connections_closed: bool) -> None:
         if connections_closed:
             self.drop()
 
@@ -448,8 +445,8 @@ class Subscriber(Client):
         if (
             node is None
             or self.world.now < node.process.stalled_until
-            or not self.network.passes(node.name, self.name)
-            or not self.network.passes(self.name, node.name)
+            or not self.network.can_reach(node.name, self.name)
+            or not self.network.can_reach(self.name, node.name)
         ):
             return
         self.process = node.process
@@ -473,19 +470,19 @@ class Subscriber(Client):
                     instances=list(service.instances.values()) if service else [],
                 )
             )
-            self.observer.seen(self, view)
+            self.observer.check_view(self, view)
 
     def changed(self, process, event) -> None:
         view = self.views.get(event.service)
         if view is None or process is not self.process:
             return
-        if self.missed or not self.network.passes(process.node.name, self.name):
+        if self.missed or not self.network.can_reach(process.node.name, self.name):
             self.missed = True
             return
         service = process.catalog.get_service(event.service)
         key = event.service
         if service.version != event.version:
-            self.missed = True  # for several changes at once, the whole list is simpler
+            self.missed = True  # several changes were batched, so fall back to snapshots
             self.snapshots(process)
             return
         try:
@@ -504,7 +501,7 @@ class Subscriber(Client):
         except RevisionMismatchError:
             self.snapshots(process)
             return
-        self.observer.seen(self, view)
+        self.observer.check_view(self, view)
 
 
 def _with_weight(entry: Entry, weight: float) -> Entry:

@@ -1,4 +1,4 @@
-"""Protocol instances with one broken rule, which the simulation has to detect."""
+"""Mutations of the replication protocol. Each breaks one rule, which the simulation must detect."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ def _mutation(change):
 
 
 def _without_pulling_gaps(distro: DistroProtocol) -> None:
-    """A lost change is not pulled; later ones are applied anyway."""
-    following = distro.anti_entropy
-    changed = following.handle_change
+    """Skip over lost changes instead of pulling them."""
+    anti_entropy = distro.anti_entropy
+    changed = anti_entropy.handle_change
 
     def jump(peer, change, now):
-        stream = following.streams.get(peer.ordinal)
+        stream = anti_entropy.streams.get(peer.ordinal)
         if stream is not None and stream.boot == change.boot and stream.complete:
             stream.seq = max(stream.seq, change.seq - len(change.writes))
         changed(peer, change, now)
 
-    following.handle_change = jump
-    pull = following.start_pull
+    anti_entropy.handle_change = jump
+    pull = anti_entropy.start_pull
 
     def only_whole(source, origin, now, *, position=None):
         if position is None:
             pull(source, origin, now)
 
-    following.start_pull = only_whole
+    anti_entropy.start_pull = only_whole
 
 
 def _without_telling_marks(distro: DistroProtocol) -> None:
-    """Terminating and fenced pods are not replicated."""
+    """Do not replicate which pods are terminating or fenced."""
     written = distro.replicate_writes
     distro.replicate_writes = lambda writes, _pods, now: written(writes, [], now)
     pull = distro.anti_entropy.start_pull
@@ -59,7 +59,7 @@ def _without_telling_marks(distro: DistroProtocol) -> None:
 
 
 def _resurrecting(distro: DistroProtocol) -> None:
-    """Leases of terminating or fenced pods are accepted from peers."""
+    """Accept replicated leases for terminating or fenced pods."""
     catalog = distro._catalog
     replicate = catalog.replicated_writes.apply_lease_writes
 
@@ -74,32 +74,32 @@ def _resurrecting(distro: DistroProtocol) -> None:
 
 
 def _hiding_at_once(distro: DistroProtocol) -> None:
-    """Orphans are hidden at once."""
+    """Hide orphaned leases immediately."""
     distro.orphans._config = dataclasses.replace(distro._config, orphan_ttl=0.0)
 
 
 def _hiding_in_a_minority(distro: DistroProtocol) -> None:
-    """A single replica counts as a majority."""
+    """Treat any number of replicas as a quorum."""
     distro.membership.is_majority = lambda _replicas: True
 
 
 def _trusting_its_disk(distro: DistroProtocol) -> None:
-    """A restarted replica is ready at once, without its peers' data."""
+    """Become ready immediately after a restart, without syncing from peers."""
     if not distro.rank.serves:
         distro.bootstrap._restore_from_disk(0.0)
         distro.bootstrap._change_rank(ReplicaRank.READY, distro.bootstrap.reason, 0.0)
 
 
-def _without_its_own_set(distro: DistroProtocol) -> None:
-    """A restarted replica does not pull its own leases."""
+def _without_recovering_own_leases(distro: DistroProtocol) -> None:
+    """Do not recover the replica's own leases from its peers after a restart."""
     distro.anti_entropy.on_own_leases = lambda _part, _now: None
     distro.bootstrap._finish_own_leases = lambda _rank, _now: None
 
 
-def _keeping_what_a_set_lacks(distro: DistroProtocol) -> None:
-    """Leases that a full copy lacks stay."""
-    following = distro.anti_entropy
-    make = following._make_stream
+def _keeping_leases_missing_from_sync(distro: DistroProtocol) -> None:
+    """Keep leases that are missing from a full sync."""
+    anti_entropy = distro.anti_entropy
+    make = anti_entropy._make_stream
 
     def stream(boot, origin):
         made = make(boot, origin)
@@ -113,32 +113,32 @@ def _keeping_what_a_set_lacks(distro: DistroProtocol) -> None:
         made.finish_full_sync = keep
         return made
 
-    following._make_stream = stream
+    anti_entropy._make_stream = stream
 
 
-def _without_one_step(distro: DistroProtocol) -> None:
-    """A peer that only other replicas receive from counts as lost."""
+def _ignoring_indirect_links(distro: DistroProtocol) -> None:
+    """Treat a peer as lost even if other replicas can still reach it."""
     distro.membership.peers_linked_to = lambda _ordinal, _now: []
 
 
 def _without_forwarding(distro: DistroProtocol) -> None:
-    """Heartbeats of plain HTTP clients are not forwarded."""
+    """Do not forward HTTP heartbeats to the lease's owner."""
     distro.heartbeat_forwarder.send_heartbeat_batches = distro.heartbeat_forwarder._batches.clear
 
 
 def _without_orphans(distro: DistroProtocol) -> None:
-    """Leases of a lost replica are treated as if it were alive."""
+    """Never mark a lost replica's leases as orphaned."""
     distro._catalog.orphans.mark_replica_lost = lambda _origin, _now: None
     distro.orphans._hide_expired_orphans = lambda _now: None
 
 
 def _forgetting_operators(distro: DistroProtocol) -> None:
-    """Operators' entries of a lost replica are hidden like all others."""
+    """Hide a lost replica's operator leases instead of taking them over."""
     distro._catalog.orphans.take_over_operators = lambda _origin, _now: None
 
 
-def _ending_what_is_yielded(distro: DistroProtocol) -> None:
-    """A lease that moves to another replica ends."""
+def _releasing_moved_leases(distro: DistroProtocol) -> None:
+    """Release a lease when it moves to another replica."""
     catalog = distro._catalog
     replicate = catalog.replicated_writes.apply_lease_writes
 
@@ -150,21 +150,21 @@ def _ending_what_is_yielded(distro: DistroProtocol) -> None:
 
 
 def _losing_a_write(distro: DistroProtocol) -> None:
-    """Some writes are not applied to the catalog."""
-    following = distro.anti_entropy
-    apply = following._update_catalog
+    """Drop some writes before they reach the catalog."""
+    anti_entropy = distro.anti_entropy
+    apply = anti_entropy._update_catalog
     counter = iter(range(1_000_000))
 
     def careless(stream, news, now):
         apply(stream, [write for write in news if write is None or next(counter) % 13 != 12], now)
 
-    following._update_catalog = careless
+    anti_entropy._update_catalog = careless
 
 
 def _losing_content(distro: DistroProtocol) -> None:
-    """Some writes only increase the stream's number."""
-    following = distro.anti_entropy
-    make = following._make_stream
+    """Advance the stream's sequence number for some writes without storing them."""
+    anti_entropy = distro.anti_entropy
+    make = anti_entropy._make_stream
     counter = iter(range(1_000_000))
 
     def stream(boot, origin):
@@ -173,11 +173,11 @@ def _losing_content(distro: DistroProtocol) -> None:
         made._apply_write = lambda write: None if next(counter) % 17 == 16 else take(write)
         return made
 
-    following._make_stream = stream
+    anti_entropy._make_stream = stream
 
 
-def _taking_any_record(distro: DistroProtocol) -> None:
-    """The last record of a lease counts, regardless of its term."""
+def _ignoring_lease_terms(distro: DistroProtocol) -> None:
+    """Let the most recently received record of a lease win, regardless of its term."""
     catalog = distro._catalog
 
     def replicate(writes, *, origin, now):
@@ -194,8 +194,8 @@ def _taking_any_record(distro: DistroProtocol) -> None:
     catalog.replicated_writes.apply_lease_writes = replicate
 
 
-def _believing_hearsay(distro: DistroProtocol) -> None:
-    """Two replicas keep a dead one alive by quoting each other."""
+def _reporting_indirect_links_as_direct(distro: DistroProtocol) -> None:
+    """Report indirect links as direct, so that two replicas convince each other that a dead peer is alive."""
     members = distro.membership
     direct = members.linked_ordinals
 
@@ -206,18 +206,18 @@ def _believing_hearsay(distro: DistroProtocol) -> None:
     members.linked_ordinals = links
 
 
-def _judging_whom_it_sent_on(distro: DistroProtocol) -> None:
-    """An isolated replica removes clients that it has redirected."""
+def _expiring_redirected_sessions(distro: DistroProtocol) -> None:
+    """Let an isolated replica expire the sessions that it has redirected."""
     distro._catalog.orphans.suspend_session_expiry = lambda _now: None
 
 
-def _without_forbearance(distro: DistroProtocol) -> None:
-    """Timeouts of plain HTTP clients do not grow while a replica is unreachable."""
+def _without_extending_http_timeouts(distro: DistroProtocol) -> None:
+    """Do not extend the timeouts of HTTP clients while a replica is unreachable."""
     distro._catalog.expiry.set_http_silence_factor = lambda _times: None
 
 
 def _refusing_the_next_version(distro: DistroProtocol) -> None:
-    """Adjacent protocol versions are refused."""
+    """Reject peers that use an adjacent protocol version."""
     refusal = distro._check_hello
 
     def refused(peer, hello, now):
@@ -235,19 +235,19 @@ MUTATIONS = {
         _hiding_at_once,
         _hiding_in_a_minority,
         _trusting_its_disk,
-        _without_its_own_set,
-        _keeping_what_a_set_lacks,
-        _without_one_step,
+        _without_recovering_own_leases,
+        _keeping_leases_missing_from_sync,
+        _ignoring_indirect_links,
         _without_forwarding,
         _without_orphans,
         _forgetting_operators,
-        _ending_what_is_yielded,
+        _releasing_moved_leases,
         _losing_a_write,
         _losing_content,
-        _taking_any_record,
-        _believing_hearsay,
-        _judging_whom_it_sent_on,
-        _without_forbearance,
+        _ignoring_lease_terms,
+        _reporting_indirect_links_as_direct,
+        _expiring_redirected_sessions,
+        _without_extending_http_timeouts,
         _refusing_the_next_version,
     )
 }

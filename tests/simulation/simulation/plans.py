@@ -1,10 +1,10 @@
-"""Fault plans. The seed determines the details of each; each states what must hold during the run."""
+"""Fault plans. Each injects faults based on the seed and enables the invariants that apply to it."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from simulation.world import Broken
+from simulation.world import InvariantViolation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -13,15 +13,15 @@ if TYPE_CHECKING:
 
 
 class Plan(NamedTuple):
-    """A plan of faults.
+    """A fault scenario.
 
     Attributes:
-        run: causes the faults; returns when the last one has begun to heal.
-        weight: how often it is chosen.
-        orderly: links deliver in order and once, as TCP does, so copies must never differ.
-        any_size: whether it works with two and five replicas too.
-        forgetful: whether a replica may lose a change that only it has received; then the change before it
-            counts, because light heartbeats don't repeat it.
+        run: Injects the faults, and returns when recovery from the last one can begin.
+        weight: The relative probability of choosing this plan.
+        orderly: Whether links never reorder or duplicate messages, like TCP, so no divergence is allowed.
+        any_size: Whether the plan also supports two and five replicas.
+        forgetful: Whether a replica may lose an update before replicating it. The previous value then
+            remains, because light heartbeats do not carry instance data.
     """
 
     run: Callable[[Run], None]
@@ -31,13 +31,13 @@ class Plan(NamedTuple):
     forgetful: bool = False
 
 
-def life(run: Run) -> None:
-    """Normal activity in every plan: clients start, change, move and stop; pods end."""
+def schedule_client_activity(run: Run) -> None:
+    """Schedule random client updates, crashes, deregistrations, and pod terminations."""
     rng = run.rng
     others = [p for p in run.publishers if p is not run.operator and not p.name.startswith("anchor")]
     for _ in range(rng.randint(2, 6)):
         publisher = rng.choice(others)
-        what = rng.choice([publisher.change, publisher.change, publisher.die, publisher.release])
+        what = rng.choice([publisher.change, publisher.change, publisher.crash, publisher.release])
         run.world.after(rng.random() * 60.0, what)
     for uid in run.pods:
         if rng.random() < 0.5:
@@ -46,17 +46,17 @@ def life(run: Run) -> None:
 
 
 def quiet(run: Run) -> None:
-    """No faults: no client and no metric may show any."""
+    """No faults are injected, so neither clients nor metrics may report any."""
     for publisher in run.publishers:
-        publisher.calm = True
-    life(run)
+        publisher.fault_free = True
+    schedule_client_activity(run)
     run.observer.must_not_flap()
     run.world.run(run.world.now + 60.0)
 
 
 def one_dies(run: Run) -> None:
-    """One of three replicas is killed and may return: no instance flaps, and no list is empty."""
-    life(run)
+    """One of three replicas crashes and restarts. No instance may flap, and no list may become empty."""
+    schedule_client_activity(run)
     run.observer.must_not_flap()
     rng, world = run.rng, run.world
     world.run(world.now + rng.random() * 10.0)
@@ -69,8 +69,8 @@ def one_dies(run: Run) -> None:
 
 
 def dead_for_good(run: Run) -> None:
-    """A replica and some of its clients die for good: their instances must be removed."""
-    life(run)
+    """A replica and some of its clients crash permanently. Their instances must be removed."""
+    schedule_client_activity(run)
     run.observer.must_not_flap()
     rng, world = run.rng, run.world
     world.run(world.now + 5.0)
@@ -79,29 +79,29 @@ def dead_for_good(run: Run) -> None:
     for publisher in run.publishers:
         at_home = publisher.process is not None and publisher.process.node is node
         if at_home and publisher.name not in anchored and publisher is not run.operator:
-            publisher.die()
+            publisher.crash()
     node.crash(connections_closed=rng.random() < 0.5)
-    # The replica is lost after 2 s, and its leases are hidden after 60 s. What the others had by then expires
-    # in windows of self-preservation.
+    # The replica is considered lost after 2 s, and its leases are hidden after 60 s. Self-preservation can
+    # spread the expiration of leases on the other replicas over several windows.
     world.run(world.now + 75.0)
     for _ in range(6):
-        if any(run.observer.dead(n.process) for n in run.nodes if n is not node):
+        if any(run.observer.find_stale_ips(n.process) for n in run.nodes if n is not node):
             world.run(world.now + 60.0)
-    run.observer.dead_owner(node)
+    run.observer.check_dead_owner(node)
 
 
 def no_operator(run: Run) -> None:
-    """The operator dies, usually with its replica: its instances stay for ten minutes."""
+    """The operator crashes, usually along with its replica. Its instances must remain for ten minutes."""
     rng, world, operator = run.rng, run.world, run.operator
     world.run(world.now + 5.0)
     entered = [entry.ip for entry in operator.entries if not entry.beats_required]
     node = operator.process.node if operator.process is not None else rng.choice(run.nodes)
-    operator.die()
+    operator.crash()
     world.run(world.now + rng.random() * 30.0)
     if rng.random() < 0.7:
         node.crash(connections_closed=rng.random() < 0.5)
-    # The time counts from its last heartbeat, up to 5 s before its death. Few runs wait for all of it, which
-    # takes long.
+    # The ten minutes start at the operator's last heartbeat, up to 5 s before the crash. Simulating the whole
+    # period is slow, so only a few runs do.
     until = world.now + rng.choices([120.0, 560.0], [9, 1])[0]
     while world.now < until:
         if rng.random() < 0.1:
@@ -110,17 +110,17 @@ def no_operator(run: Run) -> None:
             world.run(world.now + rng.random() * 5.0)
             other.start(disk=rng.random() < 0.5)
         world.run(world.now + 20.0)
-        run.observer.unattended(entered)
-    operator.succeed()
+        run.observer.check_operator_entries(entered)
+    operator.start_successor()
 
 
 def rolling(run: Run) -> None:
     """A rolling upgrade to the next version, with graceful shutdowns, is invisible to clients."""
-    life(run)
+    schedule_client_activity(run)
     run.observer.must_not_flap()
     rng, world = run.rng, run.world
     for node in run.nodes:
-        node.leave()
+        node.shut_down()
         for publisher in run.publishers:
             process = publisher.process
             if process is not None and process.node is node:
@@ -133,40 +133,40 @@ def rolling(run: Run) -> None:
                 break
             world.run(world.now + 0.5)
         else:
-            raise Broken("ready", f"{node.name} is not, a minute after it has started")
+            raise InvariantViolation("ready", f"{node.name} is not ready one minute after starting")
         world.run(world.now + rng.random() * 5.0)
 
 
 def minority(run: Run) -> None:
     """One replica is isolated for longer than orphans are kept."""
-    life(run)
+    schedule_client_activity(run)
     rng, world = run.rng, run.world
     node = rng.choice(run.nodes)
     before = node.process.catalog.services.instance_count
     names = [n.name for n in run.nodes if n is not node]
-    run.network.separate([node.name], names)
+    run.network.partition([node.name], names)
     clients = [c.name for c in (*run.publishers, *run.subscribers)]
     how = rng.choice(["replicas only", "clients too", "all clients"])
     world.note("cut off", node.name, how)
     if how == "clients too":
-        run.network.separate([node.name], [c for c in clients if rng.random() < 0.7])
+        run.network.partition([node.name], [c for c in clients if rng.random() < 0.7])
     elif how == "all clients":
-        run.network.separate([node.name], clients)
+        run.network.partition([node.name], clients)
     else:
-        # Clients reach all replicas, so they have moved on before the others give up the isolated one.
+        # Clients can reach every replica, so they fail over before the isolated replica's leases are hidden.
         world.after(15.0, run.observer.must_not_flap)
     world.run(world.now + rng.choice([20.0, 50.0, 100.0]))
-    run.observer.minority(node, before)
+    run.observer.check_minority(node, before)
     run.observer.steady = False
     run.network.heal()
 
 
 def one_line(run: Run) -> None:
-    """The link between two replicas is cut in one or both directions. The third receives from both."""
-    life(run)
+    """The link between two replicas is cut in one or both directions, but both can reach the third."""
+    schedule_client_activity(run)
     rng, world = run.rng, run.world
     one, other, *_ = rng.sample(run.nodes, len(run.nodes))
-    run.network.separate([one.name], [other.name], both=rng.random() < 0.5)
+    run.network.partition([one.name], [other.name], both=rng.random() < 0.5)
     world.note("cut", sorted(run.network.cut))
     run.observer.must_not_flap()
     world.run(world.now + rng.choice([10.0, 50.0, 80.0]))
@@ -174,8 +174,8 @@ def one_line(run: Run) -> None:
 
 
 def all_die(run: Run) -> None:
-    """All replicas are killed at once and return in any order, some with their disks."""
-    life(run)
+    """All replicas crash simultaneously and restart in random order, some without their data."""
+    schedule_client_activity(run)
     rng, world = run.rng, run.world
     world.run(world.now + 10.0)
     for node in run.nodes:
@@ -188,8 +188,8 @@ def all_die(run: Run) -> None:
 
 
 def old_replica(run: Run) -> None:
-    """A replica returns with an old disk while it is isolated, and then meets the others."""
-    life(run)
+    """A replica restarts from a stale snapshot while it is partitioned, and then rejoins the cluster."""
+    schedule_client_activity(run)
     rng, world = run.rng, run.world
     world.run(world.now + 10.0)
     node = rng.choice(run.nodes)
@@ -197,17 +197,17 @@ def old_replica(run: Run) -> None:
     world.run(world.now + 60.0)
     others = [n.name for n in run.nodes if n is not node]
     client_names = [c.name for c in (*run.publishers, *run.subscribers)]
-    run.network.separate([node.name], others)
+    run.network.partition([node.name], others)
     if rng.random() < 0.5:
-        run.network.separate([node.name], client_names)
+        run.network.partition([node.name], client_names)
     node.start(disk=True)
     world.run(world.now + rng.choice([7.0, 20.0, 40.0]))
     run.network.heal()
 
 
 def chaos(run: Run) -> None:
-    """All faults at once."""
-    life(run)
+    """Crashes, stalls, partitions, and message loss occur in random combinations."""
+    schedule_client_activity(run)
     rng, world, network = run.rng, run.world, run.network
     end = world.now + 90.0
     network.loss = rng.choice([0.0, 0.0, 0.02, 0.2])
@@ -224,15 +224,15 @@ def chaos(run: Run) -> None:
             case "start":
                 node.start(disk=rng.random() < 0.6)
             case "leave":
-                node.leave()
+                node.shut_down()
             case "stall":
                 node.stall(rng.choice([0.5, 3.0, 10.0]) * rng.random())
             case "cut":
                 some = [n for n in names if rng.random() < 0.5]
-                network.separate(some, [n for n in names if n not in some], both=rng.random() < 0.6)
+                network.partition(some, [n for n in names if n not in some], both=rng.random() < 0.6)
             case "client cut":
                 some = [c for c in client_names if rng.random() < 0.3]
-                network.separate(some, [node.name], both=rng.random() < 0.7)
+                network.partition(some, [node.name], both=rng.random() < 0.7)
             case "heal":
                 network.cut.clear()
             case "kill all":
@@ -244,7 +244,7 @@ def chaos(run: Run) -> None:
 
 
 def disorder(run: Run) -> None:
-    """Like chaos, with reordered and repeated messages."""
+    """Like `chaos`, but messages are also reordered and duplicated."""
     run.network.disorder = True
     run.network.copies = 0.1
     chaos(run)

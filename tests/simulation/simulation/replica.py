@@ -23,37 +23,39 @@ if TYPE_CHECKING:
     from simulation.world import Network, World
 
 TICK = 0.25
-IMAGE_EVERY = 5.0
-"""Seconds between two snapshots. Later changes are lost with the process."""
+SNAPSHOT_INTERVAL = 5.0
+"""Seconds between snapshots. A crash loses the changes since the last snapshot."""
 
 
-def as_newer(data: bytes) -> list[bytes]:
-    """Convert a message to what the next version might send: additional fields, and its own name in the
-    greeting.
+def as_next_version(data: bytes) -> list[bytes]:
+    """Rewrite a message as the next protocol version might send it.
+
+    Every message gains unknown fields. A hello also carries a higher version number and is followed by a
+    message of an unknown type.
     """
-    message = with_news(msgspec.msgpack.decode(data))
+    message = add_unknown_fields(msgspec.msgpack.decode(data))
     if message["t"] != "hello":
         return [msgspec.msgpack.encode(message)]
     message["proto"] += 1
     return [msgspec.msgpack.encode(one) for one in (message, {"t": "news", "boot": message["boot"]})]
 
 
-def with_news(message: Any) -> Any:
+def add_unknown_fields(message: Any) -> Any:
     """Add an unknown field to a message and to all records, entries and references in it."""
     match message:
         case {"t": _} | {"id": _} | {"entry": _} | {"service": _} | {"uid": _}:
-            return {name: with_news(each) for name, each in message.items()} | {"news": [1]}
+            return {name: add_unknown_fields(each) for name, each in message.items()} | {"news": [1]}
         case list():
-            return [with_news(each) for each in message]
+            return [add_unknown_fields(each) for each in message]
     return message
 
 
 class Unreachable(Exception):  # noqa: N818  # a state of the network, which clients handle
-    """No response."""
+    """The client received no response."""
 
 
 class Process:
-    """A replica's process, from its start to its end."""
+    """One run of a replica's process, from startup until exit."""
 
     def __init__(self, node: Node, boot: str, saved: SavedReplicaState | None) -> None:
         world = node.world
@@ -62,7 +64,7 @@ class Process:
         self.clock = StallAwareClock(node.local(world.now), max_step=1.0)
         now = self.clock.read_clock(node.local(world.now))
         self.catalog = Catalog(ExpiryTimings(), ordinal=node.ordinal)
-        # The floor of self-preservation would let silence alone empty such a small catalog.
+        # The default self-preservation floor would allow every lease in such a small catalog to expire.
         protection = SelfPreservation(
             SelfPreservationLimits(floor=1), random.Random(world.rng.getrandbits(32))
         )
@@ -79,25 +81,25 @@ class Process:
             saved=saved,
         )
         self.stalled_until = 0.0
-        self.swept = self.imaged = now
+        self.swept = self.snapshot_at = now
         self.subscribers: list = []
         self.was_ready = False
         self.left = False
-        """Whether it has shut down gracefully. By then it has closed its clients' connections."""
-        self.pump(now)
+        """Whether a graceful shutdown has begun, which closes all client connections."""
+        self.process_events(now)
 
     def now(self) -> float:
         return self.clock.advance_clock(self.node.local(self.node.world.now))
 
-    def do(self, command):
-        """Run a command as the registry does: its events are processed before anything else."""
+    def run_command(self, command):
+        """Run a command and immediately process its events, as the registry does."""
         now = self.now()
         try:
             return command(self, now)
         finally:
-            self.pump(now)
+            self.process_events(now)
 
-    def pump(self, now: float) -> None:
+    def process_events(self, now: float) -> None:
         node = self.node
         changed: list[ServiceChanged] = []
         while events := self.catalog.take_events():
@@ -134,7 +136,7 @@ class Process:
 
 
 class Node:
-    """A replica across restarts."""
+    """The identity and state of a replica that persist across restarts."""
 
     def __init__(self, world: World, network: Network, ordinal: int, *, members, make, observer) -> None:
         self.world = world
@@ -148,9 +150,9 @@ class Node:
         self.process: Process | None = None
         self.others: list[Node] = []
         self.clients: list = []
-        self.lives = 0
+        self.boot_count = 0
         self.newer = False
-        """Whether it runs the next version."""
+        """Whether the replica runs the next protocol version."""
         self.rate = 1.0
         self.offset = 0.0
         self.disk: SavedReplicaState | None = None
@@ -159,15 +161,15 @@ class Node:
     def local(self, now: float) -> float:
         return self.offset + self.rate * now
 
-    # --- life ------------------------------------------------------------------------------------------
+    # --- lifecycle ---
 
     def start(self, *, disk: bool) -> None:
         if self.process is not None:
             return
-        self.lives += 1
+        self.boot_count += 1
         if not disk:
             self.disk = None
-        process = Process(self, f"{self.ordinal}.{self.lives}", self.disk)
+        process = Process(self, f"{self.ordinal}.{self.boot_count}", self.disk)
         self.process = process
         self.world.note(self.name, "starts", process.boot, "with disk" if self.disk else "empty")
         for other in self.others:
@@ -176,13 +178,13 @@ class Node:
         self.world.after(self.world.rng.random() * TICK, self.tick, process)
 
     def connect(self, one: Process, other: Process) -> None:
-        if self.passes_both(one.node.name, other.node.name):
+        if self.can_reach_each_other(one.node.name, other.node.name):
             self.world.after(0.001, self.join, one, other)
         else:
             self.world.after(1.0, self.try_again, one, other)
 
-    def passes_both(self, a: str, b: str) -> bool:
-        return self.network.passes(a, b) and self.network.passes(b, a)
+    def can_reach_each_other(self, a: str, b: str) -> bool:
+        return self.network.can_reach(a, b) and self.network.can_reach(b, a)
 
     def try_again(self, one: Process, other: Process) -> None:
         if one.node.process is one and other.node.process is other:
@@ -190,11 +192,11 @@ class Node:
 
     def join(self, one: Process, other: Process) -> None:
         if one.node.process is one and other.node.process is other:
-            one.do(lambda p, now: p.distro.add_peer_connection(other.node.ordinal, now))
-            other.do(lambda p, now: p.distro.add_peer_connection(one.node.ordinal, now))
+            one.run_command(lambda p, now: p.distro.add_peer_connection(other.node.ordinal, now))
+            other.run_command(lambda p, now: p.distro.add_peer_connection(one.node.ordinal, now))
 
     def crash(self, *, connections_closed: bool) -> None:
-        """End without a shutdown. With ``connections_closed``, peers and clients notice it at once."""
+        """Kill the process. With ``connections_closed``, peers and clients notice immediately."""
         process, self.process = self.process, None
         if process is None:
             return
@@ -203,18 +205,18 @@ class Node:
             self.counts[kind] = self.counts.get(kind, 0) + number
         for other in self.others:
             if other.process is not None and connections_closed:
-                other.process.do(
+                other.process.run_command(
                     lambda p, _: p.distro.remove_peer_connection(self.ordinal, process_died=True)
                 )
         for subscriber in list(process.subscribers):
-            subscriber.broken(connections_closed=connections_closed)
+            subscriber.on_replica_crash(connections_closed=connections_closed)
 
-    def leave(self) -> None:
+    def shut_down(self) -> None:
         """Shut down gracefully."""
         process = self.process
         if process is not None:
             self.world.note(self.name, "leaves")
-            process.do(lambda p, _: p.distro.announce_shutdown())
+            process.run_command(lambda p, _: p.distro.announce_shutdown())
             process.left = True
             self.world.after(0.5, self.end, process)
 
@@ -235,23 +237,23 @@ class Node:
         if self.world.now < process.stalled_until:
             self.world.at(process.stalled_until, self.tick, process)
             return
-        process.do(self._turn)
+        process.run_command(self._run_timers)
         if process.ready and not process.was_ready:
             process.was_ready = True
             self.world.note(self.name, "ready", process.distro.readiness(0.0).reason.value)
         self.world.after(TICK, self.tick, process)
 
-    def _turn(self, process: Process, now: float) -> None:
+    def _run_timers(self, process: Process, now: float) -> None:
         list(process.expiry.expiry_steps(now))
         process.distro.run_timers(now)
         if now - process.swept >= 10.0:
             process.swept = now
             process.catalog.clean_up(now)
-        if now - process.imaged >= IMAGE_EVERY and process.ready:
-            process.imaged = now
-            self.disk = self.image(process, now)
+        if now - process.snapshot_at >= SNAPSHOT_INTERVAL and process.ready:
+            process.snapshot_at = now
+            self.disk = self.take_snapshot(process, now)
 
-    def image(self, process: Process, now: float) -> SavedReplicaState:
+    def take_snapshot(self, process: Process, now: float) -> SavedReplicaState:
         """Return what a snapshot would hold: every lease with its owner, and the pods."""
         catalog = process.catalog
         ids = [(lease.origin, lease.id) for lease in catalog.leases.by_id.values()]
@@ -262,7 +264,6 @@ class Node:
         )
 
     def on_cluster_event(self, process: Process, event) -> None:
-        """Handle an event of the core."""
         self.world.note(self.name, event.event.value, event.ordinal, event.number)
         if event.event is ClusterEvent.ISOLATED:
             for client in self.clients:
@@ -270,7 +271,7 @@ class Node:
 
     def post(self, process: Process, to: int, data: bytes) -> None:
         other = self.others[[o.ordinal for o in self.others].index(to)]
-        for one in as_newer(data) if self.newer else [data]:
+        for one in as_next_version(data) if self.newer else [data]:
             self.network.send(self.name, other.name, other.deliver, process, other.process, one)
 
     def deliver(self, sender: Process, addressee: Process | None, data: bytes) -> None:
@@ -282,25 +283,27 @@ class Node:
             return
         message = decode_peer_message(data)
         if message is not None:
-            process.do(lambda p, now: p.distro.handle_peer_message(sender.node.ordinal, message, now))
+            process.run_command(
+                lambda p, now: p.distro.handle_peer_message(sender.node.ordinal, message, now)
+            )
 
     def call(self, client: str, command, *, ready: bool = True):
         """Send a client's request and return the response.
 
         Raises:
-            Unreachable: the request or the response was lost. The command may have been executed.
-            Problem: it was refused.
+            Unreachable: The request or the response was lost. The command may have been executed.
+            Problem: The replica rejected the request.
         """
         process = self.process
         if (
             process is None
             or process.left
             or self.world.now < process.stalled_until
-            or not self.network.passes(client, self.name)
+            or not self.network.can_reach(client, self.name)
             or (ready and not process.ready)
         ):
             raise Unreachable
-        result = process.do(command)
-        if not self.network.passes(self.name, client):
+        result = process.run_command(command)
+        if not self.network.can_reach(self.name, client):
             raise Unreachable
         return result

@@ -1,4 +1,4 @@
-"""A run: a seed, its fault plan, and the result."""
+"""Sets up and runs the simulation for a seed."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from simulation import plans
 from simulation.clients import ANCHOR, HttpPublisher, Operator, Publisher, Subscriber
 from simulation.observer import Observer
 from simulation.replica import Node
-from simulation.world import Broken, Network, World
+from simulation.world import InvariantViolation, Network, World
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-HEALING = 90.0
-"""Seconds after the last fault: hiding (60), then expiry (30) of what only a restarted replica still had."""
+RECOVERY_SECONDS = 90.0
+"""Recovery time after the last fault: 60 s to hide orphans, plus 30 s for restored leases to expire."""
 
 
 class Result(NamedTuple):
-    """The result of a seed."""
+    """The outcome of one simulation run."""
 
     seed: int
     plan: str
@@ -45,7 +45,7 @@ class Run:
     def __init__(self, seed: int, *, plan: str | None, trace: bool, make=DistroProtocol) -> None:
         self.world = world = World(seed, trace=trace)
         self.rng = rng = world.rng
-        # Always drawn, so that naming a plan does not change the run.
+        # Draw a plan even if one was given, so that the random sequence stays the same.
         drawn = rng.choices(list(plans.PLANS), [p.weight for p in plans.PLANS.values()])[0]
         self.plan = plan or drawn
         self.network = network = Network(world)
@@ -57,18 +57,18 @@ class Run:
         ]
         for node in self.nodes:
             node.others = [n for n in self.nodes if n is not node]
-            # With this, even such small catalogs sometimes exceed one message, or the log.
+            # The low limits make even a small catalog span several messages or overflow the replication log.
             node.config = DistroConfig(part_entries=rng.choice([3, 2000]), log_writes=rng.choice([4, 8192]))
             node.rate = 1.0 + rng.uniform(-0.02, 0.02)
             node.offset = rng.uniform(0.0, 1e6)
         self.observer.nodes = self.nodes
         self.publishers: list = []
         self.subscribers: list = []
-        self._people()
+        self._create_clients()
         for node in self.nodes:
             node.clients = [*self.publishers, *self.subscribers]
 
-    def _people(self) -> None:
+    def _create_clients(self) -> None:
         rng, args = self.rng, (self.world, self.network, self.nodes)
         for n in range(3):
             entry = Entry(service=ANCHOR, ip=f"10.0.0.{n}", port=80)
@@ -98,7 +98,7 @@ class Run:
             name = f"subscriber{n}"
             self.subscribers.append(Subscriber(*args, name, [ANCHOR, "orders", "pods"], self.observer))
 
-    def go(self) -> None:
+    def execute(self) -> None:
         for node in self.nodes:
             self.world.after(self.rng.random() * 2.0, lambda n=node: n.start(disk=False))
         for client in (*self.publishers, *self.subscribers):
@@ -112,47 +112,47 @@ class Run:
                 node.process.stalled_until = min(node.process.stalled_until, self.world.now)
             node.start(disk=True)
         self.world.note("healed")
-        # Clients that were deregistering have finished by then.
+        # Let graceful shutdowns finish, and then restart those replicas too.
         self.world.run(self.world.now + 1.0)
         for node in self.nodes:
             node.start(disk=True)
-        self.world.run(self.world.now + HEALING)
+        self.world.run(self.world.now + RECOVERY_SECONDS)
         for _ in range(6):
-            # If several clients died, self-preservation removes some in each of its windows.
-            if not any(n.process and self.observer.dead(n.process) for n in self.nodes):
+            # Self-preservation limits the removals per window, so several windows might be needed.
+            if not any(n.process and self.observer.find_stale_ips(n.process) for n in self.nodes):
                 break
             self.world.run(self.world.now + 60.0)
         self.observer.check(orderly=plan.orderly, latest=not plan.forgetful)
 
 
 def simulate(seed: int, *, plan: str | None = None, trace: bool = False, make=DistroProtocol) -> Result:
-    """Run a seed.
+    """Run the simulation once.
 
     Args:
-        seed: determines everything.
-        plan: of faults; by default the seed's own.
-        trace: print the events.
-        make: creates the replicas' core; mutations replace it.
+        seed: Determines every random choice.
+        plan: The name of the fault plan. By default, the seed selects one.
+        trace: Whether to print each event.
+        make: Creates each replica's protocol instance. Mutation tests override it.
     """
     run = Run(seed, plan=plan, trace=trace, make=make)
     broken = ""
     try:
-        run.go()
-    except Broken as error:
+        run.execute()
+    except InvariantViolation as error:
         broken = str(error)
         run.world.note("broken", broken)
-    except Exception:  # noqa: BLE001  # an exception of the core is a finding too, with a seed
+    except Exception:  # noqa: BLE001  # report crashes together with their seed
         broken = traceback.format_exc()
     counts: dict[str, int] = {}
     for node in run.nodes:
         known = [node.counts] + ([node.process.distro.outbox.event_counts] if node.process else [])
         for one in known:
-            for turn, number in one.items():
-                counts[turn.value] = counts.get(turn.value, 0) + number
+            for event_kind, number in one.items():
+                counts[event_kind.value] = counts.get(event_kind.value, 0) + number
     return Result(seed, run.plan, broken, run.world.fingerprint, run.world.events, counts)
 
 
-def _one(args) -> Result:
+def _simulate_seed(args) -> Result:
     seed, plan = args
     return simulate(seed, plan=plan)
 
@@ -162,7 +162,7 @@ def many(seeds: Iterable[int], *, plan: str | None = None, processes: int | None
     work = [(seed, plan) for seed in seeds]
     processes = processes or os.cpu_count() or 1
     if processes == 1:
-        yield from map(_one, work)
+        yield from map(_simulate_seed, work)
         return
     with multiprocessing.get_context("fork").Pool(processes) as pool:
-        yield from pool.imap_unordered(_one, work, chunksize=8)
+        yield from pool.imap_unordered(_simulate_seed, work, chunksize=8)

@@ -9,8 +9,8 @@ from typing import Any
 import xxhash
 
 
-class Broken(Exception):  # noqa: N818  # an invariant that does not hold, not an error of the program
-    """An invariant does not hold: its name, and what was observed."""
+class InvariantViolation(Exception):  # noqa: N818  # a simulation outcome, not a programming error
+    """An invariant was violated. The message contains its name and what was observed."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(f"{invariant}: {detail}")
@@ -18,7 +18,7 @@ class Broken(Exception):  # noqa: N818  # an invariant that does not hold, not a
 
 
 class World:
-    """Virtual time. One heap holds all events, so a seed always gives the same run."""
+    """A scheduler with virtual time. All events share one heap, which makes runs deterministic."""
 
     def __init__(self, seed: int, *, trace: bool = False) -> None:
         self.rng = random.Random(seed)
@@ -30,16 +30,16 @@ class World:
         self.events = 0
 
     def at(self, time: float, what, *args) -> None:
-        """Schedule a call at a time."""
+        """Schedule a call at the given virtual time."""
         self._count += 1
         heapq.heappush(self._heap, (max(time, self.now), self._count, what, args))
 
     def after(self, delay: float, what, *args) -> None:
-        """Schedule a call after some seconds."""
+        """Schedule a call ``delay`` seconds from now."""
         self.at(self.now + delay, what, *args)
 
     def run(self, until: float) -> None:
-        """Run all events until a time."""
+        """Process events up to the given virtual time."""
         heap = self._heap
         while heap and heap[0][0] <= until:
             self.now, _, what, args = heapq.heappop(heap)
@@ -48,7 +48,7 @@ class World:
         self.now = until
 
     def note(self, *what) -> None:
-        """Add an event to the trace. Its hash is the run's fingerprint."""
+        """Add an event to the trace, whose hash is the run's fingerprint."""
         line = f"{self.now:9.3f} " + " ".join(map(str, what))
         self._hash.update(line.encode())
         if self._trace:
@@ -61,14 +61,14 @@ class World:
 
 
 class Network:
-    """Connectivity, delays and losses.
+    """A simulated network with partitions, delays, and message loss.
 
     Attributes:
-        cut: pairs (from, to) of names without a connection.
-        loss: share of lost messages between replicas.
-        copies: share of repeated messages.
-        disorder: whether messages of a link may overtake each other.
-        slow: longest delay in seconds.
+        cut: The (sender, receiver) pairs whose messages are blocked.
+        loss: The fraction of messages between replicas that are dropped.
+        copies: The fraction of messages that are duplicated.
+        disorder: Whether messages on a link can be reordered.
+        slow: The maximum delay in seconds.
     """
 
     def __init__(self, world: World) -> None:
@@ -80,12 +80,11 @@ class Network:
         self.slow = 0.005
         self._last: dict[tuple[str, str], float] = {}
 
-    def passes(self, sender: str, receiver: str) -> bool:
-        """Whether messages get from one to the other."""
+    def can_reach(self, sender: str, receiver: str) -> bool:
         return (sender, receiver) not in self.cut
 
-    def separate(self, one, other, *, both: bool = True) -> None:
-        """Cut the links from some to others and, by default, back."""
+    def partition(self, one, other, *, both: bool = True) -> None:
+        """Block messages from the first group to the second and, by default, in the reverse direction."""
         for a in one:
             for b in other:
                 self.cut.add((a, b))
@@ -93,7 +92,7 @@ class Network:
                     self.cut.add((b, a))
 
     def heal(self) -> None:
-        """End all faults."""
+        """Clear all network faults."""
         self.cut.clear()
         self.loss = self.copies = 0.0
         self.disorder = False
@@ -102,7 +101,7 @@ class Network:
     def send(self, sender: str, receiver: str, deliver, *args) -> None:
         """Schedule a delivery, unless the network loses it."""
         rng = self.world.rng
-        if not self.passes(sender, receiver) or (self.loss and rng.random() < self.loss):
+        if not self.can_reach(sender, receiver) or (self.loss and rng.random() < self.loss):
             return
         for _ in range(2 if self.copies and rng.random() < self.copies else 1):
             at = self.world.now + 0.0005 + rng.random() * self.slow
