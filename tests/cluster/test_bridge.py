@@ -14,12 +14,12 @@ from tests.support.network.certificates import Authority
 
 from scenes.config_center import InstalledRegistry
 from scenes.release import RELEASE_NAMESPACE, installed, upgrade
-from scenes.stage import POD_SECURITY, SECURITY, Stage, following, wait_until
+from scenes.stage import POD_SECURITY, SECURITY, Stage, stream_logs, wait_until
 from scenes.volumes import volumes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-PATIENCE = 120
+TIMEOUT = 120
 PASSWORD = "password-of-the-remote-side"
 BRIDGE = "deployment/rollbook-bridge"
 CONFIGS = "--set=configs.enabled=true,registry.persistence.enabled=true,bridge.configs.public=import"
@@ -96,7 +96,7 @@ class RemoteRegistry:
             instances = json.loads(self.call("GET", f"/services/{service}"))["instances"]
             return sorted(instance["ip"] for instance in instances if instance["healthy"])
 
-        wait_until(lambda: healthy() == sorted(ips), what=f"the remote side lists {ips}", seconds=PATIENCE)
+        wait_until(lambda: healthy() == sorted(ips), what=f"the remote side lists {ips}", seconds=TIMEOUT)
 
 
 @pytest.fixture
@@ -146,16 +146,16 @@ def start_applications(stage, remote, *, replicas=1):
     stage.wait_for_webhook()
     stage.orders("orders", replicas=replicas, script="shop.py")
     stage.caller("caller", "legacy")
-    stage.rolled_out("orders")
+    stage.wait_for_rollout("orders")
     remote.wait_for("orders", stage.ips("orders"))
-    stage.until_listed("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", PATIENCE)
+    stage.wait_for_instances("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", TIMEOUT)
 
 
 def wait_for_config(stage, content):
     wait_until(
-        lambda: stage.ask("caller", "http://localhost:8849/configs/app.yaml") == (200, content),
+        lambda: stage.request("caller", "http://localhost:8849/configs/app.yaml") == (200, content),
         what=f"the sidecar serves {content!r}",
-        seconds=PATIENCE,
+        seconds=TIMEOUT,
     )
 
 
@@ -168,9 +168,7 @@ def read_status(release):
     return release("get", "--raw", f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/{name}:8080/proxy/status")
 
 
-def test_pods_appear_remotely_and_remote_services_and_configurations_appear_on_localhost(
-    install, stage, remote, release
-):
+def test_bridge_exports_pods_and_imports_services_and_configurations(install, stage, remote, release):
     install(CONFIGS)
     start_applications(stage, remote)
     wait_for_config(stage, "pool: 10\n")
@@ -180,16 +178,16 @@ def test_pods_appear_remotely_and_remote_services_and_configurations_appear_on_l
 
 
 @pytest.mark.thorough
-def test_a_terminating_pod_leaves_the_remote_side_before_it_receives_sigterm(cluster, install, stage, remote):
+def test_terminating_pod_is_deregistered_remotely_before_sigterm(cluster, install, stage, remote):
     install()
     start_applications(stage, remote, replicas=3)
     stage.pod("remote-caller", "recorder.py", {}, "orders", ADDRESS=f"{remote.ip}:8848")
-    stage.until_listed("remote-caller", lambda seen: len(seen) == 3, "all pods", PATIENCE)
+    stage.wait_for_instances("remote-caller", lambda seen: len(seen) == 3, "all pods", TIMEOUT)
     remote_pid = cluster.node_pid("nacos", "registry", stage.namespace)
-    # The pause is longer than a drain that waits for nobody, so it shows that the drain waits for the bridge.
+    # The pause outlasts a normal drain, which proves that the drain waits for the bridge.
     for pod, pause in zip(stage.pods("orders"), (0, 5), strict=False):
         name, ip = pod["metadata"]["name"], pod["status"]["podIP"]
-        with following(stage, [name]) as logs:
+        with stream_logs(stage, [name]) as logs:
             cluster.host_signal(remote_pid, signal.SIGSTOP if pause else signal.SIGCONT)
             try:
                 stage.kubectl("delete", "pod", name, "--wait=false", namespace=stage.namespace)
@@ -199,9 +197,9 @@ def test_a_terminating_pod_leaves_the_remote_side_before_it_receives_sigterm(clu
             (signaled,) = wait_until(
                 lambda lines=logs[name]: [line["t"] for line in lines if line["event"] == "term"],
                 what="the application receives SIGTERM",
-                seconds=PATIENCE,
+                seconds=TIMEOUT,
             )
-        stage.until_listed("remote-caller", lambda seen, ip=ip: ip not in seen, "the removal", PATIENCE)
+        stage.wait_for_instances("remote-caller", lambda seen, ip=ip: ip not in seen, "the removal", TIMEOUT)
         history = stage.seen("remote-caller")
         last_healthy = max(n for n, seen in enumerate(history) if seen.instances.get(ip))
         print(f"left the remote side {signaled - history[last_healthy + 1].t:.2f} s before SIGTERM")
@@ -209,19 +207,17 @@ def test_a_terminating_pod_leaves_the_remote_side_before_it_receives_sigterm(clu
 
 
 @pytest.mark.thorough
-def test_a_rollout_of_the_bridge_and_a_killed_replica_remove_no_instance(
-    cluster, install, stage, remote, release
-):
+def test_instances_survive_a_bridge_rollout_and_a_killed_replica(cluster, install, stage, remote, release):
     # Short timeouts make the killed replica's registrations expire during the test.
     install("--set=registry.beatInterval=2s,registry.unhealthyAfter=6s,registry.removeAfter=12s")
     start_applications(stage, remote, replicas=2)
     stage.pod("remote-caller", "recorder.py", {}, "orders", ADDRESS=f"{remote.ip}:8848")
-    stage.until_listed("remote-caller", lambda seen: len(seen) == 2, "both pods", PATIENCE)
+    stage.wait_for_instances("remote-caller", lambda seen: len(seen) == 2, "both pods", TIMEOUT)
     before = [stage.seen(caller) for caller in ("caller", "remote-caller")]
 
     release("rollout", "restart", BRIDGE)
-    release("rollout", "status", BRIDGE, f"--timeout={PATIENCE}s")
-    wait_until(lambda: len(list_bridges(release)) == 2, what="the old replicas are gone", seconds=PATIENCE)
+    release("rollout", "status", BRIDGE, f"--timeout={TIMEOUT}s")
+    wait_until(lambda: len(list_bridges(release)) == 2, what="the old replicas are gone", seconds=TIMEOUT)
     victim = list_bridges(release)[0]["metadata"]["name"]
     # A frozen replica keeps its connections open, as one on a failed node does.
     pid = cluster.node_pid(victim, "bridge", RELEASE_NAMESPACE)
@@ -229,14 +225,14 @@ def test_a_rollout_of_the_bridge_and_a_killed_replica_remove_no_instance(
     time.sleep(15)
     cluster.host_signal(pid, signal.SIGKILL)
     for condition in ("jsonpath={.status.containerStatuses[0].restartCount}=1", "condition=Ready"):
-        release("wait", f"--for={condition}", f"pod/{victim}", f"--timeout={PATIENCE}s")
+        release("wait", f"--for={condition}", f"pod/{victim}", f"--timeout={TIMEOUT}s")
     cluster.host_signal(cluster.node_pid(victim, "bridge", RELEASE_NAMESPACE), signal.SIGKILL)
     time.sleep(15)
 
     assert [stage.seen(caller) for caller in ("caller", "remote-caller")] == before
     release("scale", BRIDGE, "--replicas=0")
     remote.wait_for("orders", [])
-    stage.until_listed("caller", lambda seen: not seen, "that the copy is gone", PATIENCE)
+    stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", TIMEOUT)
 
 
 @pytest.mark.thorough
@@ -254,14 +250,14 @@ def test_the_bridge_works_with_tls_logins_and_roles_and_skips_reserved_services(
     start_applications(stage, remote)
     wait_for_config(stage, "pool: 10\n")
     assert "--kubernetes-namespaces reserves it" in read_status(release)
-    assert stage.ask("caller", "http://localhost:8849/services/payments")[1]["instances"] == []
+    assert stage.request("caller", "http://localhost:8849/services/payments")[1]["instances"] == []
 
 
 @pytest.mark.thorough
 def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release, kubectl, helm):
     def change(values):
         upgrade(helm, "--reset-then-reuse-values", f"--set={values}")
-        wait_until(lambda: len(list_bridges(release)) <= 2, what="old replicas are gone", seconds=PATIENCE)
+        wait_until(lambda: len(list_bridges(release)) <= 2, what="old replicas are gone", seconds=TIMEOUT)
 
     def publish(content):
         return InstalledRegistry(kubectl).request("PUT", "/configs/app.yaml", content)[0]
@@ -270,8 +266,8 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     install(CONFIGS, administrator, "--set=bridge.direction=import")
     stage.orders("orders", replicas=1)
     stage.caller("caller", "legacy")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", PATIENCE)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: seen == {remote.ip: True}, "the remote instance", TIMEOUT)
     wait_for_config(stage, "pool: 10\n")
     assert publish("pool: 11\n") >= 400, "an imported configuration is read-only"
     remote.wait_for("orders", [])
@@ -280,8 +276,8 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     remote.wait_for("orders", stage.ips("orders"))
 
     change("bridge.configs.public=export")
-    wait_until(lambda: publish("pool: 20\n") == 200, what="the copy is writable", seconds=PATIENCE)
-    wait_until(lambda: remote.read_config("app.yaml") == "pool: 20\n", what="the export", seconds=PATIENCE)
+    wait_until(lambda: publish("pool: 20\n") == 200, what="the copy is writable", seconds=TIMEOUT)
+    wait_until(lambda: remote.read_config("app.yaml") == "pool: 20\n", what="the export", seconds=TIMEOUT)
 
     change("bridge.configs.public=import,bridge.direction=import")
     remote.wait_for("orders", [])
@@ -289,6 +285,6 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     wait_for_config(stage, "pool: 30\n")
 
     change("bridge.enabled=false")
-    stage.until_listed("caller", lambda seen: not seen, "that the copy is gone", PATIENCE)
+    stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", TIMEOUT)
     wait_for_config(stage, "pool: 30\n")
     assert remote.read_config("app.yaml") == "pool: 30\n"

@@ -91,7 +91,7 @@ def test_nothing_is_rejected_or_derived_without_configurations(objects):
         (BUNDLED, "etcd.persistence.size=1Gi"),
     ],
 )
-def test_a_size_that_does_not_fit_is_rejected_if_set_and_derived_otherwise(render, objects, store, small):
+def test_max_size_is_validated_if_set_and_derived_otherwise(render, objects, store, small):
     too_large = set_values(*store, small, "configs.maxSize=512Mi")
     error = render(more=too_large).stderr
     raised, lowered = re.findall(r"--set (\S+)", error)
@@ -106,7 +106,7 @@ def test_a_size_that_does_not_fit_is_rejected_if_set_and_derived_otherwise(rende
     assert get_max_size(objects(more=[*too_large, "--is-upgrade"])) == largest * MIB
 
 
-def test_the_number_of_configurations_counts_too(render):
+def test_memory_check_includes_the_configuration_count(render):
     more = set_values(*SQLITE, f"{REGISTRY_MEMORY}=1Gi", "configs.maxSize=512Mi", "configs.maxCount=1000000")
     error = render(more=more).stderr
     assert "configs.maxCount=1000000" in error
@@ -114,7 +114,7 @@ def test_the_number_of_configurations_counts_too(render):
 
 
 @pytest.mark.parametrize("small", [f"{REGISTRY_MEMORY}=64Mi", f"{ETCD_MEMORY}=256Mi", f"{QUOTA}=8589934592"])
-def test_if_no_size_fits_every_suggested_value_passes(render, small):
+def test_suggested_values_are_valid_when_no_size_fits(render, small):
     more = set_values(*BUNDLED, small)
     suggestions = re.findall(r"--set (\S+)", render(more=more).stderr)
     assert suggestions
@@ -123,7 +123,7 @@ def test_if_no_size_fits_every_suggested_value_passes(render, small):
         assert done.returncode == 0, done.stderr
 
 
-def test_the_quota_follows_the_volume_and_the_size(objects):
+def test_etcd_quota_is_derived_from_volume_size_and_max_size(objects):
     found = objects(more=set_values(*BUNDLED, "etcd.persistence.size=3Gi"))
     assert get_etcd_settings(found) == {"quota-backend-bytes": (3072 - 768 - 384) * MIB}
     large = (f"{REGISTRY_MEMORY}=4Gi", f"{ETCD_MEMORY}=4Gi", "etcd.persistence.size=20Gi")
@@ -146,7 +146,7 @@ def test_the_quota_follows_the_volume_and_the_size(objects):
         (1e9, 10**9),
     ],
 )
-def test_every_form_of_a_quantity_is_understood(objects, quantity, size):
+def test_all_quantity_formats_are_parsed(objects, quantity, size):
     found = objects(
         {
             "configs": {"enabled": True, "maxSize": quantity, "persistenceRequired": False},
@@ -170,7 +170,7 @@ def test_without_a_memory_limit_any_size_fits_in_memory(objects, removed):
 
 
 @pytest.mark.parametrize(("claimed", "passes"), [("1Gi", False), ("4Gi", True)])
-def test_a_volume_that_was_expanded_in_place_counts_with_its_current_size(objects, render, claimed, passes):
+def test_capacity_check_uses_the_current_size_of_an_expanded_volume(objects, render, claimed, passes):
     values = {"configs": {"enabled": True}, "registry": {"persistence": {"enabled": True}}}
     claims = {"name": "persistentvolumeclaims", "namespaced": True, "kind": "PersistentVolumeClaim"}
     answers = {
@@ -206,7 +206,7 @@ def render_notes(objects):
     return rendered
 
 
-def test_the_notes_mention_a_lowered_size_and_little_memory_for_etcd(render_notes):
+def test_notes_warn_about_reduced_max_size_and_low_etcd_memory(render_notes):
     text = render_notes(*BUNDLED, f"{ETCD_MEMORY}=512Mi")
     assert "limited to 165Mi" in text
     assert f"set {ETCD_MEMORY}=734Mi" in text

@@ -1,4 +1,4 @@
-"""The objects that helm renders from the chart. No cluster needed."""
+"""Tests for the manifests that Helm renders from the chart. They do not need a cluster."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def find_helm() -> str | None:
 def helm(request, tmp_path_factory):
     program = find_helm()
     if program is None:
-        # It is built with the test cluster, if this machine can have one.
+        # Setting up the test cluster also installs Helm.
         with contextlib.suppress(pytest.FixtureLookupError):
             request.getfixturevalue("cluster")
         program = find_helm()
@@ -146,7 +146,7 @@ def objects(render):
         done = render(values, **kwargs)
         assert done.returncode == 0, done.stderr
         found: dict[str, dict[str, Any]] = {}
-        for document in yaml.load_all(done.stdout, Loader=Strict):
+        for document in yaml.load_all(done.stdout, Loader=UniqueKeyLoader):
             if document is not None:
                 key = f"{document['kind']}/{document['metadata']['name']}"
                 assert key not in found, f"{key} is rendered twice"
@@ -156,12 +156,12 @@ def objects(render):
     return parsed
 
 
-class Strict(yaml.SafeLoader):
-    """Refuses duplicate keys, which YAML readers silently accept."""
+class UniqueKeyLoader(yaml.SafeLoader):
+    """Rejects duplicate keys, which PyYAML accepts by default."""
 
     def construct_mapping(self, node, deep=False):
         keys = [self.construct_object(key, deep=deep) for key, _ in node.value]
-        assert len(keys) == len(set(keys)), f"a key is given twice: {keys} {node.start_mark}"
+        assert len(keys) == len(set(keys)), f"duplicate key: {keys} {node.start_mark}"
         return super().construct_mapping(node, deep=deep)
 
 
@@ -174,7 +174,7 @@ def pod_specs(objects):
 
 
 def containers(objects, *, lasting=False):
-    """Yield all containers; with ``lasting`` only those that run as long as their pod."""
+    """Yield all containers. With ``lasting``, skip init containers."""
     for key, spec in pod_specs(objects):
         first = [] if lasting else spec.get("initContainers", [])
         for container in [*first, *spec["containers"]]:
@@ -186,7 +186,7 @@ def variables(container):
 
 
 HA = yaml.safe_load((CHART / "values-ha.yaml").read_text())
-OTHERS_ETCD = {
+EXTERNAL_ETCD = {
     "registry": {"replicas": 3},
     "store": {
         "etcd": {
@@ -205,7 +205,9 @@ def rules(objects):
                 yield key, item["kind"], rule
 
 
-@pytest.fixture(params=[{}, EVERYTHING, HA, OTHERS_ETCD], ids=["defaults", "everything", "ha", "others-etcd"])
+@pytest.fixture(
+    params=[{}, EVERYTHING, HA, EXTERNAL_ETCD], ids=["defaults", "everything", "ha", "others-etcd"]
+)
 def any_values(request):
     return request.param
 
@@ -215,7 +217,7 @@ def any_objects(any_values, objects):
     return objects(any_values)
 
 
-def test_helm_lint_finds_nothing(helm, any_values, tmp_path):
+def test_helm_lint_passes(helm, any_values, tmp_path):
     file = tmp_path / "values.yaml"
     file.write_text(yaml.safe_dump(any_values))
     done = helm("lint", "--strict", str(CHART), "--values", str(file))
@@ -223,7 +225,7 @@ def test_helm_lint_finds_nothing(helm, any_values, tmp_path):
     assert "[WARNING]" not in done.stdout
 
 
-def test_the_defaults_install_all_parts_under_their_documented_names(objects):
+def test_defaults_install_all_components_under_their_documented_names(objects):
     assert {key for key in objects() if not key.startswith(("Role", "ClusterRole", "ServiceAccount"))} == {
         "CustomResourceDefinition/externalinstances.rollbook.io",
         "CustomResourceDefinition/servicepolicies.rollbook.io",
@@ -285,11 +287,11 @@ def test_every_container_meets_the_restricted_pod_security_standard(any_objects)
     assert seen >= 4
 
 
-def test_no_pod_gets_environment_variables_of_services(any_objects):
+def test_service_links_are_disabled_in_all_pods(any_objects):
     assert [key for key, spec in pod_specs(any_objects) if spec["enableServiceLinks"] is not False] == []
 
 
-def test_every_part_has_probes_resources_and_a_grace_period(any_objects):
+def test_every_component_has_probes_resources_and_a_grace_period(any_objects):
     for key, _, container in containers(any_objects):
         assert container["resources"]["requests"], key
         assert container["resources"]["limits"]["memory"], key
@@ -330,7 +332,7 @@ def test_only_the_webhook_may_change_its_own_configuration(any_objects):
     ]
 
 
-def test_each_account_is_bound_to_the_roles_of_its_part(any_objects):
+def test_each_service_account_is_bound_to_its_own_roles(any_objects):
     for key, item in any_objects.items():
         if item["kind"] in {"RoleBinding", "ClusterRoleBinding"}:
             (subject,) = item["subjects"]
@@ -340,7 +342,7 @@ def test_each_account_is_bound_to_the_roles_of_its_part(any_objects):
 
 
 def allowed_egress(objects, values, component):
-    """Return the pods and ports that a part's network policy allows connections to."""
+    """Return the destinations that a component's network policy allows."""
     policy = {"enabled": True, "checks": [{"ports": [{"port": 5432}]}]}
     found = objects({**values, "networkPolicy": policy})[f"NetworkPolicy/rollbook-{component}"]
     return {
@@ -354,18 +356,18 @@ COMPONENT = "app.kubernetes.io/component"
 
 
 def test_a_network_policy_allows_registries_to_reach_each_other_and_their_store(objects):
-    alone, ha, others = (allowed_egress(objects, values, "registry") for values in ({}, HA, OTHERS_ETCD))
+    alone, ha, others = (allowed_egress(objects, values, "registry") for values in ({}, HA, EXTERNAL_ETCD))
     assert {("registry", "session"), ("etcd", "client")} <= ha
     assert {("registry", "session"), (2379,)} <= others
     assert not {"registry", "etcd"} & {way[0] for way in alone}
     assert (5432,) in alone
 
 
-def test_a_network_policy_allows_the_operator_to_reach_only_registries_dns_and_the_api_server(objects):
+def test_operator_egress_is_limited_to_registries_dns_and_the_api_server(objects):
     common = allowed_egress(objects, {}, "webhook")
     operator = allowed_egress(objects, {}, "operator")
     assert operator - common == {("registry", "session"), ("registry", "http")}
-    # DNS, and the API server, which no selector can match.
+    # DNS and the API server are allowed by port, because no selector can match the API server.
     assert common == {(53,), (443,), (6443,)}
 
 
@@ -374,13 +376,13 @@ def test_the_chart_contains_neither_certificates_nor_secrets(render):
     documents = [document for document in yaml.safe_load_all(text) if document]
     assert "caBundle" not in json.dumps(documents)
     (secret,) = (document for document in documents if document["kind"] == "Secret")
-    # The webhook fills this Secret, and only if it is empty.
+    # Kubernetes populates this Secret with a token.
     assert secret["type"] == "kubernetes.io/service-account-token"
     assert not secret.keys() & {"data", "stringData"}
 
 
 @pytest.mark.parametrize("policy", ["Fail", None], ids=["default", "values of an older release"])
-def test_the_entry_that_rejects_pods_comes_last_and_has_the_same_scope(objects, policy):
+def test_strict_webhook_entry_comes_last_and_has_the_same_scope(objects, policy):
     values = {"webhook": {"configsFailurePolicy": policy, "objectSelector": {"matchLabels": {"app": "x"}}}}
     lenient, strict = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
     assert (lenient["failurePolicy"], strict["failurePolicy"]) == ("Ignore", "Fail")
@@ -437,7 +439,7 @@ def test_without_the_webhook_none_of_its_objects_remain(objects):
     assert [key for key in objects({"webhook": {"enabled": False}}) if "webhook" in key] == []
 
 
-def test_services_select_their_parts_pods_and_existing_ports(any_objects):
+def test_service_selectors_and_target_ports_match_the_pods(any_objects):
     pods = {
         json.dumps(item["spec"]["selector"]["matchLabels"], sort_keys=True): item["spec"]["template"]
         for item in any_objects.values()
@@ -473,7 +475,7 @@ def test_the_registry_accepts_the_operators_service_account(objects):
         ("values-nacos-auth.yaml", ["true", "none", "true", "true"]),
     ],
 )
-def test_the_values_for_replacing_nacos_need_no_other_values(objects, name, expected, more):
+def test_nacos_values_files_are_self_contained(objects, name, expected, more):
     found = objects(more=[f"--values={CHART / file}" for file in (name, *more)])
     flags = flags_of(found, "StatefulSet/rollbook-registry")
     names = ("--configs", "--anonymous-configs", "--nacos-auth", "--service-roles")
@@ -513,7 +515,7 @@ def flags_of(objects, key):
     return dict(flag.split("=", 1) for flag in arguments_of(objects, key) if "=" in flag)
 
 
-def may_read_config_maps(objects):
+def config_map_verbs(objects):
     rules = objects["ClusterRole/rollbook-operator"]["rules"]
     return [rule["verbs"] for rule in rules if "configmaps" in rule["resources"]]
 
@@ -523,7 +525,7 @@ def test_configurations_are_off_by_default(objects):
     assert flags_of(found, "StatefulSet/rollbook-registry")["--configs"] == "false"
     assert flags_of(found, "Deployment/rollbook-webhook")["--configs"] == "false"
     assert "--configs" not in flags_of(found, "Deployment/rollbook-operator")
-    assert may_read_config_maps(found) == []
+    assert config_map_verbs(found) == []
 
 
 @pytest.mark.parametrize(
@@ -534,7 +536,7 @@ def test_configurations_are_off_by_default(objects):
         {"configs": {"persistenceRequired": False}},
     ],
 )
-def test_one_value_turns_configurations_on(objects, store):
+def test_enabling_configs_configures_all_components(objects, store):
     limits = {"maxCount": 1000000, "maxSize": "1.5Gi", "anonymousAccess": "read"}
     room = ("registry.resources.limits.memory", "registry.persistence.size")
     room += ("etcd.resources.limits.memory", "etcd.persistence.size")
@@ -551,7 +553,7 @@ def test_one_value_turns_configurations_on(objects, store):
     }
     for part in ("operator", "webhook"):
         assert flags_of(found, f"Deployment/rollbook-{part}")["--configs"] == "true"
-    assert may_read_config_maps(found) == [["list", "watch"]]
+    assert config_map_verbs(found) == [["list", "watch"]]
 
 
 def test_values_of_releases_without_configurations_can_be_reused(objects):
@@ -612,7 +614,7 @@ def test_the_operators_token_has_the_registrys_audience(objects):
     assert "--audience=other" in registry["args"]
 
 
-def test_all_parts_map_kubernetes_namespaces_alike(objects):
+def test_all_components_receive_the_same_namespace_mapping(objects):
     found = objects({"kubernetesNamespaces": ["shop=retail/orders-*", "*=./*"]})
     for key in (
         "StatefulSet/rollbook-registry",
@@ -623,7 +625,7 @@ def test_all_parts_map_kubernetes_namespaces_alike(objects):
         assert "--kubernetes-namespaces=shop=retail/orders-*,*=./*" in container["args"]
 
 
-def test_the_webhook_may_write_its_certificates_secret(objects):
+def test_webhook_rbac_matches_its_secret_and_configuration_names(objects):
     found = objects(name="prod", namespace="tools")
     arguments = found["Deployment/prod-rollbook-webhook"]["spec"]["template"]["spec"]["containers"][0]["args"]
     role = found["ClusterRole/prod-rollbook-webhook.tools"]
@@ -644,13 +646,13 @@ def cluster_wide(found):
     }
 
 
-def test_releases_with_one_name_in_two_namespaces_share_no_object(objects):
+def test_same_release_name_in_different_namespaces_does_not_collide(objects):
     places = [cluster_wide(objects(namespace=namespace)) for namespace in ("rollbook", "a", "b")]
     assert {len(names) for names in places} == {9}
     assert len(set.union(*places)) == 27
 
 
-def test_the_first_versions_names_can_be_kept(objects):
+def test_legacy_cluster_scoped_names_can_be_kept(objects):
     old = objects({"legacyClusterNames": True}, namespace="a")
     assert cluster_wide(old) == cluster_wide(objects(namespace="rollbook"))
 
@@ -680,7 +682,7 @@ def test_one_value_disables_all_nacos_apis(objects, http):
     assert places == [{"http", "session"}] * 3
 
 
-def test_sidecars_get_the_resources_of_the_values(objects):
+def test_sidecar_resources_are_passed_to_the_webhook(objects):
     resources = {"requests": {"cpu": "5m", "memory": "32Mi"}, "limits": {"memory": "99Mi"}}
     webhook = objects({"sidecar": {"resources": resources}})["Deployment/rollbook-webhook"]
     (text,) = (
@@ -714,7 +716,9 @@ def test_sidecars_get_the_resources_of_the_values(objects):
         ),
     ],
 )
-def test_each_part_accepts_its_arguments(any_objects, monkeypatch, key, cli, settings, name, tmp_path):
+def test_each_component_accepts_its_rendered_arguments(
+    any_objects, monkeypatch, key, cli, settings, name, tmp_path
+):
     (container,) = any_objects[key]["spec"]["template"]["spec"]["containers"]
     # The CA file is read at start.
     (tmp_path / "ca.crt").write_text(Authority(tmp_path).pem)
@@ -764,7 +768,7 @@ def test_each_pull_secret_is_listed_once(objects):
         assert spec["imagePullSecrets"] == [{"name": "first"}, {"name": "second"}], key
 
 
-def test_data_is_in_the_pod_unless_persistence_is_enabled(objects):
+def test_data_volume_is_an_empty_dir_unless_persistence_is_enabled(objects):
     registry = objects()["StatefulSet/rollbook-registry"]["spec"]
     assert "volumeClaimTemplates" not in registry
     assert "emptyDir" in registry["template"]["spec"]["volumes"][0]
@@ -779,7 +783,7 @@ def test_extra_arguments_come_last_and_take_precedence(objects):
     assert registry["containers"][0]["args"][-1] == "--log-level=debug"
 
 
-def test_an_upgrade_changes_no_name_and_no_selector(objects):
+def test_upgrade_preserves_names_and_selectors(objects):
     def identity(found):
         kept = {}
         for key, item in found.items():
@@ -835,7 +839,7 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
         ),
         ({"etcd": {"enabled": True, "replicas": 4}}, r"invalid etcd\.replicas 4: must be 1, 3, or 5"),
         (
-            {**OTHERS_ETCD, "etcd": {"enabled": True}},
+            {**EXTERNAL_ETCD, "etcd": {"enabled": True}},
             r"etcd\.enabled and store\.etcd\.endpoints are both set",
         ),
         (
@@ -858,7 +862,7 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
         ({"configs": {"anonymousAccess": "all"}}, r"/configs/anonymousAccess'"),
         ({"endpointSlices": {"namespaces": ["shop,web"]}}, r"/endpointSlices/namespaces/0'.*does not match"),
         ({"endpointSlices": {"networks": ["10.20.0.0/33"]}}, r"/endpointSlices/networks/0'.*does not match"),
-        # As with --reuse-values, from a release without configurations.
+        # Simulates --reuse-values from a release that predates configurations.
         ({"configs": {"enabled": True, "persistenceRequired": None}}, r"Use --reset-then-reuse-values"),
         (
             {"tls": {"existingSecret": "mine", "certManager": {"issuer": "ours"}}},
@@ -871,7 +875,7 @@ def test_object_names_come_from_the_release(objects, name, values, fullname):
         ),
     ],
 )
-def test_invalid_values_are_refused_with_their_name(render, values, complaint):
+def test_invalid_values_are_rejected_with_a_specific_error(render, values, complaint):
     done = render(values)
     assert done.returncode != 0
     assert re.search(complaint, done.stderr, re.DOTALL), done.stderr
@@ -881,19 +885,19 @@ def arguments_of(objects, key):
     return objects[key]["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
-def volume_of(objects, key):
+def tls_volume(objects, key):
     volumes = objects[key]["spec"]["template"]["spec"].get("volumes", [])
     return next((v["secret"] for v in volumes if v["name"] == "tls"), None)
 
 
-def test_a_certificate_enables_tls_for_all_parts_and_only_the_registry_has_the_key(objects):
+def test_tls_applies_to_all_components_but_only_the_registry_mounts_the_key(objects):
     found = objects({"tls": {"existingSecret": "mine"}, "registry": {"serviceMonitor": {"enabled": True}}})
     registry = found["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]["containers"][0]
     assert {registry[f"{p}Probe"]["httpGet"]["scheme"] for p in ("startup", "readiness", "liveness")} == {
         "HTTPS"
     }
     assert "--tls-required=true" in registry["args"]
-    assert volume_of(found, "StatefulSet/rollbook-registry") == {"secretName": "mine"}
+    assert tls_volume(found, "StatefulSet/rollbook-registry") == {"secretName": "mine"}
     for part, flag in (("operator", "--registry"), ("webhook", "--sidecar-registry")):
         key = f"Deployment/rollbook-{part}"
         assert {
@@ -901,15 +905,15 @@ def test_a_certificate_enables_tls_for_all_parts_and_only_the_registry_has_the_k
             f"{flag}-ca=/etc/rollbook/tls/ca.crt",
         } <= set(arguments_of(found, key))
         only = [{"key": "ca.crt", "path": "ca.crt"}]
-        assert volume_of(found, key) == {"secretName": "mine", "items": only}
+        assert tls_volume(found, key) == {"secretName": "mine", "items": only}
     (endpoint,) = found["ServiceMonitor/rollbook-registry"]["spec"]["endpoints"]
     assert (endpoint["scheme"], endpoint["tlsConfig"]["serverName"]) == ("https", "rollbook.rollbook.svc")
 
 
-def test_a_publicly_trusted_authority_needs_no_file(objects):
+def test_publicly_trusted_certificate_needs_no_ca_file(objects):
     found = objects({"tls": {"existingSecret": "mine", "caKey": ""}})
     for part in ("operator", "webhook"):
-        assert volume_of(found, f"Deployment/rollbook-{part}") is None
+        assert tls_volume(found, f"Deployment/rollbook-{part}") is None
         assert not any("registry-ca" in a for a in arguments_of(found, f"Deployment/rollbook-{part}"))
 
 
@@ -919,12 +923,12 @@ def test_cert_manager_issues_a_certificate_for_the_clients_hostname(objects):
     certificate = found["Certificate/rollbook-registry"]["spec"]
     assert certificate["issuerRef"] == {"group": "cert-manager.io", "kind": "ClusterIssuer", "name": "ours"}
     assert {"rollbook.rollbook.svc", "rollbook.example.com"} <= set(certificate["dnsNames"])
-    assert volume_of(found, "StatefulSet/rollbook-registry") == {"secretName": certificate["secretName"]}
+    assert tls_volume(found, "StatefulSet/rollbook-registry") == {"secretName": certificate["secretName"]}
 
 
 @contextlib.contextmanager
 def api_server(objects, values, more_answers=None, *, ready=1):
-    """An API server that knows only the registry's StatefulSet, as installed with these values."""
+    """Run a fake API server that serves the registry StatefulSet rendered from `values`."""
     registry = objects(values)["StatefulSet/rollbook-registry"]
     registry["status"] = {"currentRevision": "a", "updateRevision": "a", "readyReplicas": ready}
     registry["metadata"]["uid"] = "1"
@@ -948,7 +952,7 @@ def api_server(objects, values, more_answers=None, *, ready=1):
     }
     unknown = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}
 
-    class Answer(http.server.BaseHTTPRequestHandler):
+    class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             found = answers.get(self.path.partition("?")[0])
             body = json.dumps(found or unknown).encode()
@@ -961,7 +965,7 @@ def api_server(objects, values, more_answers=None, *, ready=1):
         def log_message(self, *_):
             pass
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Answer) as server:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
@@ -969,7 +973,7 @@ def api_server(objects, values, more_answers=None, *, ready=1):
 
 @pytest.fixture
 def upgrade(objects, render):
-    """Render an upgrade from some values to others. Returns the error, or an empty string."""
+    """Return a function that dry-runs an upgrade and returns its error, or an empty string."""
 
     def upgraded(before, values, **status):
         # Helm 4 would go on to validate the objects, which the fake API server does not support. This object
@@ -992,7 +996,7 @@ def upgrade(objects, render):
     ],
     ids=["at once", "first both", "then only TLS"],
 )
-def test_a_tls_change_that_would_disconnect_clients_is_refused(upgrade, before, values, refused):
+def test_tls_change_that_would_disconnect_clients_is_rejected(upgrade, before, values, refused):
     error = upgrade(before, {"tls": {"existingSecret": "mine", **values}})
     assert "Set tls.required=false first" in error if refused else not error, error
 
@@ -1005,7 +1009,7 @@ def test_scaling_from_one_registry_to_several_takes_two_upgrades(upgrade, kept):
 
 
 @pytest.mark.parametrize(("before", "after"), [(False, True), (True, False), (True, True)])
-def test_a_change_of_persistence_is_refused_with_instructions(upgrade, before, after):
+def test_persistence_change_is_rejected_with_instructions(upgrade, before, after):
     error = upgrade(*({"registry": {"persistence": {"enabled": kept}}} for kept in (before, after)))
     assert ("kubectl --namespace rollbook delete statefulset rollbook-registry" in error) is (before != after)
 
@@ -1018,7 +1022,7 @@ def test_a_change_of_persistence_is_refused_with_instructions(upgrade, before, a
         (["*=./*", "*=public/*"], ["*=./*"], False),
     ],
 )
-def test_a_namespace_rule_that_would_hide_running_pods_is_refused(upgrade, before, after, refused):
+def test_namespace_rule_that_would_hide_running_pods_is_rejected(upgrade, before, after, refused):
     error = upgrade({"kubernetesNamespaces": before}, {"kubernetesNamespaces": after})
     assert 'First upgrade with "*=public/*" as the last rule' in error if refused else not error, error
 
@@ -1038,11 +1042,11 @@ def on_etcd(**values):
         (on_etcd(), HA, True),
         (HA, HA | {"store": {"etcd": {"prefix": "/other/"}}}, True),
         (HA, HA | {"etcd": {"enabled": True, "replicas": 5}}, False),
-        # The StatefulSet is gone; its deletion followed instructions that name its data.
+        # The fake API server has no etcd StatefulSet, as if the user had already deleted it as instructed.
         (HA, on_etcd(), False),
     ],
 )
-def test_a_change_to_an_empty_store_is_refused(upgrade, before, values, refused):
+def test_switching_to_an_empty_store_is_rejected(upgrade, before, values, refused):
     error = upgrade(before, values)
     assert "set store.etcd.moved=true" in error if refused else not error, error
 
@@ -1051,22 +1055,34 @@ def with_volume(*, replicas=1, **etcd):
     return {"registry": {"replicas": replicas, "persistence": {"enabled": True}}, "store": {"etcd": etcd}}
 
 
-AT = ["https://a:2379"]
+ETCD_ENDPOINTS = ["https://a:2379"]
 
 
 @pytest.mark.parametrize(
     ("before", "values", "complaint"),
     [
-        (with_volume(endpoints=AT), with_volume(), "store.etcd.moveBack=true"),
-        (with_volume(endpoints=AT), with_volume(moved=True), ""),
-        (with_volume(endpoints=AT), with_volume(endpoints=AT, moveBack=True), ""),
-        (with_volume(endpoints=AT), with_volume(moveBack=True), "no etcd is configured to read"),
+        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(), "store.etcd.moveBack=true"),
+        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(moved=True), ""),
+        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), ""),
+        (with_volume(endpoints=ETCD_ENDPOINTS), with_volume(moveBack=True), "no etcd is configured to read"),
         (on_etcd(), on_etcd(moveBack=True), "requires registry.replicas=1"),
-        (with_volume(endpoints=AT, moveBack=True), with_volume(), ""),
-        (with_volume(endpoints=AT, moveBack=True), with_volume(endpoints=AT), ""),
-        (with_volume(endpoints=AT, moveBack=True), with_volume(endpoints=AT, replicas=3), "outdated records"),
-        (with_volume(endpoints=AT, replicas=3), with_volume(endpoints=AT), "registry.scaleDown=true"),
-        (with_volume(endpoints=AT), {"store": {"etcd": {"endpoints": AT}}}, "records are safe in etcd"),
+        (with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), with_volume(), ""),
+        (with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), with_volume(endpoints=ETCD_ENDPOINTS), ""),
+        (
+            with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True),
+            with_volume(endpoints=ETCD_ENDPOINTS, replicas=3),
+            "outdated records",
+        ),
+        (
+            with_volume(endpoints=ETCD_ENDPOINTS, replicas=3),
+            with_volume(endpoints=ETCD_ENDPOINTS),
+            "registry.scaleDown=true",
+        ),
+        (
+            with_volume(endpoints=ETCD_ENDPOINTS),
+            {"store": {"etcd": {"endpoints": ETCD_ENDPOINTS}}},
+            "records are safe in etcd",
+        ),
     ],
 )
 def test_leaving_etcd_is_allowed_only_in_an_order_that_keeps_the_records(upgrade, before, values, complaint):
@@ -1075,7 +1091,7 @@ def test_leaving_etcd_is_allowed_only_in_an_order_that_keeps_the_records(upgrade
 
 
 def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade):
-    error = upgrade(with_volume(endpoints=AT, moveBack=True), with_volume(), ready=0)
+    error = upgrade(with_volume(endpoints=ETCD_ENDPOINTS, moveBack=True), with_volume(), ready=0)
     assert "have not been moved back to SQLite yet" in error
 
 
@@ -1083,10 +1099,10 @@ def test_etcd_is_not_removed_before_the_records_are_back_in_sqlite(upgrade):
     ("etcd", "commands"),
     [
         ({}, []),
-        ({"endpoints": AT}, ["move rulings.db"]),
-        ({"endpoints": AT, "prefer": "etcd"}, ["move rulings.db --prefer=etcd"]),
-        ({"endpoints": AT, "moved": True}, ["move etcd-copy.db --if-empty", "move rulings.db"]),
-        ({"endpoints": AT, "moveBack": True}, ["move-back rulings.db"]),
+        ({"endpoints": ETCD_ENDPOINTS}, ["move rulings.db"]),
+        ({"endpoints": ETCD_ENDPOINTS, "prefer": "etcd"}, ["move rulings.db --prefer=etcd"]),
+        ({"endpoints": ETCD_ENDPOINTS, "moved": True}, ["move etcd-copy.db --if-empty", "move rulings.db"]),
+        ({"endpoints": ETCD_ENDPOINTS, "moveBack": True}, ["move-back rulings.db"]),
         ({"moved": True}, ["move-back rulings.db etcd-copy.db"]),
     ],
 )
@@ -1124,7 +1140,7 @@ def test_the_webhook_creates_its_own_certificate_unless_one_is_given(objects):
     assert verbs == [["get"]]
 
 
-def test_an_unsupported_kubernetes_version_is_refused(render):
+def test_unsupported_kubernetes_version_is_rejected(render):
     done = render(more=("--kube-version", "1.29.9"))
     assert done.returncode != 0
     assert "requires kubeVersion: >=1.30.0-0" in done.stderr
@@ -1223,7 +1239,7 @@ def test_the_notes_warn_of_an_unauthenticated_registry(notes):
     assert "WARNING: registry.auth is none" in notes("--set", "registry.auth=none")
 
 
-# --- several registries ---
+# --- high availability ---
 
 
 def registry_pod(found):
@@ -1232,7 +1248,7 @@ def registry_pod(found):
     return spec, container
 
 
-def test_a_single_registry_has_no_secret_no_peers_and_stops_at_once(objects):
+def test_single_registry_has_no_secret_peers_or_prestop_hook(objects):
     found = objects()
     spec, container = registry_pod(found)
     assert "initContainers" not in spec
@@ -1241,7 +1257,7 @@ def test_a_single_registry_has_no_secret_no_peers_and_stops_at_once(objects):
     assert not [key for key in found if key.startswith(("Secret/", "StatefulSet/rollbook-etcd"))]
 
 
-def test_three_registries_know_their_addresses_before_they_are_ready(objects):
+def test_peer_addresses_are_published_before_replicas_are_ready(objects):
     found = objects(HA)
     _, container = registry_pod(found)
     (peers,) = (a.partition("=")[2] for a in container["args"] if a.startswith("--peers="))
@@ -1260,7 +1276,7 @@ def test_a_single_registry_can_be_prepared_for_replicas(objects):
     assert [a for a in container["args"] if a.startswith("--peers=")]
 
 
-def test_registries_use_the_charts_own_etcd(objects):
+def test_registries_use_the_bundled_etcd(objects):
     found = objects(HA)
     spec, container = registry_pod(found)
     etcd = found["StatefulSet/rollbook-etcd"]
@@ -1278,8 +1294,8 @@ def test_a_single_registrys_volume_is_migrated_to_etcd(objects):
     assert {"data", "etcd"} == {mount["name"] for mount in moving["volumeMounts"]}
 
 
-def test_an_external_etcd_is_reached_with_its_secrets(objects):
-    found = objects(OTHERS_ETCD)
+def test_external_etcd_credentials_are_mounted_from_secrets(objects):
+    found = objects(EXTERNAL_ETCD)
     spec, container = registry_pod(found)
     assert "StatefulSet/rollbook-etcd" not in found
     environment = variables(container)
@@ -1300,7 +1316,7 @@ def test_an_external_etcd_is_reached_with_its_secrets(objects):
 
 def test_two_releases_can_share_an_etcd(objects):
     prefixes = {
-        variables(registry_pod_of(objects(OTHERS_ETCD, name=name), f"{name}-rollbook"))[
+        variables(registry_pod_of(objects(EXTERNAL_ETCD, name=name), f"{name}-rollbook"))[
             "ROLLBOOK_ETCD_PREFIX"
         ]
         for name in ("a", "b")
@@ -1323,7 +1339,7 @@ def test_an_existing_secret_replaces_the_generated_one(objects):
         assert peers == {"secretName": "mine", "items": [{"key": "shared", "path": "secret"}]}
 
 
-def test_the_secrets_service_account_is_created_before_it(render):
+def test_peer_service_account_is_rendered_before_its_token_secret(render):
     text = render(HA).stdout
     kinds = [(d["kind"], d["metadata"]["name"]) for d in yaml.safe_load_all(text) if d]
     assert kinds.index(("ServiceAccount", "rollbook-peers")) < kinds.index(("Secret", "rollbook-peers"))
@@ -1338,7 +1354,7 @@ def test_etcd_accepts_its_arguments(objects):
     chosen = etcd.commands[name].make_context(name, [a.replace("$(ORDINAL)", "2") for a in arguments]).params
     assert json.loads(chosen["settings"]) == {"quota-backend-bytes": 1073741824}
     assert chosen["ordinal"] == 2
-    # etcd reads this file.
+    # The init container writes etcd's configuration file to a shared volume.
     shared = {m["mountPath"] for m in preparing["volumeMounts"]} & {
         m["mountPath"] for m in spec["containers"][0]["volumeMounts"]
     }
@@ -1357,7 +1373,7 @@ def test_replicas_prefer_different_nodes_but_can_share_one(objects):
         assert found[f"PodDisruptionBudget/rollbook-{name}"]["spec"]["maxUnavailable"] == 1
 
 
-RULES_OF = {
+ALERT_VALUES = {
     "registry": {"registry": {"prometheusRule": {"enabled": True, "alertLabels": {"team": "a"}}}},
     "everything": {
         "registry": {"prometheusRule": {"enabled": True, "alertLabels": {"team": "a"}}},
@@ -1376,7 +1392,7 @@ def test_alerts_cover_this_release_and_its_monitored_parts(objects, values, jobs
         "rollbook-bridge",
         "rollbook-sidecar",
     }
-    groups = objects(RULES_OF[values])["PrometheusRule/rollbook-registry"]["spec"]["groups"]
+    groups = objects(ALERT_VALUES[values])["PrometheusRule/rollbook-registry"]["spec"]["groups"]
     assert {group["name"] for group in groups} == jobs
     for group in groups:
         # Sidecars run in all namespaces.
@@ -1388,8 +1404,8 @@ def test_alerts_cover_this_release_and_its_monitored_parts(objects, values, jobs
             assert len(scopes) == rule["expr"].count("{")
 
 
-def test_metrics_have_the_job_labels_of_the_alerts(objects):
-    found = objects({**RULES_OF["everything"], "fullnameOverride": "book"})
+def test_job_labels_match_between_pod_monitors_and_alerts(objects):
+    found = objects({**ALERT_VALUES["everything"], "fullnameOverride": "book"})
     for part in ("operator", "webhook", "bridge", "sidecar"):
         (endpoint,) = found[f"PodMonitor/book-{part}"]["spec"]["podMetricsEndpoints"]
         assert {"targetLabel": "job", "replacement": f"book-{part}"} in endpoint["relabelings"]
@@ -1408,7 +1424,7 @@ def test_prometheus_scrapes_only_the_sidecars_port_of_a_pod(objects, ip, address
     monitor = found["PodMonitor/rollbook-sidecar"]["spec"]
     assert monitor["namespaceSelector"] == {"any": True}
     labels = {"__meta_kubernetes_pod_ip": ip, "__address__": ip}
-    # Like Prometheus: regular expressions that match the whole value.
+    # Apply the relabeling rules as Prometheus does, with fully anchored regular expressions.
     for rule in monitor["podMetricsEndpoints"][0]["relabelings"]:
         matched = re.fullmatch(
             rule.get("regex", ".*"), ";".join(labels.get(name, "") for name in rule.get("sourceLabels", []))
@@ -1440,7 +1456,7 @@ def test_a_disabled_bridge_leaves_no_trace(objects, bridge):
     assert "bridge" not in json.dumps(found).lower()
 
 
-def test_the_bridge_runs_two_replicas_and_never_stops_one_early(objects):
+def test_bridge_runs_two_replicas_with_zero_max_unavailable(objects):
     found = objects({"bridge": BRIDGE})
     assert {key for key in found if "bridge" in key} == {
         f"{kind}/rollbook-bridge" for kind in ("Deployment", "PodDisruptionBudget", "ServiceAccount")
@@ -1537,7 +1553,7 @@ def test_invalid_bridge_values_are_rejected_with_a_remedy(render, change, compla
     assert complaint in done.stderr
 
 
-def test_the_notes_state_the_bridges_precondition(notes):
+def test_notes_mention_that_the_bridge_needs_routable_addresses(notes):
     text = notes("--set=bridge.enabled=true,bridge.name=east,bridge.remote.addresses={a:8848}")
     assert "must be routable" in text
     assert "port-forward deployment/rollbook-bridge" in text

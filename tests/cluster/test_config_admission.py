@@ -120,7 +120,7 @@ def test_only_pods_that_need_files_wait_for_the_webhook(release, stage, kubectl,
         )
         assert STRICT_ENTRY in wait_for_event(stage, "FailedCreate", "reader")
         assert stage.pods("reader") == []
-    stage.rolled_out("reader")
+    stage.wait_for_rollout("reader")
     read = ("exec", "deployment/reader", "-c", "app", "--", "cat", "/etc/rollbook/configs/admission.yaml")
     assert kubectl(*read, namespace=namespace).strip() == "v: 1"
     wait_for_gauge(release, 0)

@@ -53,7 +53,7 @@ def make_pod(name, config):
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def test_a_change_at_any_stage_of_startup_reaches_every_replica_and_kills_none(registry, kubectl, namespace):
+def test_config_change_during_startup_reaches_all_pods_without_killing_them(registry, kubectl, namespace):
     stage, pods, config = Stage(kubectl, namespace), ("first", "second"), f"{namespace}.yaml"
 
     def run(pod, container, *command):

@@ -89,7 +89,9 @@ class WatchingPod:
         ]
 
     def write_error(self):
-        return self.stage.ask("watcher", "http://localhost:8849/healthz")[1]["config_files"]["write_error"]
+        return self.stage.request("watcher", "http://localhost:8849/healthz")[1]["config_files"][
+            "write_error"
+        ]
 
 
 def container(name, command, mounts):
@@ -108,7 +110,7 @@ def pod(registry, kubectl, namespace):
     return WatchingPod(registry, kubectl, namespace)
 
 
-def test_watchers_and_walkers_see_the_same_as_in_a_config_map_volume(pod):
+def test_files_and_inotify_events_match_a_config_map_volume(pod):
     pod.start()
     for content in ("1", "2"):
         pod.publish(content, "app")
@@ -157,7 +159,7 @@ def test_a_mount_that_collides_with_a_file_is_rejected(pod):
         pod.start(mounts=[{"name": "real", "mountPath": "/rollbook/conf"}])
 
 
-def test_an_application_that_never_closes_its_file_gets_updates_until_the_volume_is_full(pod):
+def test_updates_continue_with_leaked_descriptors_until_the_volume_is_full(pod):
     pod.start()
 
     def publish_and_hold(version):

@@ -100,11 +100,11 @@ def test_a_config_map_becomes_a_file_in_a_pod(stage):
         )
 
 
-def test_a_published_config_map_is_the_only_source(stage, kubectl, registry):
+def test_published_config_is_namespace_scoped_and_owned_by_its_config_map(stage, kubectl, registry):
     name = f"{stage.namespace}.yaml"
     url = f"http://{registry.address}/configs/{name}?namespace={stage.namespace}"
     publish(stage, "pool: 10\n", annotations={"rollbook.io/namespace": stage.namespace})
-    # A pod that never runs, for its token.
+    # This pod never runs. It only exists so that a token can be bound to it.
     waiting = {
         "schedulingGates": [{"name": "example.com/test"}],
         "containers": [{"name": "a", "image": "none"}],
@@ -143,9 +143,7 @@ def test_a_published_config_map_is_the_only_source(stage, kubectl, registry):
 
 
 @pytest.mark.thorough
-def test_a_configuration_moves_to_another_namespace_only_when_its_owner_transfers_it(
-    stage, kubectl, registry
-):
+def test_config_ownership_changes_only_by_explicit_transfer(stage, kubectl, registry):
     name, preview_namespace = f"{stage.namespace}.yaml", f"{stage.namespace}-preview"
 
     def wait_for(content):
@@ -239,7 +237,7 @@ def test_changes_of_every_size_reach_files_and_localhost_in_a_pod(registry, stag
                 what=f"both files contain the new {size} bytes",
                 seconds=60,
             )
-        status, content = stage.ask("reader", f"http://localhost:8849/configs/{direct}")
+        status, content = stage.request("reader", f"http://localhost:8849/configs/{direct}")
         assert (status, md5(content)) == (200, wanted[0])
 
 
@@ -339,9 +337,9 @@ async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_ro
     with socket.create_server(("", 0)) as application:
         async with start_sidecar("billing", lookup_port):
             await asyncio.to_thread(
-                stage.until_listed, "caller", lambda seen: any(seen.values()), "the VM", 120
+                stage.wait_for_instances, "caller", lambda seen: any(seen.values()), "the VM", 120
             )
-            stage.rolled_out("orders")
+            stage.wait_for_rollout("orders")
             [ip] = stage.ips("orders")
             wait_until(lambda: f'"{ip}"' in look_up("orders")[1], what="the VM sees the pod", seconds=60)
             assert look_up("payments") == (403, "forbidden")

@@ -25,23 +25,23 @@ from tests.support.programs.processes import RegistryProcess
 
 from clusters import UnsupportedError, testbed
 from rollbook import Client, Entry
-from scenes.callers import answered, failed
+from scenes.callers import count_successes, failed_requests
 from scenes.config_center import InstalledRegistry
 from scenes.control_plane import OperatorProcess
 from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed, upgrade
-from scenes.rights_recorder import Recorder, Right
+from scenes.rights_recorder import Permission, Recorder
 from scenes.stage import SCRIPTS, Stage, wait_until
 from sdks import Sdk, entry
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-PATIENCE = 180
+TIMEOUT = 180
 ANNOTATION = "rollbook.io/endpoints-from"
 MANAGED_BY = "endpointslice.kubernetes.io/managed-by"
 MANAGER = "endpoint-slices.rollbook.io"
 ENABLED = "--set=endpointSlices.enabled=true"
 HEADLESS = {"clusterIP": "None"}
-WRITES = [Right(verb, "discovery.k8s.io", "endpointslices") for verb in ("create", "update", "delete")]
+WRITES = [Permission(verb, "discovery.k8s.io", "endpointslices") for verb in ("create", "update", "delete")]
 
 
 async def wait_for(read, expected):
@@ -53,7 +53,7 @@ async def wait_for(read, expected):
         return seen == [expected]
 
     with contextlib.suppress(AssertionError):
-        await asyncio.to_thread(wait_until, matches, what="", seconds=PATIENCE, every=0.5)
+        await asyncio.to_thread(wait_until, matches, what="", seconds=TIMEOUT, every=0.5)
     assert seen == [expected]
 
 
@@ -182,20 +182,20 @@ async def test_the_api_server_accepts_the_slices_of_a_large_mixed_service(
         assert {port["name"] for item in slices for port in item["ports"]} == {"http"}
         assert not {e["addresses"][0] for item in slices for e in item["endpoints"]} & {*bad}
 
-        # The changes to another service show that the new operator is at work, and are its only writes.
-        # That Service now has a typo, so the operator has to read its source from the slice.
+        # Changing `carts` proves that the new operator is active, and must cause its only writes. The
+        # misspelled annotation forces the operator to read that Service's source from its slice.
         await asyncio.to_thread(services.kubectl, "annotate", "service", "carts", "rollbook.io/grup=eu")
         recorder.requested.clear()
         async with start_operator():
             await services.wait_for_warning("carts", "rollbook.io/grup")
             await grow_carts(2)
             await grow_carts(3)
-            assert [recorder.requested[right] for right in WRITES] == [0, 2, 0]
+            assert [recorder.requested[permission] for permission in WRITES] == [0, 2, 0]
 
             await asyncio.to_thread(services.kubectl, "annotate", "service", "carts", f"{ANNOTATION}-")
             await wait_for(lambda: services.slices("carts"), [])
             await wait_for(lambda: {*WRITES} - recorder.used, set())
-        assert recorder.refused == set()
+        assert recorder.denied == set()
 
     # Kubernetes removes the slices of a deleted Service even though no operator is running.
     assert services.versions("orders", "staff") == foreign_versions
@@ -350,7 +350,7 @@ async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
         assert services.versions("carts") == versions
 
         release("scale", "statefulset/rollbook-registry", "--replicas=0")
-        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={PATIENCE}s")
+        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={TIMEOUT}s")
 
     # The provider's registration is now lost, so the registry will return with an empty list.
     try:
@@ -361,7 +361,7 @@ async def test_slices_outlast_an_operator_restart_and_a_registry_outage(
             "--for=jsonpath={.status.phase}=Running",
             "pods",
             "--selector=app.kubernetes.io/component=operator",
-            f"--timeout={PATIENCE}s",
+            f"--timeout={TIMEOUT}s",
         )
         assert caller.call("carts") == {port}
         assert services.versions("carts") == versions
@@ -399,26 +399,26 @@ class Comparison:
         self.stage.apply(
             {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "selected"}, "spec": spec}
         )
-        self.stage.rolled_out("orders")
+        self.stage.wait_for_rollout("orders")
 
     def start_callers(self, make_url):
         for name in self.NAMES:
             self.stage.pod(f"to-{name}", "traffic.py", {}, name, WAY=make_url(name))
         wait_until(
-            lambda: all(answered(self.stage, f"to-{name}") for name in self.NAMES),
+            lambda: all(count_successes(self.stage, f"to-{name}") for name in self.NAMES),
             what="requests succeed",
-            seconds=PATIENCE,
+            seconds=TIMEOUT,
         )
 
     def roll(self):
         old = [f"pod/{pod['metadata']['name']}" for pod in self.stage.pods("orders")]
         self.services.kubectl("rollout", "restart", "deployment/orders")
-        self.stage.rolled_out("orders")
-        self.services.kubectl("wait", "--for=delete", *old, f"--timeout={PATIENCE}s")
+        self.stage.wait_for_rollout("orders")
+        self.services.kubectl("wait", "--for=delete", *old, f"--timeout={TIMEOUT}s")
 
     def assert_no_call_failed(self):
-        failures = {name: failed(self.stage, [f"to-{name}"]) for name in self.NAMES}
-        print({name: (len(failures[name]), answered(self.stage, f"to-{name}")) for name in self.NAMES})
+        failures = {name: failed_requests(self.stage, [f"to-{name}"]) for name in self.NAMES}
+        print({name: (len(failures[name]), count_successes(self.stage, f"to-{name}")) for name in self.NAMES})
         assert failures == {"orders": [], "selected": []}
         assert {ip for ip, _ in self.services.ready("orders")} == self.stage.ips("orders")
 
@@ -429,14 +429,14 @@ def comparison(registry, kubectl, services, namespace):
 
 
 @pytest.mark.thorough
-def test_rollouts_during_an_outage_and_initial_sync_fail_no_more_calls_than_with_a_selector(
+def test_no_requests_fail_in_rollouts_during_an_outage_and_initial_sync(
     registry, comparison, kubectl, namespace
 ):
     release = kubectl.within(RELEASE_NAMESPACE)
     comparison.start_callers(lambda name: f"http://{name}.{namespace}.svc.cluster.local./")
     release("scale", "statefulset/rollbook-registry", "--replicas=0")
     try:
-        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={PATIENCE}s")
+        release("wait", "--for=delete", "pod/rollbook-registry-0", f"--timeout={TIMEOUT}s")
         comparison.roll()
     finally:
         release("scale", "statefulset/rollbook-registry", "--replicas=1")
@@ -447,7 +447,7 @@ def test_rollouts_during_an_outage_and_initial_sync_fail_no_more_calls_than_with
 
 
 @pytest.mark.thorough
-def test_a_rollout_behind_traefik_fails_no_request(cluster, comparison, namespace, node_address):
+def test_no_requests_fail_during_a_rollout_behind_traefik(cluster, comparison, namespace, node_address):
     traefik = testbed.Testbed().traefik()
     paths = [
         {
@@ -508,7 +508,7 @@ async def test_the_charts_restrictions_admit_the_sample_application(registry, se
     assert services.slices("ledger") == []
 
     await wait_for(lambda: len(services.ready("orders")), 3)
-    services.kubectl("rollout", "status", "deployment/caller", f"--timeout={PATIENCE}s")
+    services.kubectl("rollout", "status", "deployment/caller", f"--timeout={TIMEOUT}s")
     curl = ("exec", "deployment/caller", "-c", "caller", "--", "curl", "-s", "http://orders/")
     await wait_for(lambda: services.kubectl(*curl, check=False).startswith("{"), expected=True)
 

@@ -70,7 +70,7 @@ def admin_secret(kubectl):
 async def check_frameworks(applications, stage):
     await asyncio.to_thread(stage.orders, "orders", replicas=2)
     provider, _ = await check_dubbo(applications)
-    await asyncio.to_thread(stage.rolled_out, "orders")
+    await asyncio.to_thread(stage.wait_for_rollout, "orders")
     await check_gateway(applications, "orders", stage.ips("orders"))
     # The provider has been idle throughout the gateway's checks.
     assert logged_errors(provider) == []

@@ -1,4 +1,4 @@
-"""The main job on a real Kubernetes: each test covers one sentence of its specification."""
+"""End-to-end tests of registration, health, and deregistration on a real Kubernetes cluster."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import time
 import pytest
 
 from scenes.release import RELEASE_NAMESPACE
-from scenes.stage import IMAGE, following, wait_until
+from scenes.stage import IMAGE, stream_logs, wait_until
 
 pytestmark = pytest.mark.cluster
 
 REGISTRY = f"http://rollbook.{RELEASE_NAMESPACE}:8848"
 
-# The timeouts are 15 s and 30 s after the last heartbeat, which came up to 5 s before a process was stopped.
-# The slack is for the recorder's long polls, not for the timeouts.
+# The timeouts run from the last heartbeat, which can be up to 5 seconds before a process is suspended. SLACK
+# allows for the recorder's long polling.
 HEARTBEAT_INTERVAL, UNHEALTHY, REMOVED, SLACK = 5.0, 15.0, 30.0, 4.0
 
 
@@ -36,7 +36,7 @@ def _metric(stage, kubectl, name):
     return sum(float(line.split()[-1]) for line in text.splitlines() if line.startswith(name))
 
 
-def test_an_annotated_pod_is_listed_on_localhost_of_another_pod_after_installation(stage, kubectl):
+def test_annotated_pods_are_discoverable_through_another_pods_sidecar(stage, kubectl):
     pods = kubectl.json("-n", RELEASE_NAMESPACE, "get", "pods")["items"]
     parts = {p["metadata"]["labels"]["app.kubernetes.io/component"] for p in pods}
     assert {"registry", "operator", "webhook"} <= parts
@@ -46,15 +46,17 @@ def test_an_annotated_pod_is_listed_on_localhost_of_another_pod_after_installati
 
     stage.orders("orders", replicas=3)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 30)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 30)
 
-    status, answer = stage.ask("caller", "http://localhost:8849/services/orders")
+    status, answer = stage.request("caller", "http://localhost:8849/services/orders")
     assert status == 200
     assert {i["ip"] for i in answer["instances"]} == stage.ips("orders")
     assert all(i["healthy"] and i["ready"] and i["alive"] for i in answer["instances"])
     assert {i["owner"] for i in answer["instances"]} == {p["metadata"]["uid"] for p in stage.pods("orders")}
-    picked = [stage.ask("caller", "http://localhost:8849/services/orders/pick")[1]["ip"] for _ in range(6)]
+    picked = [
+        stage.request("caller", "http://localhost:8849/services/orders/pick")[1]["ip"] for _ in range(6)
+    ]
     assert {picked.count(ip) for ip in stage.ips("orders")} == {2}
 
 
@@ -65,7 +67,7 @@ def test_the_installed_release_passes_helm_test(rollbook, helm):
 @pytest.mark.thorough
 def test_a_jobs_sidecar_is_ready_first_and_does_not_keep_the_job_running(stage, kubectl):
     stage.orders("orders", replicas=1)
-    stage.rolled_out("orders")
+    stage.wait_for_rollout("orders")
     asking = "import urllib.request as u; print(u.urlopen('http://localhost:8849/services/orders').read().decode())"
     stage.job("once", asking)
     kubectl("-n", stage.namespace, "wait", "--for=condition=Complete", "job/once", "--timeout=60s")
@@ -76,45 +78,48 @@ def test_a_jobs_sidecar_is_ready_first_and_does_not_keep_the_job_running(stage, 
 def test_an_annotation_disables_and_enables_a_running_pod(stage, kubectl):
     stage.orders("orders", replicas=2)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
     victim = stage.pods("orders")[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
-    of_stage = ("-n", stage.namespace)
+    in_namespace = ("-n", stage.namespace)
 
     def annotate(annotation):
-        kubectl(*of_stage, "annotate", "pod", name, "--overwrite", annotation)
+        kubectl(*in_namespace, "annotate", "pod", name, "--overwrite", annotation)
 
     for off in ("rollbook.io/register=false", "rollbook.io/register-"):
         annotate(off)
-        stage.until_listed("caller", lambda seen: ip not in seen, "it gone", SLACK)
-        time.sleep(HEARTBEAT_INTERVAL + 1)  # its sidecar sends at least one heartbeat
+        stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", SLACK)
+        time.sleep(HEARTBEAT_INTERVAL + 1)  # Let the sidecar send at least one heartbeat.
         assert ip not in stage.last("caller")
         annotate("rollbook.io/register=true")
-        stage.until_listed("caller", lambda seen: seen.get(ip), "it back and healthy", SLACK)
+        stage.wait_for_instances("caller", lambda seen: seen.get(ip), "the instance return", SLACK)
 
     for profile in ("legacy", "general"):
         copy = f"copy-{profile}"
         kubectl(
-            *of_stage, "debug", name, f"--copy-to={copy}", f"--profile={profile}", f"--image={IMAGE}",
+            *in_namespace, "debug", name, f"--copy-to={copy}", f"--profile={profile}", f"--image={IMAGE}",
             "--image-pull-policy=Never", "--", "sleep", "600",
         )  # fmt: skip
-        kubectl(*of_stage, "wait", "--for=condition=Ready", f"pod/{copy}", "--timeout=120s")
+        kubectl(*in_namespace, "wait", "--for=condition=Ready", f"pod/{copy}", "--timeout=120s")
         time.sleep(HEARTBEAT_INTERVAL + 1)
-        copied = kubectl.json(*of_stage, "get", "pod", copy)["status"]["podIP"]
+        copied = kubectl.json(*in_namespace, "get", "pod", copy)["status"]["podIP"]
         assert not any(seen.instances.get(copied) for seen in stage.seen("caller")), profile
 
 
-def test_a_pod_with_its_own_name_servers_is_listed(stage, kubectl):
+def test_pod_with_custom_name_servers_is_registered(stage, kubectl):
     stage.orders("orders", replicas=1)
-    # No name server answers there.
+    # No DNS server listens on this address.
     dns = {"dnsPolicy": "None", "dnsConfig": {"nameservers": ["127.0.0.1"]}}
     patch = json.dumps({"spec": {"template": {"spec": dns}}})
     kubectl("-n", stage.namespace, "patch", "deployment", "orders", "--patch", patch)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed(
-        "caller", lambda seen: set(seen) == stage.ips("orders") and all(seen.values()), "it", 30
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances(
+        "caller",
+        lambda seen: set(seen) == stage.ips("orders") and all(seen.values()),
+        "a healthy instance",
+        30,
     )
 
 
@@ -122,8 +127,8 @@ def test_a_pod_with_its_own_name_servers_is_listed(stage, kubectl):
 def test_an_instance_recovers_before_the_removal_timeout(stage, cluster):
     stage.orders("orders", replicas=2)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
     victim = stage.pods("orders")[0]
     ip = victim["status"]["podIP"]
     pid = _sidecar_pid(cluster, stage, victim["metadata"]["name"])
@@ -131,22 +136,28 @@ def test_an_instance_recovers_before_the_removal_timeout(stage, cluster):
     stopped = time.time()
     cluster.host_signal(pid, signal.SIGSTOP)
     try:
-        stage.until_listed("caller", lambda seen: seen[ip] is False, "it unhealthy", UNHEALTHY + SLACK)
-        time.sleep(max(0.0, stopped + 20 - time.time()))  # 20 s, as specified
+        stage.wait_for_instances(
+            "caller", lambda seen: seen[ip] is False, "an unhealthy instance", UNHEALTHY + SLACK
+        )
+        time.sleep(max(0.0, stopped + 20 - time.time()))  # Resume between the unhealthy and removal timeouts.
     finally:
         cluster.host_signal(pid, signal.SIGCONT)
-    stage.until_listed(
-        "caller", lambda seen: seen[ip] is True, "it healthy again", HEARTBEAT_INTERVAL + SLACK
+    stage.wait_for_instances(
+        "caller", lambda seen: seen[ip] is True, "the instance recover", HEARTBEAT_INTERVAL + SLACK
     )
 
     states = [s for s in stage.seen("caller") if s.t >= stopped]
-    of_it = [s.instances.get(ip) for s in states]
-    assert [k for k, _ in itertools.groupby(of_it)] == [False, True], "both changes, in order, never removed"
+    health_history = [s.instances.get(ip) for s in states]
+    assert [k for k, _ in itertools.groupby(health_history)] == [False, True], (
+        "both changes, in order, never removed"
+    )
     turned = next(s.t for s in states if s.instances[ip] is False) - stopped
     assert UNHEALTHY - HEARTBEAT_INTERVAL - 1 <= turned <= UNHEALTHY + SLACK
     others = {o: h for s in states for o, h in s.instances.items() if o != ip}
     assert all(others.values()), "no other instance changed"
-    picked = {stage.ask("caller", "http://localhost:8849/services/orders/pick")[1]["ip"] for _ in range(4)}
+    picked = {
+        stage.request("caller", "http://localhost:8849/services/orders/pick")[1]["ip"] for _ in range(4)
+    }
     assert ip in picked, "balancing uses it again"
 
 
@@ -154,8 +165,8 @@ def test_an_instance_recovers_before_the_removal_timeout(stage, cluster):
 def test_an_instance_returns_after_the_removal_timeout(stage, cluster, kubectl):
     stage.orders("orders", replicas=2)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
     victim = stage.pods("orders")[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
     pid = _sidecar_pid(cluster, stage, name)
@@ -165,22 +176,26 @@ def test_an_instance_returns_after_the_removal_timeout(stage, cluster, kubectl):
     stopped = time.time()
     cluster.host_signal(pid, signal.SIGSTOP)
     try:
-        stage.until_listed("caller", lambda seen: ip not in seen, "it gone", REMOVED + SLACK)
-        time.sleep(max(0.0, stopped + 40 - time.time()))  # 40 s, as specified
+        stage.wait_for_instances(
+            "caller", lambda seen: ip not in seen, "the instance removed", REMOVED + SLACK
+        )
+        time.sleep(max(0.0, stopped + 40 - time.time()))  # Resume well after the removal timeout.
         assert ip not in stage.last("caller"), "reconciling does not bring it back"
     finally:
         cluster.host_signal(pid, signal.SIGCONT)
-    stage.until_listed("caller", lambda seen: seen.get(ip), "it back and healthy", HEARTBEAT_INTERVAL + SLACK)
+    stage.wait_for_instances(
+        "caller", lambda seen: seen.get(ip), "the instance return", HEARTBEAT_INTERVAL + SLACK
+    )
 
     removed = next(s.t for s in stage.seen("caller") if s.t > stopped and ip not in s.instances) - stopped
     assert REMOVED - HEARTBEAT_INTERVAL - 1 <= removed <= REMOVED + SLACK
     assert _metric(stage, kubectl, 'rollbook_beats_total{result="ended"') > ignored_before, (
-        "its late heartbeat"
+        "the late heartbeat should be counted"
     )
-    assert _terms(stage, name)[-1] > term_before, "a higher term"
-    assert _events(stage, name, "lease_ended"), "it was notified of its lease's end"
-    _, answer = stage.ask("caller", "http://localhost:8849/services/orders")
-    assert [i["ip"] for i in answer["instances"]].count(ip) == 1, "no stale entry beside it"
+    assert _terms(stage, name)[-1] > term_before, "the term should increase"
+    assert _events(stage, name, "lease_ended"), "the sidecar should learn that its lease expired"
+    _, answer = stage.request("caller", "http://localhost:8849/services/orders")
+    assert [i["ip"] for i in answer["instances"]].count(ip) == 1, "the instance should appear only once"
     assert len(answer["instances"]) == 2
 
 
@@ -200,14 +215,14 @@ def test_a_heartbeat_with_instance_data_registers_an_unknown_instance(stage, kub
     identity = {"Authorization": f"Bearer {stage.token('caller')}"}
     url = f"{REGISTRY}/services/unheard-of/instances/{ip}:9000:DEFAULT:{uid}/beat"
 
-    status, problem = stage.ask("caller", url, method="PUT", **identity)
+    status, problem = stage.request("caller", url, method="PUT", **identity)
     assert (status, problem["code"]) == (404, "unknown_instance"), "a light heartbeat has too little data"
-    status, _ = stage.ask(
+    status, _ = stage.request(
         "caller", url, method="PUT", body={"ip": ip, "port": 9000, "owner": uid}, **identity
     )
     assert status == 202
-    stage.until_listed("caller", lambda seen: seen == {ip: True}, "it, healthy", 5)
-    status, _ = stage.ask("caller", url, method="PUT", **identity)
+    stage.wait_for_instances("caller", lambda seen: seen == {ip: True}, "a healthy instance", 5)
+    status, _ = stage.request("caller", url, method="PUT", **identity)
     assert status == 202, "from now on a light heartbeat suffices"
 
 
@@ -222,23 +237,23 @@ def _assert_unlisted_before_term(stage, victims, sinks, callers):
 
 
 @pytest.mark.parametrize("way", ["delete", "drain", pytest.param("roll", marks=pytest.mark.thorough)])
-def test_no_list_has_a_pod_when_its_application_gets_sigterm(stage, kubectl, way):
+def test_callers_drop_a_pod_before_its_application_receives_sigterm(stage, kubectl, way):
     service = f"orders-{way}"
     stage.orders(service, replicas=2)
     callers = ["caller-1", "caller-2"]
     for caller in callers:
         stage.caller(caller, service)
-    stage.rolled_out(service)
+    stage.wait_for_rollout(service)
     for caller in callers:
-        stage.until_listed(caller, lambda seen: sum(seen.values()) == 2, "both healthy", 30)
+        stage.wait_for_instances(caller, lambda seen: sum(seen.values()) == 2, "both healthy", 30)
     before = stage.pods(service)
     victims = before[:1] if way == "delete" else before
-    with following(stage, [p["metadata"]["name"] for p in victims]) as sinks:
+    with stream_logs(stage, [p["metadata"]["name"] for p in victims]) as sinks:
         if way == "delete":
             kubectl("-n", stage.namespace, "delete", "pod", victims[0]["metadata"]["name"], "--wait=true")
         elif way == "roll":
             kubectl("-n", stage.namespace, "rollout", "restart", f"deployment/{service}")
-            stage.rolled_out(service)
+            stage.wait_for_rollout(service)
         else:
             node = victims[0]["spec"]["nodeName"]
             try:
@@ -256,59 +271,61 @@ def test_no_list_has_a_pod_when_its_application_gets_sigterm(stage, kubectl, way
 
 
 @pytest.mark.thorough
-def test_a_rolling_update_of_one_replica_never_shows_an_empty_list(stage, kubectl):
+def test_single_replica_rolling_update_always_has_a_healthy_instance(stage, kubectl):
     stage.orders("single", replicas=1)
     stage.caller("caller", "single")
-    stage.rolled_out("single")
-    stage.until_listed("caller", lambda seen: list(seen.values()) == [True], "it healthy", 30)
+    stage.wait_for_rollout("single")
+    stage.wait_for_instances("caller", lambda seen: list(seen.values()) == [True], "a healthy instance", 30)
     old, since = stage.ips("single"), time.time()
     for _ in range(3):
         kubectl("-n", stage.namespace, "rollout", "restart", "deployment/single")
-        stage.rolled_out("single")
+        stage.wait_for_rollout("single")
     new = stage.ips("single") - old
-    stage.until_listed("caller", lambda seen: set(seen) == new and all(seen.values()), "only the new one", 30)
+    stage.wait_for_instances(
+        "caller", lambda seen: set(seen) == new and all(seen.values()), "only the new one", 30
+    )
     states = [s for s in stage.seen("caller") if s.t >= since]
     assert len(states) >= 6, "additions and removals of three roll-outs"
     assert all(any(s.instances.values()) for s in states), [s.instances for s in states]
 
 
-def test_late_heartbeats_are_refused_and_another_pods_token_has_no_rights(stage, kubectl):
+def test_requests_from_other_pods_and_deleted_pods_are_rejected(stage, kubectl):
     stage.orders("orders", replicas=2)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 2, "both healthy", 30)
     victim = stage.pods("orders")[0]
     name, uid, ip = victim["metadata"]["name"], victim["metadata"]["uid"], victim["status"]["podIP"]
-    its_own = {"Authorization": f"Bearer {stage.token(name)}"}
-    anothers = {"Authorization": f"Bearer {stage.token('caller')}"}
-    _, listed = stage.ask("caller", "http://localhost:8849/services/orders")
+    own_auth = {"Authorization": f"Bearer {stage.token(name)}"}
+    other_auth = {"Authorization": f"Bearer {stage.token('caller')}"}
+    _, listed = stage.request("caller", "http://localhost:8849/services/orders")
     key = next(i["key"] for i in listed["instances"] if i["ip"] == ip)
     assert key.endswith(uid)
     instance = f"{REGISTRY}/services/orders/instances/{key}"
-    whole = {"ip": ip, "port": 8080, "owner": uid}
+    full_body = {"ip": ip, "port": 8080, "owner": uid}
 
     for method, url, body in [
         ("PUT", f"{instance}/beat", None),
-        ("PUT", f"{instance}/beat", whole),
+        ("PUT", f"{instance}/beat", full_body),
         ("PATCH", instance, {"weight": 0}),
         ("DELETE", instance, None),
-        ("POST", f"{REGISTRY}/services/orders/instances", whole),
+        ("POST", f"{REGISTRY}/services/orders/instances", full_body),
     ]:
-        status, problem = stage.ask("caller", url, method=method, body=body, **anothers)
+        status, problem = stage.request("caller", url, method=method, body=body, **other_auth)
         assert (status, problem["code"]) == (403, "forbidden"), (method, problem)
-        status, problem = stage.ask("caller", url, method=method, body=body)
+        status, problem = stage.request("caller", url, method=method, body=body)
         assert (status, problem["code"]) == (401, "unauthenticated"), (method, problem)
     for hook in ("self", "wait"):
-        status, problem = stage.ask("caller", f"http://{ip}:8850/drain/{hook}", X_Rollbook_Drain="guess")
+        status, problem = stage.request("caller", f"http://{ip}:8850/drain/{hook}", X_Rollbook_Drain="guess")
         assert (status, problem["code"]) == (403, "forbidden"), hook
-    assert stage.last("caller")[ip] is True, "nothing of it had an effect"
+    assert stage.last("caller")[ip] is True, "rejected requests must have no effect"
 
     kubectl("-n", stage.namespace, "delete", "pod", name, "--wait=true")
     wait_until(
         lambda: (
-            (stage.ask("caller", f"{instance}/beat", method="PUT", body=whole, **its_own)[1] or {}).get(
-                "code"
-            )
+            (
+                stage.request("caller", f"{instance}/beat", method="PUT", body=full_body, **own_auth)[1] or {}
+            ).get("code")
             == "pod_gone"
         ),
         what="the pod is fenced",
@@ -316,44 +333,44 @@ def test_late_heartbeats_are_refused_and_another_pods_token_has_no_rights(stage,
     )
     for method, url, body in [
         ("PUT", f"{instance}/beat", None),
-        ("PUT", f"{instance}/beat", whole),
-        ("POST", f"{REGISTRY}/services/orders/instances", whole),
+        ("PUT", f"{instance}/beat", full_body),
+        ("POST", f"{REGISTRY}/services/orders/instances", full_body),
     ]:
-        status, problem = stage.ask("caller", url, method=method, body=body, **its_own)
+        status, problem = stage.request("caller", url, method=method, body=body, **own_auth)
         assert (status, problem["code"]) == (410, "pod_gone"), (method, problem)
     assert ip not in stage.last("caller")
 
 
-def test_killing_the_registry_removes_no_instance_and_changes_no_health(stage, kubectl):
+def test_instances_and_their_health_survive_a_registry_crash(stage, kubectl):
     stage.orders("orders", replicas=3)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 3, "all healthy", 30)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 3, "all healthy", 30)
     before = stage.last("caller")
     since = time.time()
     kubectl("-n", RELEASE_NAMESPACE, "delete", "pod", "rollbook-registry-0", "--grace-period=0", "--force")
 
-    wait_until(lambda: _staleness(stage, since)[-1:] == [True], what="the sidecar says stale", seconds=30)
-    status, answer = stage.ask("caller", "http://localhost:8849/services/orders")
+    wait_until(lambda: _staleness(stage, since)[-1:] == [True], what="the data is marked stale", seconds=30)
+    status, answer = stage.request("caller", "http://localhost:8849/services/orders")
     assert status == 200
-    assert len(answer["instances"]) == 3, "the sidecar goes on answering"
+    assert len(answer["instances"]) == 3, "the sidecar should serve cached instances"
     kubectl(
         "-n", RELEASE_NAMESPACE, "wait", "--for=condition=Ready", "pod/rollbook-registry-0", "--timeout=90s"
     )
     wait_until(lambda: _staleness(stage, since)[-1:] == [False], what="it has reconnected", seconds=30)
-    # The registry's initial sync completes after the removal timeout. Only then could an instance be missing.
+    # Instances cannot be removed until the initial sync completes, which takes one removal timeout.
     wait_until(
-        lambda: stage.ask("caller", "http://localhost:8849/services/orders")[1]["settled"],
+        lambda: stage.request("caller", "http://localhost:8849/services/orders")[1]["settled"],
         what="the initial sync is complete",
         seconds=REMOVED + SLACK + 30,
         every=1.0,
     )
-    time.sleep(2 * HEARTBEAT_INTERVAL)  # and heartbeats continue
+    time.sleep(2 * HEARTBEAT_INTERVAL)  # Observe a few more heartbeats.
     states = [s for s in stage.seen("caller") if s.t >= since]
     assert all(s.instances == before for s in states), [s.instances for s in states if s.instances != before]
-    _, answer = stage.ask("caller", f"{REGISTRY}/services/orders")
+    _, answer = stage.request("caller", f"{REGISTRY}/services/orders")
     assert {i["ip"]: i["healthy"] for i in answer["instances"]} == before, "the new registry lists them all"
-    # It exits with status 1 if they differ.
+    # `rollbook diff` exits with status 1 if the registry and the pods are out of sync.
     diff = ("exec", "deployment/rollbook-operator", "--", "rollbook", "diff")
     assert "No differences found in" in kubectl("-n", RELEASE_NAMESPACE, *diff)
 
@@ -376,15 +393,15 @@ def test_a_pod_created_during_a_webhook_outage_is_registered_without_a_sidecar(s
             seconds=60,
         )
         stage.orders("orders", replicas=1)
-        stage.rolled_out("orders")
+        stage.wait_for_rollout("orders")
     finally:
         kubectl("-n", RELEASE_NAMESPACE, "scale", "deployment/rollbook-webhook", "--replicas=2")
         kubectl("-n", RELEASE_NAMESPACE, "rollout", "status", "deployment/rollbook-webhook", "--timeout=120s")
     (pod,) = stage.pods("orders")
     assert not pod["spec"].get("initContainers"), "it has no sidecar"
     ip = pod["status"]["podIP"]
-    stage.until_listed("caller", lambda seen: seen == {ip: True}, "it, healthy", 30)
+    stage.wait_for_instances("caller", lambda seen: seen == {ip: True}, "a healthy instance", 30)
     name = pod["metadata"]["name"]
     kubectl("-n", stage.namespace, "delete", "deployment", "orders", "--wait=true")
     kubectl("-n", stage.namespace, "wait", "--for=delete", f"pod/{name}", "--timeout=60s")
-    stage.until_listed("caller", lambda seen: ip not in seen, "it gone", 30)
+    stage.wait_for_instances("caller", lambda seen: ip not in seen, "the instance removed", 30)

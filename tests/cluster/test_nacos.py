@@ -1,7 +1,7 @@
-"""Official Nacos clients and annotated pods use one registry on Kubernetes.
+"""Tests that official Nacos clients and annotated pods can share a registry on Kubernetes.
 
-The clients run on the node outside any pod, like an application before its migration. They know only the
-registry's address.
+The clients run directly on the node, like applications that have not been migrated yet. They are configured
+with only the registry's address.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 import pytest
 
 from scenes.release import RELEASE_NAMESPACE
-from scenes.stage import following, wait_until
+from scenes.stage import stream_logs, wait_until
 from sdks import Sdk, entry
 
 pytestmark = pytest.mark.cluster
@@ -32,7 +32,7 @@ def connect(rollbook, kubectl, tmp_path):
 async def orders(stage):
     """Two ready, annotated pods."""
     await asyncio.to_thread(stage.orders, "orders", replicas=2)
-    await asyncio.to_thread(stage.rolled_out, "orders")
+    await asyncio.to_thread(stage.wait_for_rollout, "orders")
     return await asyncio.to_thread(stage.pods, "orders")
 
 
@@ -53,9 +53,7 @@ async def test_a_nacos_client_lists_annotated_pods_as_ordinary_instances(connect
         assert {host["ip"] for host in await client.select("orders")} == ips
 
 
-async def test_clients_with_pushes_no_longer_list_a_pod_when_its_application_gets_sigterm(
-    stage, kubectl, connect, orders
-):
+async def test_nacos_subscribers_drop_a_pod_before_it_receives_sigterm(stage, kubectl, connect, orders):
     victim = orders[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
     async with connect(GRPC) as one, connect(HTTP) as other:
@@ -63,7 +61,7 @@ async def test_clients_with_pushes_no_longer_list_a_pod_when_its_application_get
             await client.subscribe("orders")
             await client.sees("orders", lambda seen: len(seen.hosts) == 2)
         wall = time.time() - time.monotonic()
-        with following(stage, [name]) as sinks:
+        with stream_logs(stage, [name]) as sinks:
             await asyncio.to_thread(
                 kubectl, "-n", stage.namespace, "delete", "pod", name, "--wait=true", "--timeout=90s"
             )
@@ -82,23 +80,27 @@ async def test_clients_with_pushes_no_longer_list_a_pod_when_its_application_get
 @pytest.mark.parametrize("kind", [GRPC, HTTP])
 async def test_a_pods_sidecar_sees_a_nacos_clients_registration_and_removal(stage, connect, kind):
     service = f"carts-{kind}"
-    # A 1.x client's instance sets its own removal timeout.
+    # Nacos 1.x clients can shorten their timeouts through instance metadata.
     soon = {"preserved.heart.beat.timeout": "6000", "preserved.ip.delete.timeout": "9000"}
     await asyncio.to_thread(stage.caller, "caller", service)
     async with connect(kind, **({"first_beat": 1000} if kind == HTTP else {})) as client:
         await client.register(service, entry(9000, metadata={"version": "7", **soon}))
         await asyncio.to_thread(
-            stage.until_listed, "caller", lambda seen: seen == {"10.20.30.40": True}, "it, healthy", 10
+            stage.wait_for_instances,
+            "caller",
+            lambda seen: seen == {"10.20.30.40": True},
+            "a healthy instance",
+            10,
         )
         status, answer = await asyncio.to_thread(
-            stage.ask, "caller", f"http://localhost:8849/services/{service}/pick"
+            stage.request, "caller", f"http://localhost:8849/services/{service}/pick"
         )
         assert status == 200
         assert answer["port"] == 9000
         assert answer["metadata"]["version"] == "7"
         await client.kill()
         await asyncio.to_thread(
-            stage.until_listed,
+            stage.wait_for_instances,
             "caller",
             lambda seen: seen == {},
             "an empty list",

@@ -45,7 +45,7 @@ class ConfigMaps:
             await self.create(f"large-{number}", content.decode())
 
     async def create_unpublishable(self, number):
-        """Create one ConfigMap for each way of being large other than having a large, valid value."""
+        """Create large ConfigMaps that cannot be published: binary, conflicting, and with too many keys."""
         last_applied = {"kubectl.kubernetes.io/last-applied-configuration": "x" * 250_000}
         binary = {"blob": base64.b64encode(bytes(CONFIG_MAP_BYTES)).decode()}
         await self.create(f"binary-{number}", " ", annotations=last_applied, binaryData=binary)
@@ -95,7 +95,7 @@ async def test_peak_memory_does_not_depend_on_the_size_of_the_config_maps(
         await maps.create("small", "0")
         async with plane.operator(*flags) as operator:
             await maps.publish_change("small", "1")
-            await operator.reconciled()
+            await operator.wait_until_reconciled()
             idle = read_peak_mib(operator)
 
             # The operator learns about these ConfigMaps from its watch, and cannot publish them yet.
@@ -136,7 +136,7 @@ async def test_peak_memory_does_not_depend_on_config_maps_that_cannot_be_publish
         await maps.create("small", "0")
         async with plane.operator("--configs=true") as operator:
             await maps.publish_change("small", "1")
-            await operator.reconciled()
+            await operator.wait_until_reconciled()
             idle = read_peak_mib(operator)
             for number in range(count):
                 await maps.create_unpublishable(number)

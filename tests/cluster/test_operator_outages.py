@@ -1,4 +1,4 @@
-"""Outages around the operator: another operator, the API server, its permissions, the registry."""
+"""Tests for operator failover and for recovery from API server, RBAC, and registry outages."""
 
 import asyncio
 import signal
@@ -14,7 +14,7 @@ from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_registry.discovery.snapshots.core import snapshot_format
 from scenes.api_server_proxy import ApiServerProxy
-from scenes.control_plane import LEASES, ControlPlane, Watcher, until
+from scenes.control_plane import LEASE_NAMESPACE, ControlPlane, Watcher, until
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.thorough]
 
@@ -23,25 +23,25 @@ RBAC = "/apis/rbac.authorization.k8s.io/v1"
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def plane(control_cluster, tmp_path_factory):
-    """A registry beside the control plane; each test has operators of its own."""
+    """A registry without an operator. Each test starts its own operators."""
     async with ControlPlane(tmp_path_factory.mktemp("plane"), control_cluster.kubeconfig) as plane:
         yield plane
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def gap(control_cluster):
-    """A proxy before the API server that can be interrupted."""
-    async with ApiServerProxy(control_cluster.kubeconfig) as gap:
-        yield gap
+async def api_proxy(control_cluster):
+    """A proxy for simulating API server outages."""
+    async with ApiServerProxy(control_cluster.kubeconfig) as api_proxy:
+        yield api_proxy
 
 
-def at(*addresses):
+def healthy(*addresses):
     return {f"{address}:8080": True for address in addresses}
 
 
 async def wait_for_permission(kube, *, allowed, **resource):
-    """Wait until the API server applies the stored permissions, which it also learns from watches."""
-    review = {"user": f"system:serviceaccount:{LEASES}:operator", "resourceAttributes": resource}
+    """Wait for an RBAC change to take effect, because the API server applies it asynchronously."""
+    review = {"user": f"system:serviceaccount:{LEASE_NAMESPACE}:operator", "resourceAttributes": resource}
     async with asyncio.timeout(120):
         while True:
             answer = await kube.request(
@@ -54,78 +54,80 @@ async def wait_for_permission(kube, *, allowed, **resource):
 
 async def test_a_second_operator_takes_over_and_the_first_one_is_ignored(plane, pods, seen):
     async with plane.operator(name="first") as first:
-        await first.reconciled()
-        await pods.make("a", "10.78.0.1")
-        await seen.sees(at("10.78.0.1"))
-        # If it kept its Lease, the third operator would have to wait too long.
+        await first.wait_until_reconciled()
+        await pods.create("a", "10.78.0.1")
+        await seen.wait_for_state(healthy("10.78.0.1"))
+        # With such a long duration, the third operator can only take over if the Lease is released.
         async with plane.operator("--lease-duration=5m", name="second") as second:
             await second.says("lease_seen")
-            # It stops like after SIGKILL, but will return.
+            # Freeze the leader so that it appears dead but can resume later.
             first.process.send_signal(signal.SIGSTOP)
-            await second.reconciled()
-            await pods.make("b", "10.78.0.2")
-            await seen.sees(at("10.78.0.1", "10.78.0.2"))
+            await second.wait_until_reconciled()
+            await pods.create("b", "10.78.0.2")
+            await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
 
             first.process.send_signal(signal.SIGCONT)
             await first.says("superseded")
             async with asyncio.timeout(120):
                 assert await first.process.wait() == 1
-            await seen.sees(at("10.78.0.1", "10.78.0.2"))
+            await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
 
             async with plane.operator(name="third") as third:
                 await third.says("lease_seen")
                 await second.end()
-                await third.reconciled()
+                await third.wait_until_reconciled()
                 await pods.delete("a", grace=0)
-                await seen.sees(at("10.78.0.2"))
+                await seen.wait_for_state(healthy("10.78.0.2"))
     assert all(state for _, state in seen.states[1:]), "the list was never empty"
 
 
-async def test_pods_deleted_without_an_operator_are_removed_and_no_other_flaps(plane, pods, seen):
+async def test_restarted_operator_removes_deleted_pods_without_disturbing_others(plane, pods, seen):
     async with plane.operator() as operator:
-        await operator.reconciled()
-        await pods.make("stays", "10.78.0.1")
-        await pods.make("goes", "10.78.0.2")
-        await seen.sees(at("10.78.0.1", "10.78.0.2"))
+        await operator.wait_until_reconciled()
+        await pods.create("stays", "10.78.0.1")
+        await pods.create("goes", "10.78.0.2")
+        await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
     await pods.delete("goes", grace=0)
     before = len(seen.states)
     async with plane.operator() as operator:
-        await operator.reconciled()
-        await seen.sees(at("10.78.0.1"))
-        assert [state for _, state in seen.states[before:]] == [at("10.78.0.1")]
+        await operator.wait_until_reconciled()
+        await seen.wait_for_state(healthy("10.78.0.1"))
+        assert [state for _, state in seen.states[before:]] == [healthy("10.78.0.1")]
 
 
-async def test_the_operator_survives_a_restart_of_the_api_server(plane, pods, seen, gap, tmp_path):
-    config = gap.kubeconfig(tmp_path / "kubeconfig")
+async def test_the_operator_survives_a_restart_of_the_api_server(plane, pods, seen, api_proxy, tmp_path):
+    config = api_proxy.kubeconfig(tmp_path / "kubeconfig")
     async with plane.operator("--kubeconfig", str(config)) as operator:
-        await operator.reconciled()
-        await pods.make("goes", "10.78.0.1")
-        await pods.make("stays", "10.78.0.2")
-        await seen.sees(at("10.78.0.1", "10.78.0.2"))
+        await operator.wait_until_reconciled()
+        await pods.create("goes", "10.78.0.1")
+        await pods.create("stays", "10.78.0.2")
+        await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
         before = len(seen.states)
-        await gap.cut()
+        await api_proxy.interrupt()
         await pods.delete("goes", grace=0)
-        await pods.make("new", "10.78.0.3")
+        await pods.create("new", "10.78.0.3")
         await asyncio.sleep(5)
-        assert seen.now == at("10.78.0.1", "10.78.0.2"), "an API server that is away proves nothing"
-        await gap.mend()
-        await seen.sees(at("10.78.0.2", "10.78.0.3"))
+        assert seen.now == healthy("10.78.0.1", "10.78.0.2"), "an outage must not change the instances"
+        await api_proxy.resume()
+        await seen.wait_for_state(healthy("10.78.0.2", "10.78.0.3"))
         assert all("10.78.0.2:8080" in state for _, state in seen.states[before:])
         assert operator.process.returncode is None
 
 
 async def test_the_operator_survives_a_temporary_loss_of_its_permissions(
-    plane, pods, seen, gap, helm, tmp_path
+    plane, pods, seen, api_proxy, helm, tmp_path
 ):
-    """It has exactly the chart's RBAC rules, which suffice."""
+    """The operator runs with exactly the RBAC rules from the chart."""
     kube = plane.kube
     await kube.request(
-        "POST", f"/api/v1/namespaces/{LEASES}/serviceaccounts", body={"metadata": {"name": "operator"}}
+        "POST",
+        f"/api/v1/namespaces/{LEASE_NAMESPACE}/serviceaccounts",
+        body={"metadata": {"name": "operator"}},
     )
-    account = f"/api/v1/namespaces/{LEASES}/serviceaccounts/operator"
+    account = f"/api/v1/namespaces/{LEASE_NAMESPACE}/serviceaccounts/operator"
     token = await kube.request("POST", f"{account}/token", body={"spec": {"expirationSeconds": 3600}})
     rendered = helm(
-        "template", "rollbook", "charts/rollbook", "--namespace", LEASES, "--kube-version", "1.34.0",
+        "template", "rollbook", "charts/rollbook", "--namespace", LEASE_NAMESPACE, "--kube-version", "1.34.0",
         "--set", "operator.serviceAccount.create=false,operator.serviceAccount.name=operator",
         "--show-only", "templates/operator-clusterrole.yaml",
         "--show-only", "templates/operator-role.yaml",
@@ -133,22 +135,27 @@ async def test_the_operator_survives_a_temporary_loss_of_its_permissions(
     paths = {}
     for item in filter(None, yaml.safe_load_all(rendered)):
         kind = f"{item['kind'].lower()}s"
-        where = RBAC if kind.startswith("cluster") else f"{RBAC}/namespaces/{LEASES}"
+        where = RBAC if kind.startswith("cluster") else f"{RBAC}/namespaces/{LEASE_NAMESPACE}"
         await kube.request("POST", f"{where}/{kind}", body=item)
         paths[item["kind"]] = (f"{where}/{kind}", item)
     pods_everywhere = {"verb": "watch", "resource": "pods"}
-    lease = {"verb": "create", "group": "coordination.k8s.io", "resource": "leases", "namespace": LEASES}
+    lease = {
+        "verb": "create",
+        "group": "coordination.k8s.io",
+        "resource": "leases",
+        "namespace": LEASE_NAMESPACE,
+    }
     await wait_for_permission(kube, allowed=True, **pods_everywhere)
     await wait_for_permission(kube, allowed=True, **lease)
-    config = gap.kubeconfig(tmp_path / "kubeconfig", {"token": token["status"]["token"]})
+    config = api_proxy.kubeconfig(tmp_path / "kubeconfig", {"token": token["status"]["token"]})
     try:
         async with plane.operator("--kubeconfig", str(config), "--reconcile-interval", "5s") as operator:
-            await operator.reconciled()
-            await pods.make("goes", "10.78.0.1")
-            await pods.make(
+            await operator.wait_until_reconciled()
+            await pods.create("goes", "10.78.0.1")
+            await pods.create(
                 "stays", "10.78.0.2", readinessGates=[{"conditionType": "rollbook.io/registered"}]
             )
-            await seen.sees(at("10.78.0.1", "10.78.0.2"))
+            await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
             async with asyncio.timeout(120):
                 while "rollbook.io/registered" not in {
                     condition["type"] for condition in (await pods.get("stays"))["status"]["conditions"]
@@ -157,15 +164,15 @@ async def test_the_operator_survives_a_temporary_loss_of_its_permissions(
             where, binding = paths["ClusterRoleBinding"]
             await kube.request("DELETE", f"{where}/{binding['metadata']['name']}")
             await wait_for_permission(kube, allowed=False, **pods_everywhere)
-            await gap.cut()  # permissions of an open watch are not checked again
-            await gap.mend()
+            await api_proxy.interrupt()  # Force a reconnect, because open watches are not reauthorized.
+            await api_proxy.resume()
             await operator.says("reconcile_failed")
             await pods.delete("goes", grace=0)
-            await pods.make("new", "10.78.0.3")
+            await pods.create("new", "10.78.0.3")
             await asyncio.sleep(5)
-            assert seen.now == at("10.78.0.1", "10.78.0.2"), "a refusal proves nothing"
+            assert seen.now == healthy("10.78.0.1", "10.78.0.2"), "a denial must not change the instances"
             await kube.request("POST", where, body=binding)
-            await seen.sees(at("10.78.0.2", "10.78.0.3"))
+            await seen.wait_for_state(healthy("10.78.0.2", "10.78.0.3"))
             assert operator.process.returncode is None
     finally:
         for where, item in paths.values():
@@ -177,28 +184,29 @@ async def test_the_operator_survives_a_temporary_loss_of_its_permissions(
 
 async def test_the_operator_registers_changes_after_a_registry_outage(plane, pods, seen):
     async with plane.operator() as operator:
-        await operator.reconciled()
-        await pods.make("goes", "10.78.0.1")
-        await pods.make("stays", "10.78.0.2")
-        await seen.sees(at("10.78.0.1", "10.78.0.2"))
+        await operator.wait_until_reconciled()
+        await pods.create("goes", "10.78.0.1")
+        await pods.create("stays", "10.78.0.2")
+        await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
         before = len(seen.states)
         plane.registry.stop()
         try:
             await pods.delete("goes", grace=0)
-            await pods.make("new", "10.78.0.3")
+            await pods.create("new", "10.78.0.3")
             for weight in range(5):
                 await pods.edit("stays", annotations={"rollbook.io/weight": str(weight + 1)})
             await asyncio.sleep(12)  # longer than the session timeout
         finally:
             plane.registry.go_on()
-        await seen.sees(at("10.78.0.2", "10.78.0.3"))
+        await seen.wait_for_state(healthy("10.78.0.2", "10.78.0.3"))
         await until(
-            lambda: {i.weight for i in seen.instances if i.ip == "10.78.0.2"} == {5.0}, "the last word"
+            lambda: {i.weight for i in seen.instances if i.ip == "10.78.0.2"} == {5.0},
+            "the final weight is applied",
         )
         assert all("10.78.0.2:8080" in state for _, state in seen.states[before:])
 
 
-async def test_pods_deleted_while_the_registry_was_dead_are_not_restored(plane, pods, tmp_path):
+async def test_pods_deleted_during_a_registry_crash_are_not_restored(plane, pods, tmp_path):
     flags = [f"--http-port={free_port()}", f"--session-port={free_port()}"]
     flags += ["--beat-interval=1s", "--unhealthy-after=3s", "--remove-after=6s"]
     async with (
@@ -207,9 +215,9 @@ async def test_pods_deleted_while_the_registry_was_dead_are_not_restored(plane, 
         Watcher(client, pods.namespace) as seen,
         plane.operator(f"--registry={first.address}") as operator,
     ):
-        await operator.reconciled()
-        uids = {await pods.make("goes", "10.78.0.1"), await pods.make("stays", "10.78.0.2")}
-        await seen.sees(at("10.78.0.1", "10.78.0.2"))
+        await operator.wait_until_reconciled()
+        uids = {await pods.create("goes", "10.78.0.1"), await pods.create("stays", "10.78.0.2")}
+        await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
         entered, before = time.time(), len(seen.states)
         async with asyncio.timeout(120):
             while await first.metric("rollbook_snapshot_timestamp_seconds") < entered:
@@ -222,5 +230,5 @@ async def test_pods_deleted_while_the_registry_was_dead_are_not_restored(plane, 
         await operator.says("pod_gone")
         async with RegistryProcess(tmp_path, *flags) as second:
             assert second.said("snapshot_loaded")
-            await seen.sees(at("10.78.0.2"))
+            await seen.wait_for_state(healthy("10.78.0.2"))
             assert all("10.78.0.2:8080" in state for _, state in seen.states[before:])

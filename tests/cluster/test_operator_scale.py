@@ -1,7 +1,4 @@
-"""500 pods at once on nodes that kwok simulates. `benchmarks/cluster/pods.py` measures 5,000.
-
-The machine may be busy, so the time limits only catch hangs.
-"""
+"""Tests a burst of 500 pods on nodes simulated by kwok. `benchmarks/cluster/pods.py` measures 5,000."""
 
 import asyncio
 import contextlib
@@ -15,15 +12,15 @@ from scenes.control_plane import ControlPlane, Pods, until
 
 PODS = 500
 NODES = 5
-WORK = 20.0
-"""Seconds of processor time that the operator may need for the storm; it needs about 3."""
+MAX_CPU_SECONDS = 20.0
+"""The operator's CPU budget for the burst. It typically uses about 3 seconds."""
 
-HANGS = 300.0
-"""Seconds until something counts as hanging."""
+TIMEOUT = 300.0
+"""A generous timeout, in seconds, because the machine may be busy."""
 
 
 class Progress:
-    """Records the steps and their times, for the message of a failure."""
+    """Prints the elapsed time at each step to help diagnose failures."""
 
     def __init__(self):
         self._began = time.monotonic()
@@ -39,9 +36,9 @@ def progress():
 
 @pytest.fixture
 async def plane(kwok, tmp_path):
-    # An operator that starts slowly must not count as missing.
-    patience = (f"--unhealthy-after={HANGS:g}", f"--remove-after={HANGS:g}")
-    async with ControlPlane(tmp_path, kwok.kubeconfig, *patience) as plane:
+    # Use long timeouts so that instances do not expire while an operator is starting.
+    timeouts = (f"--unhealthy-after={TIMEOUT:g}", f"--remove-after={TIMEOUT:g}")
+    async with ControlPlane(tmp_path, kwok.kubeconfig, *timeouts) as plane:
         yield plane
 
 
@@ -59,51 +56,52 @@ def addresses(seen):
 
 
 async def all_ready(pods):
-    """Wait until Kubernetes reports all of them ready."""
+    """Wait until Kubernetes reports that all pods are ready."""
     ready = set()
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(HANGS):
+        async with asyncio.timeout(TIMEOUT):
             while len(ready) < PODS:
-                # Without a version, a watch sends all existing pods first and then the changes, until the
-                # server ends it.
+                # A watch without a resource version starts by sending all existing pods, so it is safe to
+                # reopen.
                 async for event in pods.kube.watch(pods.path()):
                     if event["type"] != "BOOKMARK" and kwok_nodes.is_ready(event["object"]):
                         ready.add(event["object"]["metadata"]["name"])
                     if len(ready) == PODS:
                         break
-    assert len(ready) == PODS, "so many have become ready"
+    assert len(ready) == PODS, "not all pods became ready"
 
 
 @pytest.mark.thorough
 @pytest.mark.timeout(1800)
-async def test_500_pods_are_listed_and_an_operator_restart_changes_nothing(plane, nodes, namespace, progress):
+async def test_500_pods_are_registered_and_unaffected_by_an_operator_restart(
+    plane, nodes, namespace, progress
+):
     async with Pods(plane.kube, namespace) as pods, plane.watch(namespace) as seen:
         async with plane.operator("--log-level", "warning") as operator:
             for start in range(0, PODS, 20):
                 await asyncio.gather(
                     *(
-                        pods.make(f"p-{n}", nodeName=nodes[n % NODES], tolerations=kwok_nodes.ANYWHERE)
+                        pods.create(f"p-{n}", nodeName=nodes[n % NODES], tolerations=kwok_nodes.ANYWHERE)
                         for n in range(start, start + 20)
                     )
                 )
-            progress.reached("all pods are made")
+            progress.reached("all pods are created")
             await all_ready(pods)
             progress.reached("all are ready")
-            await until(lambda: sum(i.healthy for i in seen.instances) == PODS, "all are listed", HANGS)
+            await until(lambda: sum(i.healthy for i in seen.instances) == PODS, "all are listed", TIMEOUT)
             progress.reached("all are listed")
-            assert cpu_seconds(operator.process.pid) <= WORK
+            assert cpu_seconds(operator.process.pid) <= MAX_CPU_SECONDS
             assert operator.process.returncode is None
         before, listed = seen.changes, addresses(seen)
         async with plane.operator() as successor:
-            first = await successor.says("reconciled", HANGS)
-            progress.reached("the next operator has compared them")
+            first = await successor.says("reconciled", TIMEOUT)
+            progress.reached("the new operator has reconciled")
             assert first["pods"] == first["entries"] == PODS
-            # All subscribers receive earlier changes before this last one.
+            # Changes arrive in order, so this one confirms that all earlier changes have been delivered.
             await pods.edit("p-0", annotations={"rollbook.io/register": "false"})
-            await until(lambda: len(seen.instances) == PODS - 1, "the newest change", HANGS)
-            await until(lambda: seen.changes > before, "it gets a change")
-            # From an old copy of a pod, kwok may give it another address at any time: one instance is added,
-            # one removed.
+            await until(lambda: len(seen.instances) == PODS - 1, "the newest change", TIMEOUT)
+            await until(lambda: seen.changes > before, "the subscriber is notified")
+            # kwok may act on a stale copy of a pod and assign it a new address, which causes two changes.
             moved = len(addresses(seen) - listed)
             assert seen.changes - before <= 1 + 2 * moved, "nothing else has changed"
         writers = {
@@ -111,4 +109,4 @@ async def test_500_pods_are_listed_and_an_operator_restart_changes_nothing(plane
             for pod in (await plane.kube.get(pods.path()))["items"]
             for field in pod["metadata"]["managedFields"]
         }
-        assert writers == {"the-test", "kwok"}, "only these have written to pods"
+        assert writers == {"the-test", "kwok"}, "the operator must not write to pods"

@@ -24,7 +24,7 @@ KINDS = {kind.manifest_kind: kind for kind in ResourceKind}
 
 
 @pytest.fixture(scope="module")
-def alone(kubectl):
+def installed_operator_stopped(kubectl):
     """Stop the installed release's operator, so that it does not write the resources' status."""
     operator = ("deployment/rollbook-operator", "-n", RELEASE_NAMESPACE)
     if not kubectl("get", *operator, "--ignore-not-found"):
@@ -39,8 +39,8 @@ def alone(kubectl):
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def plane(control_cluster, definitions, alone, tmp_path_factory):
-    """A registry beside the control plane."""
+async def plane(control_cluster, definitions, installed_operator_stopped, tmp_path_factory):
+    """A registry without an operator."""
     async with ControlPlane(tmp_path_factory.mktemp("plane"), control_cluster.kubeconfig) as plane:
         yield plane
 
@@ -55,13 +55,13 @@ class SharedOperator:
     def start(self, *flags):
         return self._plane.operator(*flags)
 
-    async def on_duty(self):
+    async def ensure_running(self):
         if self._operator is None:
             self._operator = await self.start().__aenter__()
-            await self._operator.reconciled()
+            await self._operator.wait_until_reconciled()
         return self._operator
 
-    async def rest(self):
+    async def stop(self):
         if self._operator is not None:
             await self._operator.end()
         self._operator = None
@@ -71,12 +71,12 @@ class SharedOperator:
 async def shared_operator(plane):
     shared_operator = SharedOperator(plane)
     yield shared_operator
-    await shared_operator.rest()
+    await shared_operator.stop()
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def operator(shared_operator):
-    return await shared_operator.on_duty()
+    return await shared_operator.ensure_running()
 
 
 class Resources:
@@ -90,7 +90,7 @@ class Resources:
     def path(self, kind, name=""):
         return f"{API_PATH}/namespaces/{self.namespace}/{kind.value}" + (f"/{name}" if name else "")
 
-    async def make(self, kind, name, **spec):
+    async def create(self, kind, name, **spec):
         spec = {"service": self.service, **spec}
         body = {
             "apiVersion": "rollbook.io/v1alpha1",
@@ -100,7 +100,7 @@ class Resources:
         }
         return await self.kube.request("POST", self.path(kind), body=body)
 
-    async def try_out(self, manifest):
+    async def dry_run(self, manifest):
         path = self.path(KINDS[manifest["kind"]])
         return await self.kube.request("POST", path, body=manifest, params={"dryRun": "All"})
 
@@ -114,7 +114,7 @@ class Resources:
         return await self.kube.get(self.path(kind, name))
 
     async def until(self, kind, name, seconds=60.0, pods=None, **wanted):
-        """Wait until the conditions have these statuses or reasons, by type, and the pods this number."""
+        """Wait until each named condition has the given status or reason and, if given, `pods` matches."""
         async with asyncio.timeout(seconds + 5):
             for _ in range(int(seconds * 10)):
                 resource = await self.get(kind, name)
@@ -150,7 +150,7 @@ async def wait_for_records(plane, path, service, wanted, seconds=60.0):
         if len(found) == wanted:
             return found
         await asyncio.sleep(0.1)
-    raise AssertionError(f"{path} has {found} of {service}, and not {wanted}")
+    raise AssertionError(f"expected {wanted} records for {service} at {path}, got {found}")
 
 
 class Application:
@@ -173,18 +173,18 @@ async def application():
     await application.down()
 
 
-QUICK = {"interval": "500ms", "timeout": "500ms", "failures": 1}
+FAST_CHECK = {"interval": "500ms", "timeout": "500ms", "failures": 1}
 
 # --- validation by the API server ---
 
 INSTANCE = {"service": "db", "ip": "10.0.0.1", "port": 5432}
-CHOICE = {"selector": {"matchLabels": {"app": "web"}}}
+SELECTOR = {"selector": {"matchLabels": {"app": "web"}}}
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda text: yaml.safe_load(text)["kind"])
 async def test_the_documented_examples_are_accepted(resources, definitions, example):
     manifest = yaml.safe_load(example)
-    made = await resources.try_out(manifest)
+    made = await resources.dry_run(manifest)
     assert made["spec"]["group"] == "DEFAULT_GROUP"
     assert made["metadata"].get("finalizers") is None
 
@@ -264,33 +264,33 @@ async def test_the_documented_examples_are_accepted(resources, definitions, exam
         ),
         (
             ResourceKind.REGISTRATION,
-            CHOICE | {"ports": [{"port": 70000}]},
+            SELECTOR | {"ports": [{"port": 70000}]},
             "must be a number between 1 and 65535",
         ),
         (
             ResourceKind.REGISTRATION,
-            CHOICE | {"ports": [{"port": "HTTP"}]},
+            SELECTOR | {"ports": [{"port": "HTTP"}]},
             "invalid spec.ports[].port: must be",
         ),
-        (ResourceKind.REGISTRATION, CHOICE | {"ports": [{"port": 1}, {"port": 2}]}, "name is required"),
+        (ResourceKind.REGISTRATION, SELECTOR | {"ports": [{"port": 1}, {"port": 2}]}, "name is required"),
         (
             ResourceKind.REGISTRATION,
-            CHOICE | {"ports": [{"port": 1, "name": "a"}, {"port": 1, "name": "b"}]},
+            SELECTOR | {"ports": [{"port": 1, "name": "a"}, {"port": 1, "name": "b"}]},
             "duplicate ports or names",
         ),
         (
             ResourceKind.REGISTRATION,
-            CHOICE | {"instanceId": "{ip}"},
+            SELECTOR | {"instanceId": "{ip}"},
             "invalid spec.instanceId: must be a template",
         ),
         (
             ResourceKind.REGISTRATION,
-            CHOICE | {"preferredNetworks": ["lan"]},
+            SELECTOR | {"preferredNetworks": ["lan"]},
             "invalid spec.preferredNetworks[]: must be",
         ),
     ],
 )
-async def test_invalid_resources_are_refused_with_the_field_and_the_accepted_form(
+async def test_invalid_resources_are_rejected_with_a_specific_error(
     resources, definitions, kind, spec, message
 ):
     manifest = {
@@ -300,7 +300,7 @@ async def test_invalid_resources_are_refused_with_the_field_and_the_accepted_for
         "spec": spec,
     }
     with pytest.raises(KubeError) as caught:
-        await resources.try_out(manifest)
+        await resources.dry_run(manifest)
     assert caught.value.status == 422
     assert message in str(caught.value)
 
@@ -311,44 +311,42 @@ async def test_invalid_resources_are_refused_with_the_field_and_the_accepted_for
 async def test_an_external_instance_is_registered_checked_and_removed_with_its_resource(
     plane, operator, resources, application
 ):
-    where = {"ip": "127.0.0.1", "port": application.port, "check": QUICK}
-    await resources.make(ResourceKind.EXTERNAL, "db", metadata={"role": "main"}, **where)
+    where = {"ip": "127.0.0.1", "port": application.port, "check": FAST_CHECK}
+    await resources.create(ResourceKind.EXTERNAL, "db", metadata={"role": "main"}, **where)
     status = await resources.until(ResourceKind.EXTERNAL, "db", Ready="Registered", Healthy="CheckPassed")
     assert status["address"] == f"127.0.0.1:{application.port}"
     assert status["observedGeneration"] == 1
     async with plane.watch(resources.service) as seen:
-        await seen.sees({status["address"]: True})
+        await seen.wait_for_state({status["address"]: True})
         (instance,) = seen.instances
         assert (instance.ephemeral, instance.metadata["role"]) == (False, "main")
         await application.down()
-        await seen.sees({status["address"]: False})
+        await seen.wait_for_state({status["address"]: False})
         await resources.until(ResourceKind.EXTERNAL, "db", Ready="True", Healthy="CheckFailed")
         await application.up(application.port)
         await resources.until(ResourceKind.EXTERNAL, "db", Ready="True", Healthy="True")
         await resources.delete(ResourceKind.EXTERNAL, "db")
-        await seen.sees({})
+        await seen.wait_for_state({})
     assert await registry_records(plane, "/definitions", resources.service) == []
 
 
-async def test_changing_an_instances_address_leaves_no_empty_list(plane, operator, resources):
+async def test_address_change_never_leaves_the_service_empty(plane, operator, resources):
     unchecked = {"check": {"type": "none"}}
-    await resources.make(ResourceKind.EXTERNAL, "db", ip="10.0.0.1", port=5432, **unchecked)
+    await resources.create(ResourceKind.EXTERNAL, "db", ip="10.0.0.1", port=5432, **unchecked)
     async with plane.watch(resources.service) as seen:
-        await seen.sees({"10.0.0.1:5432": True})
+        await seen.wait_for_state({"10.0.0.1:5432": True})
         await resources.edit(ResourceKind.EXTERNAL, "db", ip="10.0.0.2")
-        await seen.sees({"10.0.0.2:5432": True})
+        await seen.wait_for_state({"10.0.0.2:5432": True})
         assert all(state for _, state in seen.states[-2:])
     status = await resources.until(ResourceKind.EXTERNAL, "db", Ready="True", Healthy="NotChecked")
     assert status["observedGeneration"] == 2
 
 
-async def test_of_two_conflicting_resources_the_older_applies_until_it_is_deleted(
-    plane, operator, resources, kubectl
-):
+async def test_older_resource_wins_a_conflict_until_it_is_deleted(plane, operator, resources, kubectl):
     where = {"ip": "10.0.0.1", "port": 1, "check": {"type": "none"}}
-    await resources.make(ResourceKind.EXTERNAL, "a-older", weight=1, **where)
+    await resources.create(ResourceKind.EXTERNAL, "a-older", weight=1, **where)
     await resources.until(ResourceKind.EXTERNAL, "a-older", Ready="True")
-    await resources.make(ResourceKind.EXTERNAL, "b-newer", weight=2, **where)
+    await resources.create(ResourceKind.EXTERNAL, "b-newer", weight=2, **where)
     status = await resources.until(ResourceKind.EXTERNAL, "b-newer", Ready="Conflict")
     older = f"the older ExternalInstance {resources.namespace}/a-older"
     assert status["conditions"][0]["message"] == f"{older} already defines this instance"
@@ -370,13 +368,13 @@ async def test_of_two_conflicting_resources_the_older_applies_until_it_is_delete
     )  # fmt: skip
 
 
-async def test_an_error_of_the_registry_is_shown_in_the_status_and_retried(plane, shared_operator, resources):
+async def test_registry_error_is_reported_in_the_status_and_retried(plane, shared_operator, resources):
     full = f"full-{secrets.token_hex(3)}"
     assert (await plane.registry.request("PUT", f"/namespaces/{full}", {"max_instances": 0}))[0] == 200
-    await shared_operator.rest()
+    await shared_operator.stop()
     async with shared_operator.start("--reconcile-interval", "1s") as operator:
-        await operator.reconciled()
-        await resources.make(
+        await operator.wait_until_reconciled()
+        await resources.create(
             ResourceKind.EXTERNAL, "db", ip="10.0.0.1", port=1, namespace=full, check={"type": "none"}
         )
         status = await resources.until(ResourceKind.EXTERNAL, "db", Ready="Refused")
@@ -388,9 +386,9 @@ async def test_an_error_of_the_registry_is_shown_in_the_status_and_retried(plane
 # --- service settings ---
 
 
-async def test_a_policy_reaches_subscribers_at_once_and_ends_with_its_resource(plane, operator, resources):
+async def test_policy_changes_and_deletion_reach_subscribers(plane, operator, resources):
     subscription = await plane.client.subscribe(resources.service)
-    await resources.make(ResourceKind.POLICY, "p", protectThreshold=0.5, balancing={"strategy": "random"})
+    await resources.create(ResourceKind.POLICY, "p", protectThreshold=0.5, balancing={"strategy": "random"})
     await until(lambda: subscription.view.balancing.strategy == "random", "subscribers have the strategy")
     assert subscription.view.protect_threshold == 0.5
     await resources.edit(
@@ -398,7 +396,7 @@ async def test_a_policy_reaches_subscribers_at_once_and_ends_with_its_resource(p
     )
     await until(lambda: subscription.view.balancing.slow_start == 30.0, "subscribers have the change")
     await resources.until(ResourceKind.POLICY, "p", Ready="Applied")
-    await resources.make(ResourceKind.POLICY, "q", protectThreshold=0.9)
+    await resources.create(ResourceKind.POLICY, "q", protectThreshold=0.9)
     await resources.until(ResourceKind.POLICY, "q", Ready="Conflict")
     for name in ("q", "p"):
         await resources.delete(ResourceKind.POLICY, name)
@@ -410,23 +408,23 @@ async def test_a_policy_in_another_namespace_does_not_take_over(plane, shared_op
     kind, copies = ResourceKind.POLICY, Resources(plane.kube, "default")
     copies.service = name = resources.service
     subscription = await plane.client.subscribe(name)
-    await shared_operator.on_duty()
-    await resources.make(kind, name, protectThreshold=0.5)
+    await shared_operator.ensure_running()
+    await resources.create(kind, name, protectThreshold=0.5)
     await resources.until(kind, name, Ready="Applied")
-    await copies.make(kind, name, protectThreshold=0.9)
+    await copies.create(kind, name, protectThreshold=0.9)
     try:
         await copies.until(kind, name, Ready="Conflict", Conflicted="OwnedByAnotherNamespace")
         await resources.delete(kind, name)
         await until(lambda: subscription.view.protect_threshold is None, "the settings are gone")
-        await shared_operator.rest()
-        await shared_operator.on_duty()
-        await resources.make(kind, name, protectThreshold=0.6)
+        await shared_operator.stop()
+        await shared_operator.ensure_running()
+        await resources.create(kind, name, protectThreshold=0.6)
         await resources.until(kind, name, Ready="Applied")
         await until(lambda: subscription.view.protect_threshold == 0.6, "the owner's settings are back")
         await resources.delete(kind, name)
         await copies.delete(kind, name)
         await until(lambda: subscription.view.protect_threshold is None, "the settings are gone again")
-        await copies.make(kind, name, protectThreshold=0.9)
+        await copies.create(kind, name, protectThreshold=0.9)
         await copies.until(kind, name, Ready="Applied")
     finally:
         await copies.delete(kind, name)
@@ -435,10 +433,10 @@ async def test_a_policy_in_another_namespace_does_not_take_over(plane, shared_op
 # --- pods without annotations ---
 
 
-class Bare(Pods):
+class UnannotatedPods(Pods):
     """Pods without Rollbook's annotations."""
 
-    async def make(self, name, ip, *, app="web", **annotations):
+    async def create(self, name, ip, *, app="web", **annotations):
         pod = {
             "metadata": {"name": name, "labels": {"app": app}, "annotations": annotations},
             "spec": {
@@ -454,7 +452,7 @@ class Bare(Pods):
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def pods(plane, namespace):
-    pods = Bare(plane.kube, namespace)
+    pods = UnannotatedPods(plane.kube, namespace)
     yield pods
     for pod in (await plane.kube.get(pods.path()))["items"]:
         await pods.delete(pod["metadata"]["name"], grace=0)
@@ -464,45 +462,45 @@ WEB = {"selector": {"matchLabels": {"app": "web"}}}
 
 
 async def test_a_selector_registers_pods_created_before_and_after_it(plane, operator, resources, pods):
-    await pods.make("before", "10.78.0.1")
-    await pods.make("other", "10.78.0.9", app="other")
+    await pods.create("before", "10.78.0.1")
+    await pods.create("other", "10.78.0.9", app="other")
     async with plane.watch(resources.service) as seen:
-        await resources.make(ResourceKind.REGISTRATION, "web", weight=3, **WEB)
-        await seen.sees({"10.78.0.1:8080": True})
-        await pods.make("after", "10.78.0.2")
-        await seen.sees({"10.78.0.1:8080": True, "10.78.0.2:8080": True})
+        await resources.create(ResourceKind.REGISTRATION, "web", weight=3, **WEB)
+        await seen.wait_for_state({"10.78.0.1:8080": True})
+        await pods.create("after", "10.78.0.2")
+        await seen.wait_for_state({"10.78.0.1:8080": True, "10.78.0.2:8080": True})
         assert {i.weight for i in seen.instances} == {3.0}
         await resources.until(
             ResourceKind.REGISTRATION, "web", pods=2, Ready="Registered", Conflicted="False"
         )
         await pods.run("after", ready=False)
-        await seen.sees({"10.78.0.1:8080": True, "10.78.0.2:8080": False})
+        await seen.wait_for_state({"10.78.0.1:8080": True, "10.78.0.2:8080": False})
         await pods.delete("after", grace=0)
-        await seen.sees({"10.78.0.1:8080": True})
+        await seen.wait_for_state({"10.78.0.1:8080": True})
         await pods.edit("before", labels={"app": "none"})
-        await seen.sees({})
+        await seen.wait_for_state({})
         await pods.edit("before", labels={"app": "web"})
-        await seen.sees({"10.78.0.1:8080": True})
+        await seen.wait_for_state({"10.78.0.1:8080": True})
         await resources.delete(ResourceKind.REGISTRATION, "web")
-        await seen.sees({})
+        await seen.wait_for_state({})
 
 
 async def test_the_oldest_registration_applies_and_a_pods_annotations_take_precedence(
     plane, operator, resources, pods
 ):
-    await pods.make("a", "10.78.0.1")
-    await pods.make(
+    await pods.create("a", "10.78.0.1")
+    await pods.create(
         "b",
         "10.78.0.2",
         **{"rollbook.io/register": "true", "rollbook.io/service": f"{resources.service}-own"},
     )
-    await pods.make("c", "10.78.0.3", **{"rollbook.io/register": "false"})
-    await resources.make(ResourceKind.REGISTRATION, "a-older", **WEB)
+    await pods.create("c", "10.78.0.3", **{"rollbook.io/register": "false"})
+    await resources.create(ResourceKind.REGISTRATION, "a-older", **WEB)
     status = await resources.until(
         ResourceKind.REGISTRATION, "a-older", Ready="Registered", Conflicted="AnnotatedPods"
     )
     assert status["pods"] == 1
-    await resources.make(ResourceKind.REGISTRATION, "b-newer", **WEB, cluster="newer")
+    await resources.create(ResourceKind.REGISTRATION, "b-newer", **WEB, cluster="newer")
     status = await resources.until(
         ResourceKind.REGISTRATION, "b-newer", Ready="NoPods", Conflicted="OlderRegistration"
     )
@@ -510,15 +508,17 @@ async def test_the_oldest_registration_applies_and_a_pods_annotations_take_prece
     older = f"the older ServiceRegistration {resources.namespace}/a-older"
     assert f"1 pod already registered by {older}" in message
     async with plane.watch(resources.service) as seen:
-        await seen.sees({"10.78.0.1:8080": True})
+        await seen.wait_for_state({"10.78.0.1:8080": True})
         await resources.delete(ResourceKind.REGISTRATION, "a-older")
-        await until(lambda: {i.cluster for i in seen.instances} == {"newer"}, "the next one has it")
+        await until(
+            lambda: {i.cluster for i in seen.instances} == {"newer"}, "the newer registration applies"
+        )
     await resources.until(ResourceKind.REGISTRATION, "b-newer", Ready="Registered")
 
 
-async def test_an_invalid_pod_is_reported_with_its_field(operator, resources, pods):
-    await pods.make("a", "10.78.0.1")
-    await resources.make(ResourceKind.REGISTRATION, "web", ports=[{"port": "grpc"}], **WEB)
+async def test_status_names_the_field_that_prevents_pod_registration(operator, resources, pods):
+    await pods.create("a", "10.78.0.1")
+    await resources.create(ResourceKind.REGISTRATION, "web", ports=[{"port": "grpc"}], **WEB)
     status = await resources.until(ResourceKind.REGISTRATION, "web", Ready="PodsUnfit")
     message = status["conditions"][0]["message"]
     assert message.startswith(
@@ -531,23 +531,21 @@ async def test_an_invalid_pod_is_reported_with_its_field(operator, resources, po
 # --- operator restarts ---
 
 
-async def test_resources_deleted_during_an_operator_outage_lose_their_effect_and_others_keep_it(
-    plane, shared_operator, resources, pods
-):
-    await pods.make("a", "10.78.0.1")
+async def test_restarted_operator_cleans_up_only_deleted_resources(plane, shared_operator, resources, pods):
+    await pods.create("a", "10.78.0.1")
     lasting = {"ip": "10.0.0.1", "port": 1, "check": {"type": "none"}}
-    await shared_operator.rest()
+    await shared_operator.stop()
     async with shared_operator.start() as operator:
-        await operator.reconciled()
-        await resources.make(ResourceKind.EXTERNAL, "stays", **lasting)
-        await resources.make(ResourceKind.EXTERNAL, "goes", **{**lasting, "port": 2})
-        await resources.make(ResourceKind.POLICY, "goes", protectThreshold=0.1)
-        await resources.make(ResourceKind.REGISTRATION, "stays", **WEB)
+        await operator.wait_until_reconciled()
+        await resources.create(ResourceKind.EXTERNAL, "stays", **lasting)
+        await resources.create(ResourceKind.EXTERNAL, "goes", **{**lasting, "port": 2})
+        await resources.create(ResourceKind.POLICY, "goes", protectThreshold=0.1)
+        await resources.create(ResourceKind.REGISTRATION, "stays", **WEB)
         await resources.until(ResourceKind.EXTERNAL, "stays", Ready="True", Healthy="True")
         await resources.until(ResourceKind.EXTERNAL, "goes", Ready="True")
         await resources.until(ResourceKind.POLICY, "goes", Ready="True")
         await resources.until(ResourceKind.REGISTRATION, "stays", Ready="Registered")
-    # Resources have no finalizers, so one is deleted at once even without an operator.
+    # The resources have no finalizers, so deletion completes immediately even without an operator.
     for kind in (ResourceKind.EXTERNAL, ResourceKind.POLICY):
         await resources.delete(kind, "goes")
         with pytest.raises(KubeError, match="404"):
@@ -557,18 +555,18 @@ async def test_resources_deleted_during_an_operator_outage_lose_their_effect_and
         for kind in (ResourceKind.EXTERNAL, ResourceKind.REGISTRATION)
     }
     async with plane.watch(resources.service) as seen, shared_operator.start() as operator:
-        await seen.sees({"10.0.0.1:1": True, "10.0.0.1:2": True, "10.78.0.1:8080": True})
-        await operator.reconciled()
+        await seen.wait_for_state({"10.0.0.1:1": True, "10.0.0.1:2": True, "10.78.0.1:8080": True})
+        await operator.wait_until_reconciled()
         await wait_for_records(plane, "/definitions", resources.service, 1)
         await wait_for_records(plane, "/settings", resources.service, 0)
-        await seen.sees({"10.0.0.1:1": True, "10.78.0.1:8080": True})
-        assert all(state.get("10.78.0.1:8080") for _, state in seen.states), "its pods saw nothing of it"
+        await seen.wait_for_state({"10.0.0.1:1": True, "10.78.0.1:8080": True})
+        assert all(state.get("10.78.0.1:8080") for _, state in seen.states), "the pod must stay healthy"
         for kind, resource in before.items():
-            assert await resources.get(kind, "stays") == resource, "there was nothing new to write"
+            assert await resources.get(kind, "stays") == resource, "the resource must not change"
 
 
-async def test_resources_get_no_extra_metadata(operator, resources):
-    await resources.make(ResourceKind.EXTERNAL, "db", ip="10.0.0.1", port=1)
+async def test_operator_writes_only_the_status_of_resources(operator, resources):
+    await resources.create(ResourceKind.EXTERNAL, "db", ip="10.0.0.1", port=1)
     await resources.until(ResourceKind.EXTERNAL, "db", Ready="True")
     metadata = (await resources.get(ResourceKind.EXTERNAL, "db"))["metadata"]
     assert not metadata.keys() & {"annotations", "finalizers", "labels"}
@@ -578,11 +576,11 @@ async def test_resources_get_no_extra_metadata(operator, resources):
 
 async def test_resources_report_a_registry_outage(plane, operator, resources):
     lasting = {"port": 1, "check": {"type": "none"}}
-    await resources.make(ResourceKind.EXTERNAL, "known", ip="10.0.0.1", **lasting)
+    await resources.create(ResourceKind.EXTERNAL, "known", ip="10.0.0.1", **lasting)
     await resources.until(ResourceKind.EXTERNAL, "known", Ready="True")
     plane.registry.stop()
     try:
-        await resources.make(ResourceKind.EXTERNAL, "new", ip="10.0.0.2", **lasting)
+        await resources.create(ResourceKind.EXTERNAL, "new", ip="10.0.0.2", **lasting)
         for name in ("known", "new"):
             await resources.until(ResourceKind.EXTERNAL, name, Ready="RegistryUnavailable")
     finally:
@@ -592,12 +590,12 @@ async def test_resources_report_a_registry_outage(plane, operator, resources):
 
 
 async def test_one_kubectl_command_shows_all_resources(operator, resources, kubectl, pods):
-    await pods.make("a", "10.78.0.1")
-    await resources.make(ResourceKind.EXTERNAL, "db", ip="fd00::7", port=5432, check={"type": "none"})
-    await resources.make(
+    await pods.create("a", "10.78.0.1")
+    await resources.create(ResourceKind.EXTERNAL, "db", ip="fd00::7", port=5432, check={"type": "none"})
+    await resources.create(
         ResourceKind.POLICY, "orders", protectThreshold=0.3, balancing={"strategy": "random"}
     )
-    await resources.make(ResourceKind.REGISTRATION, "web", **WEB)
+    await resources.create(ResourceKind.REGISTRATION, "web", **WEB)
     for kind, name in (
         (ResourceKind.EXTERNAL, "db"),
         (ResourceKind.POLICY, "orders"),

@@ -1,4 +1,4 @@
-"""Custom resources with an installed release: from a manifest to a sidecar's list."""
+"""End-to-end test that custom resources become visible to sidecars in an installed release."""
 
 from __future__ import annotations
 
@@ -17,10 +17,9 @@ def resource(kind, name, **spec):
 
 
 def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
-    # An ordinary annotated pod serves as the external instance, so that the registry can check something
-    # real.
+    # An ordinary pod stands in for the external instance, so that the health check has a real target.
     stage.orders("orders", replicas=1)
-    stage.rolled_out("orders")
+    stage.wait_for_rollout("orders")
     (ip,) = stage.ips("orders")
     # This pod has no Rollbook annotations.
     spec = stage.pods("orders")[0]["spec"]["containers"]
@@ -47,9 +46,9 @@ def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
     kubectl("-n", stage.namespace, "wait", "--for=condition=Healthy", "extinst/db", "--timeout=30s")
 
     def listed(service):
-        return stage.ask("caller", f"http://localhost:8849/services/{service}")[1]
+        return stage.request("caller", f"http://localhost:8849/services/{service}")[1]
 
-    stage.until_listed("caller", lambda seen: seen == {ip: True}, "the external instance", 30)
+    stage.wait_for_instances("caller", lambda seen: seen == {ip: True}, "the external instance", 30)
     assert listed("db")["protect_threshold"] == 0.5
     wait_until(
         lambda: [i["healthy"] for i in listed("plain")["instances"]] == [True],
@@ -57,7 +56,7 @@ def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
         seconds=60,
     )
     kubectl("-n", stage.namespace, "delete", "svcreg,extinst,svcpol", "--all", "--timeout=20s")
-    stage.until_listed("caller", lambda seen: seen == {}, "nothing", 30)
+    stage.wait_for_instances("caller", lambda seen: seen == {}, "nothing", 30)
     log = kubectl("-n", RELEASE_NAMESPACE, "logs", "deployment/rollbook-operator")
     refused = [line for line in log.splitlines() if "forbidden" in json.dumps(line).lower()]
-    assert refused == [], "the chart gives the operator the rights that it needs"
+    assert refused == [], "the chart is missing permissions that the operator needs"

@@ -55,7 +55,7 @@ def records(release, *arguments, given=None):
     return release(*command, *arguments, input=given)
 
 
-def test_configurations_survive_a_rollback_the_way_back_and_a_second_move(
+def test_configurations_survive_rollbacks_and_moves_between_sqlite_and_etcd(
     cluster, release, kubectl, helm, namespace
 ):
     def assert_contents(**expected):
@@ -88,7 +88,7 @@ def test_configurations_survive_a_rollback_the_way_back_and_a_second_move(
         release("rollout", "status", REGISTRY, "--timeout=120s")
         assert_contents(orders="v: 2\n", first=404, second="v: 1\n")
 
-        # The way back also works directly from the failed rollback.
+        # Moving back to SQLite also works directly after a failed rollback.
         roll_back(helm, 1)
         wait_for_refusal(release)
         upgrade(helm, *VALUES, *ETCD, "--set", "store.etcd.moveBack=true")

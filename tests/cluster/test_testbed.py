@@ -1,4 +1,4 @@
-"""The test cluster itself: that it works, and that what its README claims holds."""
+"""Tests for the test cluster itself, including the guarantees in its README."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ FOREIGN_PLACES = (
     "/var/log/pods",
 )
 BEGUN = time.time()
-# Read before the cluster starts, because other programs have namespaces and interfaces too.
+# Record existing network namespaces and interfaces before the cluster starts, so they can be ignored.
 NAMESPACES = Path("/run/netns")
 FOREIGN = {entry.name for entry in NAMESPACES.iterdir()} if NAMESPACES.exists() else set()
 FOREIGN |= {name for _, name in socket.if_nameindex()} - {BRIDGE}  # A kept cluster already has its bridge.
@@ -73,7 +73,7 @@ RESTRICTED = {
 @pytest.fixture
 def testbed(cluster):
     if not isinstance(cluster, Testbed):
-        pytest.skip(f"about the testbed; this run is on {cluster.name}")
+        pytest.skip(f"requires the testbed, but the cluster is {cluster.name}")
     yield cluster
     cluster.up("node")
 
@@ -134,7 +134,7 @@ def names(directory: str) -> set[str]:
 
 
 def footprint() -> dict[str, set[str]]:
-    """Return what a cluster could leave on the machine, found without the testbed's functions."""
+    """Snapshot the host state that a cluster can change, independently of the testbed's own checks."""
     lines = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
     tables = {line for line in lines.splitlines() if line.startswith("table")}
     chains = {line.strip() for line in lines.splitlines() if "chain" in line and "CNI" in line}
@@ -184,7 +184,7 @@ def pids(testbed: Testbed) -> dict[str, int]:
 def test_a_pod_with_a_native_sidecar_runs_resolves_names_and_is_reachable(
     cluster, kubectl, namespace, probe_image
 ):
-    # not the pod's name, which is in its own /etc/hosts
+    # Give the Service a different name, because the pod's name would resolve through /etc/hosts.
     kubectl.apply(pod("server", probe_image), service("front", "server"), namespace=namespace)
     ready(kubectl, namespace, "server")
 
@@ -224,14 +224,14 @@ def test_a_container_can_be_stopped_from_the_node(cluster, kubectl, namespace, p
     cluster.host_signal(pid, signal.SIGSTOP)
     until(lambda: state() == "T", 5, "the process is stopped")
     cluster.host_signal(pid, signal.SIGCONT)
-    until(lambda: state() == "S", 5, "the process goes on")
+    until(lambda: state() == "S", 5, "the process resumes")
     with pytest.raises(ClusterError, match="no container nonsense; it has sidecar, app"):
         cluster.node_pid("server", "nonsense", namespace)
     with pytest.raises(ClusterError, match="no pod nobody"):
         cluster.node_pid("nobody", "app", namespace)
 
 
-def test_collected_logs_include_those_before_a_crash(cluster, kubectl, namespace, probe_image, tmp_path):
+def test_collected_logs_include_crashed_containers(cluster, kubectl, namespace, probe_image, tmp_path):
     manifest = pod("crash", probe_image)
     manifest["spec"]["containers"][0] |= {
         "command": [
@@ -254,7 +254,7 @@ def test_collected_logs_include_those_before_a_crash(cluster, kubectl, namespace
     assert "crash" in (tmp_path / "events.txt").read_text()
 
 
-def test_kubectl_errors_have_their_reason(kubectl, namespace):
+def test_kubectl_errors_include_the_server_message(kubectl, namespace):
     with pytest.raises(ClusterError, match='pods "nobody" not found'):
         kubectl("get", "pod", "nobody", namespace=namespace)
 
@@ -273,7 +273,7 @@ async def test_simulated_nodes_run_pods(kwok, kubectl, namespace):
 # Guarantees of the testbed.
 
 
-def test_a_second_up_changes_nothing(testbed):
+def test_up_is_idempotent(testbed):
     before = pids(testbed)
     assert set(before) >= {*CONTROL_DAEMONS, *NODE_DAEMONS} - {"kwok"}
     testbed.up("node")
@@ -310,9 +310,7 @@ def test_a_hanging_daemon_is_replaced(testbed):
     assert after == before
 
 
-def test_a_cluster_whose_processes_were_all_killed_recovers_with_its_pods(
-    testbed, kubectl, namespace, probe_image
-):
+def test_cluster_and_pods_recover_after_all_daemons_are_killed(testbed, kubectl, namespace, probe_image):
     kubectl.apply(pod("survivor", probe_image), namespace=namespace)
     ready(kubectl, namespace, "survivor")
     for pid in pids(testbed).values():
@@ -349,7 +347,7 @@ def test_down_leaves_nothing_on_the_machine_and_up_restores_the_pods(
     assert during["files"]
     assert after["files"] == set()
     assert own_testbed.leftovers() == []
-    own_testbed.down()  # a second time has no effect
+    own_testbed.down()  # Stopping is idempotent.
 
     own_testbed.up("node")
     ready(kubectl, namespace, "survivor")
@@ -369,7 +367,7 @@ def test_a_wiped_cluster_has_no_objects(own_testbed, kubectl):
     assert "memory" not in kubectl("get", "configmaps", "--output", "name", namespace="default")
 
 
-def test_a_reused_process_id_is_not_signalled(own_testbed):
+def test_reused_process_id_is_not_signaled(own_testbed):
     before = pids(own_testbed)
     record = own_testbed.supervisor.records / "kube-scheduler"
     _, *rest = record.read_text().split()
@@ -415,12 +413,12 @@ def test_another_kube_proxy_is_not_touched(own_testbed):
         subprocess.run(["nft", "delete", "table", "ip", "kube-proxy"], check=True)
 
 
-def test_only_processes_of_containers_can_be_signalled(testbed):
+def test_only_container_processes_can_be_signaled(testbed):
     with pytest.raises(ClusterError, match="not in one of the test cluster's containers"):
         testbed.host_signal(os.getpid(), signal.SIGSTOP)
 
 
-def test_pods_can_reach_the_nodes_address(testbed):
+def test_cgroup_exists_and_bridge_has_the_node_address(testbed):
     assert machine.cgroup_trees(testbed.cgroup)
     assert testbed.node_exec("ip", "-brief", "address", "show", BRIDGE).split()[2] == f"{NODE_ADDRESS}/24"
 
@@ -432,7 +430,8 @@ def test_an_image_is_rebuilt_quickly_after_a_source_change(testbed, tmp_path):
     (tmp_path / "serve.py").write_text(SERVE + f"# {time.time()}\n")
     begun = time.monotonic()
     testbed.build_images(tmp_path, {IMAGE: "probe"})
-    assert time.monotonic() - begun < 60  # 5 to 10 s; installing the dependencies again takes minutes
+    # This normally takes 5 to 10 seconds, whereas reinstalling dependencies takes minutes.
+    assert time.monotonic() - begun < 60
 
 
 def test_files_mounted_into_a_build_are_not_in_the_image(testbed, tmp_path, monkeypatch):

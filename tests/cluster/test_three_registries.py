@@ -1,4 +1,4 @@
-"""Scales one registry to three on Kubernetes. Upgrades, drains and a lost volume lose no data."""
+"""Tests that three registry replicas keep their data through scaling, upgrades, drains, and volume loss."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
 
 HA = (
     *("--values", str(CHART / "values-ha.yaml")),
-    # Three members on one busy disk, whose data need not survive the machine.
+    # All three etcd members share one busy disk, so disable fsync and relax the timeouts.
     *(
         "--set-json",
         'etcd.settings={"unsafe-no-fsync":true,"heartbeat-interval":200,"election-timeout":2000}',
@@ -44,7 +44,7 @@ def single_registry(rollbook, cluster, kubectl, helm):
 
 @pytest.fixture
 def three_registries(single_registry, kubectl, helm):
-    """Three registries, independent of earlier installations."""
+    """Scale the release to three replicas unless an earlier test already has."""
     if kubectl.json("get", REGISTRY, namespace=RELEASE_NAMESPACE)["spec"]["replicas"] == 1:
         upgrade(helm, *HA, "--set", "registry.replicas=1")
         upgrade(helm, *HA)
@@ -52,11 +52,11 @@ def three_registries(single_registry, kubectl, helm):
 
 @pytest.fixture
 def address(rollbook, kubectl):
-    """The address of the Service, which the node also reaches."""
+    """The registry Service's cluster IP, which is reachable from the node."""
     return kubectl.json("get", "service", "rollbook", namespace=RELEASE_NAMESPACE)["spec"]["clusterIP"]
 
 
-def within(kubectl, *command, ordinal=0, given=None):
+def exec_in_registry(kubectl, *command, ordinal=0, given=None):
     """Run a program in a registry's pod, as an administrator does."""
     pod = f"rollbook-registry-{ordinal}"
     return kubectl(
@@ -72,7 +72,7 @@ def register_persistent_instance(address, service, ip):
         assert answer.read() == b"ok"
 
 
-def listed_at(kubectl, ordinal, service):
+def ips_on_replica(kubectl, ordinal, service):
     pod = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-{ordinal}:8848"
     return [
         i["ip"] for i in json.loads(kubectl("get", "--raw", f"{pod}/proxy/services/{service}"))["instances"]
@@ -84,7 +84,7 @@ def secret(kubectl):
 
 
 def assert_none_missing(stage, caller, ips):
-    """Check that a caller's sidecar has always shown all instances as healthy since all were registered."""
+    """Assert that, once all instances were healthy, the caller never saw any other state."""
     lines = stage.lines(caller)
     assert [line for line in lines if "error" in line or "status" in line] == []
     states = [line["instances"] for line in lines if "instances" in line]
@@ -97,19 +97,19 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
 ):
     stage.orders("orders", replicas=3)
     stage.caller("caller", "orders")
-    stage.rolled_out("orders")
-    stage.until_listed("caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 60)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 60)
     ips = stage.ips("orders")
     register_persistent_instance(address, "printers", "127.9.8.7")
 
     with pytest.raises(CommandError, match=r"the same values plus --set registry\.replicas=1"):
         upgrade(helm, *HA)
-    records = within(kubectl, "rollbook-records", "export")
+    records = exec_in_registry(kubectl, "rollbook-records", "export")
     upgrade(helm, *HA, "--set", "registry.replicas=1")
-    within(kubectl, "rollbook-records", "import", given=records)
+    exec_in_registry(kubectl, "rollbook-records", "import", given=records)
     # Right after its restart, the single registry lists only the clients that have reconnected so far.
     whole = frozenset((f"{ip}:8080", True) for ip in ips)
-    wait_until(lambda: Lookups(address, "orders").look() == whole, what="all are back", seconds=60)
+    wait_until(lambda: Lookups(address, "orders").fetch() == whole, what="all clients reconnect", seconds=60)
     with Lookups(address, "orders") as plain, Lookups(address, "printers") as persistent:
         upgrade(helm, *HA)
     for lookups in (plain, persistent):
@@ -117,10 +117,10 @@ def test_scaling_from_one_registry_to_three_keeps_durable_records(
         assert lookups.done > 100
     assert plain.lists == [whole], plain.states
     assert {tuple(dict(found)) for found in persistent.lists} == {("127.9.8.7:80",)}, persistent.states
-    assert [listed_at(kubectl, n, "printers") for n in range(3)] == [["127.9.8.7"]] * 3
+    assert [ips_on_replica(kubectl, n, "printers") for n in range(3)] == [["127.9.8.7"]] * 3
     assert_none_missing(stage, "caller", ips)
 
-    shown = within(kubectl, "rollbook", "cluster")
+    shown = exec_in_registry(kubectl, "rollbook", "cluster")
     assert len(re.findall(r"^\d +ready ", shown, re.MULTILINE)) == 3
     assert "The replicas' instance lists are in sync." in shown
 
@@ -131,9 +131,9 @@ async def test_upgrading_the_image_under_load_loses_no_instance(
     await asyncio.to_thread(cluster.build_images, CHART.parents[1], {"rollbook/registry:next": "registry"})
     await asyncio.to_thread(stage.orders, "orders", replicas=3)
     await asyncio.to_thread(stage.caller, "caller", "orders")
-    await asyncio.to_thread(stage.rolled_out, "orders")
+    await asyncio.to_thread(stage.wait_for_rollout, "orders")
     await asyncio.to_thread(
-        stage.until_listed, "caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 60
+        stage.wait_for_instances, "caller", lambda seen: sum(seen.values()) == 3, "three healthy orders", 60
     )
     ips, shared = stage.ips("orders"), secret(kubectl)
     before = {p["metadata"]["uid"] for p in registries(kubectl)}
@@ -165,7 +165,7 @@ async def test_upgrading_the_image_under_load_loses_no_instance(
     assert orders.lists == [frozenset((f"{ip}:8080", True) for ip in ips)], orders.states
     assert len(carts.lists) == 1, carts.states
     assert_none_missing(stage, "caller", ips)
-    assert secret(kubectl) == shared, "it is made once"
+    assert secret(kubectl) == shared, "the upgrade must not regenerate the peer secret"
 
 
 def registries(kubectl):
@@ -173,20 +173,20 @@ def registries(kubectl):
     return kubectl.json("get", "pods", "-l", selector, namespace=RELEASE_NAMESPACE)["items"]
 
 
-def test_etcd_runs_at_the_version_that_the_chart_names(three_registries, kubectl):
+def test_etcd_version_matches_the_chart(three_registries, kubectl):
     shown = kubectl(
         "exec", "rollbook-etcd-0", "--", "/usr/local/bin/etcd", "--version", namespace=RELEASE_NAMESPACE
     )
     assert f"etcd Version: {etcd.image().rpartition(':v')[2]}\n" in shown
 
 
-def test_a_new_replica_copies_thousands_of_records_from_etcd_to_its_data_directory(three_registries, kubectl):
+def test_new_replica_copies_thousands_of_records_from_etcd(three_registries, kubectl):
     """SQLite needs temporary storage for such a transaction, and the root file system is read-only."""
     titles = {f"namespace/team-{number}": f"Team {number} " * 10 for number in range(3000)}
     records = "".join(
         json.dumps({"key": key, "value": {"title": title}}) + "\n" for key, title in titles.items()
     )
-    within(kubectl, "rollbook-records", "import", given=records)
+    exec_in_registry(kubectl, "rollbook-records", "import", given=records)
     kubectl("delete", "pod/rollbook-registry-2", namespace=RELEASE_NAMESPACE)
     kubectl("rollout", "status", REGISTRY, "--timeout=120s", namespace=RELEASE_NAMESPACE)
     # The registry holds an exclusive lock on the copy, so read the file without locking it.
@@ -198,7 +198,7 @@ def test_a_new_replica_copies_thousands_of_records_from_etcd_to_its_data_directo
 
     def copied():
         with contextlib.suppress(CommandError):  # A checkpoint may be in progress.
-            return int(within(kubectl, "python", "-c", count, ordinal=2)) == len(titles)
+            return int(exec_in_registry(kubectl, "python", "-c", count, ordinal=2)) == len(titles)
 
     wait_until(copied, what="the copy contains all records", seconds=60, every=1)
     log = kubectl("logs", "rollbook-registry-2", "-c", "registry", namespace=RELEASE_NAMESPACE)
@@ -229,7 +229,7 @@ def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_reg
     kubectl("rollout", "status", "statefulset/rollbook-etcd", "--timeout=120s", namespace=RELEASE_NAMESPACE)
     log = kubectl("logs", "rollbook-etcd-1", "-c", "member", namespace=RELEASE_NAMESPACE)
     assert '"replaced"' in log
-    assert "scanners" in within(kubectl, "rollbook-records", "export", ordinal=2)
+    assert "scanners" in exec_in_registry(kubectl, "rollbook-records", "export", ordinal=2)
 
 
 @pytest.mark.parametrize(
@@ -240,12 +240,12 @@ def test_an_etcd_member_with_a_lost_volume_is_replaced_by_two_commands(three_reg
         ("etcd.enabled=false,store.required=false", r"Export them first"),
     ],
 )
-def test_upgrades_that_would_lose_data_are_refused(three_registries, helm, values, message):
+def test_upgrades_that_would_lose_data_are_rejected(three_registries, helm, values, message):
     with pytest.raises(CommandError, match=re.compile(message, re.DOTALL)):
         upgrade(helm, *HA, "--set", values)
 
 
-def test_applying_the_manifests_again_changes_no_secret(three_registries, helm, kubectl):
+def test_reapplying_manifests_preserves_the_peer_secret(three_registries, helm, kubectl):
     before = secret(kubectl)
     manifests = helm(
         *("template", "rollbook", str(CHART), *HA, "--kube-version", "1.30.0"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scenes.release import RELEASE_NAMESPACE, left_behind, uninstall
+from scenes.release import RELEASE_NAMESPACE, leftover_objects, uninstall
 from scenes.stage import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -14,7 +14,7 @@ def test_uninstalling_leaves_only_the_custom_resource_definitions(rollbook, helm
     uninstall(helm)
 
     def nothing_left():
-        left = left_behind(kubectl, name="rollbook", namespace=RELEASE_NAMESPACE)
+        left = leftover_objects(kubectl, name="rollbook", namespace=RELEASE_NAMESPACE)
         print("still there:", left)
         return not left
 

@@ -1,4 +1,4 @@
-"""Upgrades the previous release, running its own programs and holding data, while applications use it."""
+"""Tests an upgrade from the previous release's chart and images, with stored data and live traffic."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from clusters import Helm
 from clusters.session import images_of_the_project
-from scenes.callers import answered, called, failed
+from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
 from scenes.release import PREVIOUS_RELEASE, RELEASE_NAMESPACE, check_out_previous_release, upgrade
 from scenes.stage import Stage, wait_until
@@ -75,9 +75,7 @@ def image_tags(pods, prefix="rollbook"):
     }
 
 
-def test_an_upgrade_from_the_previous_release_keeps_all_data_and_fails_no_request(
-    registry, helm, kubectl, namespace
-):
+def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm, kubectl, namespace):
     def release_tags():
         return image_tags(kubectl.json("get", "pods", namespace=RELEASE_NAMESPACE)["items"], prefix="")
 
@@ -92,15 +90,15 @@ def test_an_upgrade_from_the_previous_release_keeps_all_data_and_fails_no_reques
     stage.orders("orders", replicas=2, script="shop.py")
     stage.caller("watcher", "orders")
     stage.pod("reader", "orders.py", {"rollbook.io/configs": "orders.yaml,large.yaml"})
-    stage.rolled_out("orders")
-    stage.until_listed("watcher", lambda seen: sum(seen.values()) == 2, "two healthy instances", 60)
-    callers = called(stage)
+    stage.wait_for_rollout("orders")
+    stage.wait_for_instances("watcher", lambda seen: sum(seen.values()) == 2, "two healthy instances", 60)
+    callers = start_traffic(stage)
     assert release_tags() == image_tags(stage.pods("orders")) == {PREVIOUS_RELEASE}
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
     responses = {path: registry.call("GET", path) for path in STORED}
     roles = json.loads(registry.call("GET", "/roles"))["roles"]
     records = registry.records("export")
-    requests_before = {caller: answered(stage, caller) for caller in callers}
+    requests_before = {caller: count_successes(stage, caller) for caller in callers}
 
     upgrade(helm, *VALUES)
     registry.wait_until_ready()
@@ -108,7 +106,7 @@ def test_an_upgrade_from_the_previous_release_keeps_all_data_and_fails_no_reques
     assert release_tags() == {"dev"}
     assert registry.records("export").splitlines()[1:] == records.splitlines()[1:]
     assert {path: registry.call("GET", path) for path in STORED} == responses
-    # This response also says whether service permissions are enforced, which the previous release did not.
+    # Compare only the roles, because the new response also reports whether service permissions are enforced.
     assert json.loads(registry.call("GET", "/roles"))["roles"] == roles
     assert as_alice("GET", "orders.yaml") == (200, responses[ORDERS])
     assert as_alice("GET", "large.yaml")[0] == 403
@@ -134,9 +132,9 @@ def test_an_upgrade_from_the_previous_release_keeps_all_data_and_fails_no_reques
 
     wait_until(old_pods_are_gone, what="the previous release's webhook has stopped", seconds=120)
     kubectl("rollout", "restart", "deployment/orders", namespace=namespace)
-    stage.rolled_out("orders")
+    stage.wait_for_rollout("orders")
     assert image_tags(stage.pods("orders")) == {"dev"}
     current = dict.fromkeys(stage.ips("orders"), True)
-    stage.until_listed("watcher", lambda seen: seen == current, "only the new pods", 60)
-    assert failed(stage, callers) == []
-    assert all(answered(stage, caller) > before + 100 for caller, before in requests_before.items())
+    stage.wait_for_instances("watcher", lambda seen: seen == current, "only the new pods", 60)
+    assert failed_requests(stage, callers) == []
+    assert all(count_successes(stage, caller) > before + 100 for caller, before in requests_before.items())

@@ -21,7 +21,7 @@ from sdks.grpc_clients import PYTHON_SOURCES
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
 REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
-PATIENCE = 300
+TIMEOUT = 300
 GRPC_PORT = 9090
 
 
@@ -116,7 +116,7 @@ def caller(service, files, commands):
         pytest.param(["grpcio", "grpc-go", "grpc-java"], 3, id="all", marks=pytest.mark.thorough),
     ],
 )
-def test_rolling_updates_fail_no_grpc_call(files, stage, kubectl, namespace, libraries, updates):
+def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namespace, libraries, updates):
     service = "grpc-orders"
     commands = {library: install_client(library, files) for library in libraries}
 
@@ -133,22 +133,22 @@ def test_rolling_updates_fail_no_grpc_call(files, stage, kubectl, namespace, lib
             wait_until(
                 lambda library=library: set(results(library)[-20:]) == expected,
                 what=f"{library} calls the current pods",
-                seconds=PATIENCE,
+                seconds=TIMEOUT,
                 every=0.5,
             )
 
     stage.apply(servers(service, files))
-    stage.rolled_out(service, PATIENCE)
-    wait_until(is_registered, what="a server is registered and healthy", seconds=PATIENCE)
+    stage.wait_for_rollout(service, TIMEOUT)
+    wait_until(is_registered, what="a server is registered and healthy", seconds=TIMEOUT)
     stage.apply(caller(service, files, commands))
-    kubectl("wait", "--for=condition=Ready", "pod/caller", f"--timeout={PATIENCE}s", namespace=namespace)
+    kubectl("wait", "--for=condition=Ready", "pod/caller", f"--timeout={TIMEOUT}s", namespace=namespace)
     wait_until_only_current_pods_are_called()
 
     for _ in range(updates):
         old = [f"pod/{pod['metadata']['name']}" for pod in stage.pods(service)]
         kubectl("rollout", "restart", f"deployment/{service}", namespace=namespace)
-        stage.rolled_out(service, PATIENCE)
-        kubectl("wait", "--for=delete", *old, f"--timeout={PATIENCE}s", namespace=namespace)
+        stage.wait_for_rollout(service, TIMEOUT)
+        kubectl("wait", "--for=delete", *old, f"--timeout={TIMEOUT}s", namespace=namespace)
         wait_until_only_current_pods_are_called()
 
     for library in libraries:

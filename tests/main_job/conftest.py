@@ -1,4 +1,4 @@
-"""An emulated API server and an application for the parts, which run as processes."""
+"""Fixtures that provide a fake API server and a sample application for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def world(tmp_path):
         kube.url = str(server.make_url("")).rstrip("/")
         http = await stack.enter_async_context(aiohttp.ClientSession())
         yield World(tmp_path, stack, kube, http)
-        # The parts end before the API server, which does not wait for open watches.
+        # Close open watches so that they do not delay the API server's shutdown.
         kube.end_watches()
 
 
@@ -34,7 +34,7 @@ def application():
 
 
 @pytest.fixture(autouse=True)
-def _this_machine_alone(monkeypatch):
+def _loopback_only(monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", loopback.connect)
     for name, value in loopback.environment().items():
         monkeypatch.setenv(name, value)

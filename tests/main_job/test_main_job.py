@@ -1,4 +1,4 @@
-"""The main job with all parts as processes that communicate only over the network."""
+"""End-to-end tests of the core workflows, with each component running in its own process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sdks import Registry, Replicas, Sdk, entry
 ROOT = Path(__file__).parents[2]
 
 
-async def test_an_annotated_pod_is_listed_by_another_pods_sidecar_until_it_terminates(world, application):
+async def test_annotated_pod_is_discoverable_until_it_terminates(world, application):
     registry = await world.registry()
     _, create, caller = await asyncio.gather(
         world.operator(registry), world.webhook(registry), world.sidecar(registry)
@@ -41,10 +41,12 @@ async def test_an_annotated_pod_is_listed_by_another_pods_sidecar_until_it_termi
     pod["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
     world.kube.put(pod)
     await caller.lists("orders", {})
-    assert sidecar.process.returncode is None, "it left the list before any of its processes ended"
+    assert sidecar.process.returncode is None, (
+        "the pod should be deregistered while its sidecar is still running"
+    )
 
 
-async def test_a_silent_instance_becomes_unhealthy_is_removed_and_returns(world, application):
+async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(world, application):
     registry = await world.registry()
     sidecar = await world.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
     caller = await world.sidecar(registry)
@@ -72,7 +74,7 @@ async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(world,
         await caller.lists("stock", {})
 
 
-async def test_killing_one_of_three_replicas_hides_no_instance(world, application, tmp_path):
+async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(world, application, tmp_path):
     async with Replicas(tmp_path, *TIMES, "--nacos-grpc", "false") as replicas:
         addresses = ",".join(replica.address for replica in replicas.all)
         provider = {"SERVICE": "orders", "PORTS": str(application.port), "IP": "127.0.0.1"}
@@ -81,7 +83,7 @@ async def test_killing_one_of_three_replicas_hides_no_instance(world, applicatio
         caller = await world.sidecar_at(f"{second},{addresses}")
         await caller.lists("orders", {application.port: True})
         await replicas.all[0].stop(kill=True)
-        # Longer than the removal timeout.
+        # Observe the instance for longer than the removal timeout.
         seen = [await caller.healthy("orders") for _ in range(80) if not await asyncio.sleep(0.1)]
         assert seen == [{application.port: True}] * len(seen)
         await replicas.see("orders", lambda instances: [i["healthy"] for i in instances] == [True])
@@ -94,7 +96,7 @@ async def test_an_export_of_one_registry_can_be_imported_by_another(tmp_path):
         assert (await first.request("POST", "/services/printers/instances", persistent))[0] == 201
         settings = {"metadata": {"floor": "2"}, "protect_threshold": 0.5}
         assert (await first.request("PUT", "/services/printers/settings", settings))[0] in {200, 204}
-        told = [await first.get(f"/services/printers{path}") for path in ("", "/settings")]
+        original = [await first.get(f"/services/printers{path}") for path in ("", "/settings")]
         exported = subprocess.run(
             [*records, "export", "--data-dir", str(first.directory / "book")], capture_output=True, check=True
         ).stdout
@@ -102,8 +104,8 @@ async def test_an_export_of_one_registry_can_be_imported_by_another(tmp_path):
     Path(into).mkdir(parents=True)
     subprocess.run([*records, "import", "--data-dir", into], input=exported, check=True)
     async with RegistryProcess(tmp_path / "second") as second:
-        again = [await second.get(f"/services/printers{path}") for path in ("", "/settings")]
-    for (status, one), (_, other) in zip(told, again, strict=True):
+        restored = [await second.get(f"/services/printers{path}") for path in ("", "/settings")]
+    for (status, one), (_, other) in zip(original, restored, strict=True):
         assert status == 200
         assert without_revision(one) == without_revision(other)
 
@@ -117,7 +119,7 @@ def without_revision(body):
 
 
 def descendants(pid):
-    """Return the names of a process' descendants."""
+    """Return the PIDs of a process's descendants."""
     found = {
         int(p)
         for task in Path(f"/proc/{pid}/task").iterdir()
@@ -133,7 +135,7 @@ runpy.run_module("demo", run_name="__main__")
 """
 
 
-async def test_closing_the_terminal_ends_all_processes_of_the_demo():
+async def test_closing_the_terminal_stops_all_demo_processes():
     controller, terminal = pty.openpty()
     demo = subprocess.Popen(
         [sys.executable, "-c", IN_A_TERMINAL],
@@ -141,7 +143,7 @@ async def test_closing_the_terminal_ends_all_processes_of_the_demo():
     )  # fmt: skip
     os.close(terminal)
     shown = b""
-    while b" hangs: " not in shown:  # two of its processes are stopped
+    while b" hangs: " not in shown:  # Wait until the demo has suspended two of its processes.
         shown += await asyncio.to_thread(os.read, controller, 65536)
     started = descendants(demo.pid)
     assert len(started) == 6
@@ -150,7 +152,7 @@ async def test_closing_the_terminal_ends_all_processes_of_the_demo():
     assert [pid for pid in started if Path(f"/proc/{pid}").exists()] == []
 
 
-async def test_a_config_map_becomes_a_file_and_follows_it(world, tmp_path):
+async def test_config_map_is_synced_to_a_file(world, tmp_path):
     registry = await world.registry()
     await world.operator(registry, "--configs=true", f"--registry-http-port={registry.http_port}")
     file = tmp_path / "files" / "app.yaml"
@@ -169,6 +171,6 @@ async def test_a_config_map_becomes_a_file_and_follows_it(world, tmp_path):
 
     publish("currency: EUR\n")
     await world.sidecar(registry, CONFIGS="orders.yaml=app.yaml", CONFIGS_DIR=str(file.parent))
-    await until(read, lambda text: text == "currency: EUR\n", "the published text")
+    await until(read, lambda text: text == "currency: EUR\n", "the published content")
     publish("currency: USD\n")
-    await until(read, lambda text: text == "currency: USD\n", "the new text")
+    await until(read, lambda text: text == "currency: USD\n", "the new content")

@@ -1,4 +1,4 @@
-"""A TCP proxy before the API server that a test can interrupt."""
+"""A TCP proxy in front of the API server, used to simulate outages."""
 
 from __future__ import annotations
 
@@ -16,29 +16,25 @@ if TYPE_CHECKING:
 
 
 class ApiServerProxy:
-    """Forwards bytes to the API server until the ``async with`` block ends.
-
-    Args:
-        kubeconfig: of the cluster.
-    """
+    """An async context manager that forwards connections to the API server named in `kubeconfig`."""
 
     def __init__(self, kubeconfig: Path) -> None:
         self._config: dict[str, Any] = yaml.safe_load(kubeconfig.read_text())
         self._cluster = self._config["clusters"][0]["cluster"]
-        self._where = urlsplit(self._cluster["server"])
+        self._upstream = urlsplit(self._cluster["server"])
         self._open: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         # The port stays reserved while the proxy is closed.
         self._port = free_port()
-        self._cuts = 0
+        self._interruptions = 0
 
     async def __aenter__(self) -> Self:
-        await self.mend()
+        await self.resume()
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        await self.cut()
+        await self.interrupt()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -52,32 +48,38 @@ class ApiServerProxy:
         path.write_text(yaml.safe_dump(config))
         return path
 
-    async def cut(self) -> None:
-        """Close all connections and accept none, as when the API server restarts."""
-        self._cuts += 1
+    async def interrupt(self) -> None:
+        """Drop all connections and stop listening, as if the API server were restarting."""
+        self._interruptions += 1
         if self._server is not None:
             self._server.close()
         for writer in list(self._open):
             writer.transport.abort()
 
-    async def mend(self) -> None:
-        """Accept connections again."""
-        accept = functools.partial(self._accept, self._cuts)
+    async def resume(self) -> None:
+        """Start or resume accepting connections."""
+        accept = functools.partial(self._accept, self._interruptions)
         self._server = await asyncio.start_server(accept, "127.0.0.1", self._port)
 
-    async def _accept(self, cuts: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        away, back = await asyncio.open_connection(self._where.hostname, self._where.port)
-        if cuts != self._cuts:  # a connection that was being opened is closed too
+    async def _accept(
+        self, interruptions: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        upstream_reader, upstream_writer = await asyncio.open_connection(
+            self._upstream.hostname, self._upstream.port
+        )
+        if (
+            interruptions != self._interruptions
+        ):  # The outage began while this connection was being established.
             writer.transport.abort()
-            back.transport.abort()
+            upstream_writer.transport.abort()
             return
-        self._open |= {writer, back}
-        for source, target in ((reader, back), (away, writer)):
-            task = asyncio.create_task(self._carry(source, target))
+        self._open |= {writer, upstream_writer}
+        for source, target in ((reader, upstream_writer), (upstream_reader, writer)):
+            task = asyncio.create_task(self._forward(source, target))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _carry(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def _forward(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
             while data := await source.read(1 << 16):
                 target.write(data)

@@ -7,30 +7,32 @@ import time
 from scenes.stage import wait_until
 
 WAYS = ("pick", "proxy")
-PATIENCE = 180
+TIMEOUT = 180
 
 
-def called(stage, *, service="orders", ways=WAYS):
-    """Send continuous requests to a service in each way. Returns the callers' names."""
+def start_traffic(stage, *, service="orders", ways=WAYS):
+    """Start one caller per routing mode, wait until each succeeds, and return the pod names."""
     for way in ways:
         stage.caller(way, service, way=way)
     wait_until(
-        lambda: all(answered(stage, way) for way in ways), what="requests are answered", seconds=PATIENCE
+        lambda: all(count_successes(stage, way) for way in ways), what="requests succeed", seconds=TIMEOUT
     )
     return ways
 
 
-def answered(stage, caller):
+def count_successes(stage, caller):
     return sum(line.get("answered", 0) for line in stage.lines(caller))
 
 
-def failed(stage, callers):
-    """Return the errors of all requests that callers have sent so far."""
+def failed_requests(stage, callers):
+    """Wait for the requests that are in flight, then return all failures so far."""
     now = time.time()
 
     def known():
         lines = [stage.lines(caller) for caller in callers]
-        return all(any(line.get("since", 0) > now for line in of_one) for of_one in lines) and lines
+        return (
+            all(any(line.get("since", 0) > now for line in caller_lines) for caller_lines in lines) and lines
+        )
 
-    lines = wait_until(known, what="everything that was sent has ended", seconds=PATIENCE)
-    return [line for of_one in lines for line in of_one if "failed" in line]
+    lines = wait_until(known, what="in-flight requests complete", seconds=TIMEOUT)
+    return [line for caller_lines in lines for line in caller_lines if "failed" in line]

@@ -1,4 +1,4 @@
-"""Runs in a pod: an application that logs its configurations, which are files, and each notification."""
+"""A pod application that logs changes to its configuration files and each reload notification."""
 
 import json
 import os
@@ -14,15 +14,15 @@ def read_files():
     return {path.name: path.read_text() for path in FILES.iterdir() if not path.name.startswith(".")}
 
 
-def say(event, files):
-    # In one piece, since both threads write.
+def log_json(event, files):
+    # Use a single write so that output from the two threads is not interleaved.
     line = json.dumps({"t": time.time(), "event": event, "files": files}) + "\n"
     os.write(1, line.encode())
 
 
 class Reload(BaseHTTPRequestHandler):
     def do_POST(self):
-        say("notified", read_files())
+        log_json("notified", read_files())
         self.send_response(204)
         self.end_headers()
 
@@ -30,13 +30,13 @@ class Reload(BaseHTTPRequestHandler):
         pass
 
 
-say("start", last := read_files())
+log_json("start", last := read_files())
 threading.Thread(target=HTTPServer(("127.0.0.1", 8080), Reload).serve_forever, daemon=True).start()
 while True:
     time.sleep(0.005)
     try:
         files = read_files()
-    except FileNotFoundError:  # exchanged at this moment
+    except FileNotFoundError:  # The files are being replaced.
         continue
     if files != last:
-        say("change", last := files)
+        log_json("change", last := files)

@@ -1,7 +1,7 @@
-"""A control plane without a kubelet, with a registry and operators as processes.
+"""Runs a registry and operators as local processes against a control plane that has no kubelet.
 
-The test acts as the kubelet. So it can produce every way in which a pod starts and ends, in any order, while
-the operator sees a real API server.
+The test plays the role of the kubelet, so it can drive pods through any sequence of states while the operator
+talks to a real API server.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
 
-LEASES = "rollbook-plane"
+LEASE_NAMESPACE = "rollbook-plane"
 """The Kubernetes namespace in which these operators keep their Lease."""
 
 NODE = "plane-node"
@@ -52,17 +52,17 @@ async def until(condition: Callable[[], Any], what: str, seconds: float = 120.0)
 
 
 class OperatorProcess(LoggedProcess):
-    """One operator process, which ends with the ``async with`` block."""
+    """An operator process that runs for the duration of an ``async with`` block."""
 
     def __init__(self, registry: str, kubeconfig: Path, *flags: str, name: str = "operator-0") -> None:
         super().__init__(
             sys.executable, "-c", "from rollbook_operator.cli import main; main()", "--registry", registry,
-            "--kubeconfig", str(kubeconfig), "--pod-namespace", LEASES, "--health-port", "0", *flags,
+            "--kubeconfig", str(kubeconfig), "--pod-namespace", LEASE_NAMESPACE, "--health-port", "0", *flags,
             HOSTNAME=name,
         )  # fmt: skip
 
-    async def reconciled(self) -> None:
-        """Wait until it has compared all pods once."""
+    async def wait_until_reconciled(self) -> None:
+        """Wait for the first full reconciliation."""
         await self.says("reconciled")
 
 
@@ -74,12 +74,12 @@ class NodeLease:
 
     def __init__(self, kubeconfig: Path) -> None:
         self._kubeconfig = kubeconfig
-        self._there, self._end = threading.Event(), threading.Event()
+        self._renewed, self._end = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._renew()), daemon=True)
 
     async def __aenter__(self) -> Self:
         self._thread.start()
-        assert await asyncio.to_thread(self._there.wait, 60.0), "the node has a heartbeat"
+        assert await asyncio.to_thread(self._renewed.wait, 60.0), "the node's Lease was not created"
         return self
 
     async def __aexit__(self, *exc: object) -> None:
@@ -105,15 +105,13 @@ class NodeLease:
                         content_type=APPLY_PATCH,
                         params={"fieldManager": "kubelet"},
                     )
-                    self._there.set()
+                    self._renewed.set()
                 if await asyncio.to_thread(self._end.wait, 5.0):
                     return
 
 
 class Pods:
-    """Pods of one namespace, for which the test acts as the kubelet. They are deleted when the ``async with``
-    block ends.
-    """
+    """Creates pods in one namespace and acts as their kubelet. The pods are deleted on exit."""
 
     def __init__(self, kube: KubeApi, namespace: str) -> None:
         self.kube = kube
@@ -123,16 +121,17 @@ class Pods:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        # They have no kubelet that would complete their deletion. For many pods the API server may time out.
+        # Force the deletion, because there is no kubelet to complete it. Retry, because deleting many pods
+        # can time out.
         while (await self.kube.get(self.path(), limit="1"))["items"]:
             with contextlib.suppress(KubeError, TimeoutError):
                 await self.kube.request("DELETE", self.path(), params={"gracePeriodSeconds": "0"}, timeout=90)
 
     def path(self, name: str = "") -> str:
-        """Return the API path of one pod, or of all."""
+        """Return the API path of the named pod, or of the pod collection."""
         return f"/api/v1/namespaces/{self.namespace}/pods" + (f"/{name}" if name else "")
 
-    async def make(
+    async def create(
         self,
         name: str,
         *ips: str,
@@ -165,9 +164,9 @@ class Pods:
         status = {"phase": "Running", "conditions": conditions, **more}
         if ips:
             status |= {"hostIP": "192.0.2.1", "podIP": ips[0], "podIPs": [{"ip": ip} for ip in ips]}
-        await self.say(name, status)
+        await self.patch_status(name, status)
 
-    async def say(self, name: str, status: dict[str, Any]) -> None:
+    async def patch_status(self, name: str, status: dict[str, Any]) -> None:
         """Patch a pod's status as a kubelet does."""
         await self.kube.request(
             "PATCH", f"{self.path(name)}/status", body={"status": status}, content_type=STRATEGIC_MERGE_PATCH
@@ -184,63 +183,63 @@ class Pods:
         return dict(await self.kube.get(self.path(name)))
 
     async def delete(self, name: str, *, grace: int = 30) -> None:
-        """Delete a pod. With a grace period, its object stays until the test, as the kubelet, deletes it."""
+        """Delete a pod. It remains in the terminating state until it is deleted with ``grace=0``."""
         with contextlib.suppress(KubeError):
             await self.kube.request("DELETE", self.path(name), params={"gracePeriodSeconds": str(grace)})
 
 
 class Watcher:
-    """A subscriber that keeps every state of a service: address and port -> healthy."""
+    """A subscriber that records each state of a service as a mapping from ``ip:port`` to health."""
 
     def __init__(self, client: Client, service: str) -> None:
         self._client = client
         self._service = service
         self.states: list[tuple[float, dict[str, bool]]] = []
         self.changes = 0
-        """The number of changes of the list, including those that the states don't show."""
+        """The number of instance updates, including updates that affect neither addresses nor health."""
 
     async def __aenter__(self) -> Self:
         self._subscription = await self._client.subscribe(self._service)
-        self._task = asyncio.create_task(self._follow())
+        self._task = asyncio.create_task(self._watch())
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         self._task.cancel()
         await asyncio.wait([self._task])
 
-    async def _follow(self) -> None:
-        self._look()
+    async def _watch(self) -> None:
+        self._record_state()
         before = self._subscription.instances
         async for instances in self._subscription:
-            # It also receives an event when the initial sync is complete, which changes no list.
+            # Do not count the event that marks the end of the initial sync.
             self.changes += instances is not before
             before = instances
-            self._look()
+            self._record_state()
 
-    def _look(self) -> None:
+    def _record_state(self) -> None:
         seen = {f"{i.ip}:{i.port}": i.healthy for i in self._subscription.instances}
         if not self.states or self.states[-1][1] != seen:
             self.states.append((time.monotonic(), seen))
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """Return the listed instances."""
+        """The service's current instances."""
         return self._subscription.instances
 
     @property
     def now(self) -> dict[str, bool]:
-        """Return the last state."""
+        """The most recent state."""
         return self.states[-1][1] if self.states else {}
 
-    async def sees(self, wanted: dict[str, bool], seconds: float = 120.0) -> None:
-        """Wait until the list is exactly this."""
+    async def wait_for_state(self, wanted: dict[str, bool], seconds: float = 120.0) -> None:
+        """Wait until the current state equals `wanted`."""
         with contextlib.suppress(AssertionError):
             await until(lambda: self.states and self.now == wanted, "", seconds)
-        assert self.now == wanted, f"it lists {self.now}, and not {wanted}"
+        assert self.now == wanted, f"expected {wanted}, got {self.now}"
 
 
 class ControlPlane:
-    """The registry, its operators and the node, which end with the ``async with`` block."""
+    """An async context manager that provides a registry, a client, and a fake node."""
 
     def __init__(self, directory: Path, kubeconfig: Path, *flags: str) -> None:
         self.kubeconfig = kubeconfig
@@ -251,11 +250,11 @@ class ControlPlane:
         self.kube = await self._stack.enter_async_context(
             KubeApi.from_kubeconfig(self.kubeconfig, user_agent="the-test")
         )
-        await self._create("/api/v1/namespaces", {"metadata": {"name": LEASES}})
+        await self._create("/api/v1/namespaces", {"metadata": {"name": LEASE_NAMESPACE}})
         labels = {"topology.kubernetes.io/zone": ZONE, "topology.kubernetes.io/region": REGION}
         ready = {"conditions": [{"type": "Ready", "status": "True", "reason": "KubeletReady"}]}
         await self._create("/api/v1/nodes", {"metadata": {"name": NODE, "labels": labels}, "status": ready})
-        self._stack.push_async_callback(self._forget)
+        self._stack.push_async_callback(self._clean_up)
         await self._stack.enter_async_context(NodeLease(self.kubeconfig))
         self.registry = await self._stack.enter_async_context(self._registry)
         self.client = await self._stack.enter_async_context(Client(self.registry.address))
@@ -265,7 +264,7 @@ class ControlPlane:
         await self._stack.aclose()
 
     async def _create(self, path: str, body: dict[str, Any]) -> None:
-        """Create an object unless it exists. One that another test has deleted may still be terminating."""
+        """Create an object unless it exists. If it is still terminating, wait and then recreate it."""
         name = body["metadata"]["name"]
         async with asyncio.timeout(180):
             while True:
@@ -282,16 +281,16 @@ class ControlPlane:
                         return
                 await asyncio.sleep(0.2)
 
-    async def _forget(self) -> None:
-        for path in (f"/api/v1/nodes/{NODE}", LEASE, f"/api/v1/namespaces/{LEASES}"):
+    async def _clean_up(self) -> None:
+        for path in (f"/api/v1/nodes/{NODE}", LEASE, f"/api/v1/namespaces/{LEASE_NAMESPACE}"):
             with contextlib.suppress(KubeError):
                 await self.kube.request("DELETE", path)
 
     def operator(self, *flags: str, name: str = "operator-0") -> OperatorProcess:
-        """Return an operator of this registry and this cluster."""
+        """Return an operator process configured for this registry and cluster."""
         http = f"--registry-http-port={self.registry.http_port}"
         return OperatorProcess(self.registry.address, self.kubeconfig, http, *flags, name=name)
 
     def watch(self, service: str) -> Watcher:
-        """Return a subscriber of a service."""
+        """Return a subscriber to a service."""
         return Watcher(self.client, service)

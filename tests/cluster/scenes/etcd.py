@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 
 def image(registry: str = "") -> str:
-    """Return the image that the chart names when its ``image.registry`` value is `registry`."""
+    """Return the chart's etcd image reference when ``image.registry`` is set to `registry`."""
     named = yaml.safe_load((CHART / "values.yaml").read_text())["etcd"]["image"]
     return f"{registry or named['registry']}/{named['repository']}:{named['tag']}"
 
 
 def lend_image(cluster: Cluster, registry: str = "") -> None:
-    """Build etcd at the version that the chart names, and load it under the official image's name."""
+    """Build the etcd version that the chart uses, and load it under the official image's name."""
     if not isinstance(cluster, Testbed):
         return
     with tempfile.TemporaryDirectory(dir=cluster.state_dir) as context:
-        # The container runs it by this name.
+        # The container expects the binary to be named etcd.
         os.link(cluster.etcd().resolve(), Path(context) / "etcd")
         (Path(context) / "Dockerfile").write_text("FROM scratch AS etcd\nCOPY etcd /usr/local/bin/etcd\n")
         cluster.build_images(Path(context), {image(registry): "etcd"})

@@ -1,4 +1,4 @@
-"""Consecutive lookups through the Service, each on a new connection."""
+"""Polls the registry through its Kubernetes Service, using a new connection for each lookup."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Self
 
 
 class Lookups:
-    """Looks up a service continuously, and keeps the errors.
+    """Looks up a service continuously and records the results and errors.
 
     Args:
-        address: of the Service, as the node reaches it.
+        address: the Service's cluster IP.
         service: the service to look up.
         pause: seconds between two lookups.
     """
@@ -22,26 +22,26 @@ class Lookups:
         self._address = address
         self._service = service
         self._pause = pause
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"lookups of {service}")
         self.done = 0
         self.failed: list[str] = []
         self.states: list[tuple[float, frozenset[tuple[str, bool]]]] = []
-        """Each changed list and its time: ``ip:port``, and the health."""
+        """The time and content of each changed response, as a set of (``ip:port``, healthy) pairs."""
 
     def __enter__(self) -> Self:
         self._thread.start()
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._over.wait(self._pause):
+        while not self._stopped.wait(self._pause):
             begun = time.time()
             try:
-                found = self.look()
+                found = self.fetch()
                 if not self.states or self.states[-1][1] != found:
                     self.states.append((begun, found))
                 self.done += 1
@@ -53,7 +53,7 @@ class Lookups:
         """Return the received lists in order."""
         return [found for _, found in self.states]
 
-    def look(self) -> frozenset[tuple[str, bool]]:
+    def fetch(self) -> frozenset[tuple[str, bool]]:
         connection = http.client.HTTPConnection(self._address, 8848, timeout=5)
         try:
             connection.request("GET", f"/services/{self._service}")

@@ -1,4 +1,4 @@
-"""Runs in a pod: the application. On SIGTERM it logs the time and its own sidecar's list."""
+"""A pod application that, on SIGTERM, logs the time and the instances that its sidecar still reports."""
 
 import json
 import os
@@ -27,7 +27,7 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-def say(**what):
+def log_json(**what):
     print(json.dumps({"t": time.time(), "ip": IP, **what}), flush=True)
 
 
@@ -43,12 +43,12 @@ server = ThreadingHTTPServer(("", 8080), Handler)
 
 
 def on_term(*_):
-    say(event="term", listed=ask_own_sidecar())
+    log_json(event="term", listed=ask_own_sidecar())
     threading.Thread(target=server.shutdown).start()
 
 
 signal.signal(signal.SIGTERM, on_term)
-say(event="start")
+log_json(event="start")
 server.serve_forever()
-say(event="end")
+log_json(event="end")
 sys.exit(0)

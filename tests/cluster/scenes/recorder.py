@@ -1,4 +1,4 @@
-"""Runs in a pod: a caller that follows a service at its sidecar or at ``ADDRESS``, and logs each state."""
+"""A pod application that watches a service through its sidecar or ``ADDRESS`` and logs each change."""
 
 import http.client
 import json
@@ -8,7 +8,7 @@ import time
 SERVICE = os.environ["SERVICE"]
 
 
-def say(**what):
+def log_json(**what):
     print(json.dumps({"t": time.time(), **what}), flush=True)
 
 
@@ -24,7 +24,7 @@ while True:
         body = json.load(answer)
     except (OSError, http.client.HTTPException, ValueError) as error:
         connection.close()
-        say(error=repr(error))
+        log_json(error=repr(error))
         time.sleep(0.2)
         continue
     if answer.status != 200:
@@ -38,4 +38,4 @@ while True:
         }
     if state != last:
         last = state
-        say(**state)
+        log_json(**state)

@@ -24,11 +24,11 @@ WITH_LEGACY_NAMES = ROOT / "tests/cluster/released/rollbook-0.1.0-7b3767a.tgz"
 """An older chart, whose cluster-scoped objects do not have the release's namespace in their names."""
 
 WITHOUT_RESOURCES = ROOT / "tests/cluster/released/rollbook-0.1.0.tgz"
-"""An older chart, whose operator has no rights to custom resources."""
+"""An older chart, whose operator has no permissions for custom resources."""
 
 
 def upgrade(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> None:
-    """Install or upgrade Rollbook with images of this checkout, and wait until all pods are ready."""
+    """Install or upgrade Rollbook with images built from this checkout, and wait until it is ready."""
     helm(
         *(
             "upgrade",
@@ -72,19 +72,22 @@ def check_out_previous_release(directory: Path) -> None:
     run(["tar", "--extract", f"--file={archive}"], cwd=directory)
 
 
-def left_behind(kubectl: Callable[..., str], *, name: str, namespace: str) -> set[str]:
-    """Return all objects in a release's namespace, and objects elsewhere with its name.
+def leftover_objects(kubectl: Callable[..., str], *, name: str, namespace: str) -> set[str]:
+    """Return the objects in a release's namespace and the cluster-scoped objects named after it.
 
-    Objects that Kubernetes creates in every namespace are left out. So are custom resource definitions, which
-    are kept by choice, and their APIServices.
+    This excludes objects that Kubernetes creates in every namespace. It also excludes CRDs, which are
+    retained deliberately, and their APIServices.
     """
-    passed_over = ("events", "namespaces", "customresourcedefinitions", "apiservices")
+    ignored_kinds = ("events", "namespaces", "customresourcedefinitions", "apiservices")
 
-    def there(*where: str, namespaced: bool) -> set[str]:
+    def list_objects(*where: str, namespaced: bool) -> set[str]:
         scope = f"--namespaced={str(namespaced).lower()}"
         kinds = kubectl("api-resources", "--verbs=list,delete", "-o", "name", scope).split()
-        kinds = [kind for kind in kinds if not kind.startswith(passed_over)]
+        kinds = [kind for kind in kinds if not kind.startswith(ignored_kinds)]
         return set(kubectl("get", ",".join(kinds), "-o", "name", "--ignore-not-found", *where).split())
 
-    here = there("-n", namespace, namespaced=True) - {"configmap/kube-root-ca.crt", "serviceaccount/default"}
-    return here | {item for item in there(namespaced=False) if name in item}
+    here = list_objects("-n", namespace, namespaced=True) - {
+        "configmap/kube-root-ca.crt",
+        "serviceaccount/default",
+    }
+    return here | {item for item in list_objects(namespaced=False) if name in item}

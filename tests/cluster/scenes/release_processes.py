@@ -1,6 +1,4 @@
-"""The chart's operator and webhook as processes beside a control plane, with the chart's accounts and
-arguments.
-"""
+"""Runs the operator and webhook as local processes with the chart's service accounts and arguments."""
 
 from __future__ import annotations
 
@@ -20,13 +18,7 @@ MODULES = {"operator": "rollbook_operator.cli", "webhook": "rollbook_operator.we
 
 
 class Release:
-    """A release without running pods.
-
-    Args:
-        helm: installs it.
-        kubectl: queries the cluster.
-        name: of the release, its objects and its namespace.
-    """
+    """A Helm release whose pods need not run. `name` is also its namespace and object name prefix."""
 
     def __init__(self, helm: Callable[..., str], kubectl: Any, name: str) -> None:
         self.name = name
@@ -34,30 +26,29 @@ class Release:
         self._kubectl = kubectl
 
     def upgrade(self, chart: Path, *more: str) -> None:
-        """Install or upgrade it without waiting."""
+        """Install or upgrade the release without waiting for its pods."""
         given = ["--set", f"fullnameOverride={self.name}"]
         if (chart / "files/crds").is_dir():
-            # Another release of the cluster installs the custom resource definitions.
+            # The CRDs may belong to another release in the cluster.
             given += ["--set", "crds.install=false"]
         command = ("upgrade", "--install", self.name, str(chart), "--create-namespace")
         self._helm(*command, *given, *more, namespace=self.name)
 
     def uninstall(self) -> None:
-        """Uninstall it as users do."""
         self._helm("uninstall", self.name, "--ignore-not-found", "--wait", namespace=self.name)
 
     def objects(self) -> list[dict[str, Any]]:
-        """Return its objects."""
+        """Return the objects in the release's manifest."""
         return [
             o for o in yaml.safe_load_all(self._helm("get", "manifest", self.name, namespace=self.name)) if o
         ]
 
     def token(self, part: str) -> str:
-        """Return a token of a part's service account."""
+        """Create a token for a component's service account."""
         return str(self._kubectl("create", "token", f"{self.name}-{part}", namespace=self.name)).strip()
 
     def arguments(self, part: str) -> list[str]:
-        """Return the arguments that the chart gives to a part."""
+        """Return the arguments that the chart passes to a component."""
         (found,) = (
             o
             for o in self.objects()
@@ -66,15 +57,15 @@ class Release:
         return list(found["spec"]["template"]["spec"]["containers"][0]["args"])
 
 
-class PartProcess(LoggedProcess):
-    """A part's process, which ends with the ``async with`` block.
+class ComponentProcess(LoggedProcess):
+    """A component process that runs for the duration of an ``async with`` block.
 
     Args:
-        release: its release.
+        release: the release that provides the service account and arguments.
         part: ``operator`` or ``webhook``.
-        through: its way to the API server.
-        directory: for its files.
-        more: arguments before those of the chart.
+        through: the proxy through which the process reaches the API server.
+        directory: where to write the kubeconfig and token.
+        more: extra arguments, which override the chart's.
     """
 
     def __init__(
@@ -85,7 +76,7 @@ class PartProcess(LoggedProcess):
         (directory / "token").write_text(token)
         super().__init__(
             *(sys.executable, "-c", f"from {MODULES[part]} import main; main()"),
-            # The last one counts.
+            # If a flag is repeated, the last value takes precedence.
             *release.arguments(part),
             *("--kubeconfig", str(kubeconfig), "--pod-namespace", release.name, "--health-port=0", *more),
         )

@@ -1,4 +1,4 @@
-"""A proxy before the API server that records requests as RBAC rights."""
+"""An API server proxy that records the RBAC permission that each request requires."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _PATH = re.compile(
 )
 
 
-class Right(NamedTuple):
+class Permission(NamedTuple):
     """One verb for one kind of resource."""
 
     verb: str
@@ -32,13 +32,13 @@ class Right(NamedTuple):
     resource: str
 
     @property
-    def refusal(self) -> str:
-        """Return the API server's error for an account without this right."""
+    def denial_message(self) -> str:
+        """The API server's error message for an account that lacks this permission."""
         return f'cannot {self.verb} resource "{self.resource}" in API group "{self.group}"'
 
 
-def right_of(method: str, path: str, query: Mapping[str, str]) -> Right | None:
-    """Return the right that a request needs; ``None`` if everyone has it, as for discovery."""
+def required_permission(method: str, path: str, query: Mapping[str, str]) -> Permission | None:
+    """Return the permission that a request requires, or ``None`` for non-resource requests."""
     found = _PATH.fullmatch(path)
     if found is None:
         return None
@@ -46,14 +46,13 @@ def right_of(method: str, path: str, query: Mapping[str, str]) -> Right | None:
     if method == "GET" and query.get("watch") in {"true", "1"}:
         verb = "watch"
     resource = found["resource"] + (f"/{found['sub']}" if found["sub"] else "")
-    return Right(verb, found["group"] or "", resource)
+    return Permission(verb, found["group"] or "", resource)
 
 
 class Recorder:
-    """Forwards requests to the API server until the ``async with`` block ends.
+    """An async context manager that proxies the API server named in `kubeconfig`.
 
-    Args:
-        kubeconfig: for the API server; its account does not matter.
+    Requests keep their own credentials. The user in `kubeconfig` is ignored.
     """
 
     def __init__(self, kubeconfig: Path) -> None:
@@ -61,24 +60,24 @@ class Recorder:
         cluster = config["clusters"][0]["cluster"]
         self._server = cluster["server"]
         pem = base64.b64decode(cluster.get("certificate-authority-data", "")).decode()
-        self._trusting = ssl.create_default_context(
+        self._ssl_context = ssl.create_default_context(
             cafile=cluster.get("certificate-authority"), cadata=pem or None
         )
-        self.used: set[Right] = set()
-        self.refused: set[Right] = set()
-        self.requested: collections.Counter[Right | None] = collections.Counter()
-        """The number of requests that needed each right."""
+        self.used: set[Permission] = set()
+        self.denied: set[Permission] = set()
+        self.requested: collections.Counter[Permission | None] = collections.Counter()
+        """The number of requests that required each permission."""
         self.hidden = ""
-        """Paths with this prefix are answered 403."""
-        self.withheld: set[Right] = set()
-        """These rights are refused, as if no role granted them."""
+        """Requests for paths with this prefix receive a 403 response."""
+        self.withheld: set[Permission] = set()
+        """Permissions to deny as if no role granted them."""
 
     async def __aenter__(self) -> Self:
         self._http = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=self._trusting, limit=0), auto_decompress=False
+            connector=aiohttp.TCPConnector(ssl=self._ssl_context, limit=0), auto_decompress=False
         )
         app = web.Application(client_max_size=1 << 24)
-        app.router.add_route("*", "/{path:.*}", self._pass_on)
+        app.router.add_route("*", "/{path:.*}", self._forward)
         self._runner = web.AppRunner(app, shutdown_timeout=1)
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", 0)
@@ -90,13 +89,13 @@ class Recorder:
         await self._runner.cleanup()
         await self._http.close()
 
-    async def _pass_on(self, request: web.Request) -> web.StreamResponse:
+    async def _forward(self, request: web.Request) -> web.StreamResponse:
         if self.hidden and request.path.startswith(self.hidden):
-            return _refuse("hidden")
-        right = right_of(request.method, request.path, request.query)
-        self.requested[right] += 1
-        if right in self.withheld:
-            return _refuse(right.refusal)
+            return _forbidden("hidden")
+        permission = required_permission(request.method, request.path, request.query)
+        self.requested[permission] += 1
+        if permission in self.withheld:
+            return _forbidden(permission.denial_message)
         headers = {k: v for k, v in request.headers.items() if k.lower() not in {"host", "accept-encoding"}}
         headers["Accept-Encoding"] = "identity"  # the API server would compress large responses
         async with self._http.request(
@@ -106,8 +105,8 @@ class Recorder:
             data=await request.read() or None,
             timeout=aiohttp.ClientTimeout(total=None, connect=10),
         ) as answer:
-            if right is not None:
-                (self.refused if answer.status == 403 else self.used).add(right)
+            if permission is not None:
+                (self.denied if answer.status == 403 else self.used).add(permission)
             response = web.StreamResponse(status=answer.status)
             response.content_type = answer.content_type
             await response.prepare(request)
@@ -128,5 +127,5 @@ class Recorder:
         return path
 
 
-def _refuse(message: str) -> web.Response:
+def _forbidden(message: str) -> web.Response:
     return web.json_response({"reason": "Forbidden", "message": message, "code": 403}, status=403)

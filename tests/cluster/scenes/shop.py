@@ -1,7 +1,7 @@
-"""Runs in a pod: an application that shuts down gracefully.
+"""A pod application that shuts down gracefully.
 
-On SIGTERM it refuses new connections and finishes pending requests. ``POST /sick`` makes its liveness probe
-fail, while it goes on answering.
+On SIGTERM, it stops accepting connections and finishes in-flight requests. After ``POST /sick``, its liveness
+probe fails but it continues to serve requests.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ IP = os.environ["POD_IP"]
 SICK = web.AppKey("sick", set)
 
 
-def say(**what):
+def log_json(**what):
     print(json.dumps({"t": time.time(), "ip": IP, **what}), flush=True)
 
 
@@ -34,7 +34,7 @@ async def sick(request):
 
 
 async def ended(_):
-    say(event="term")
+    log_json(event="term")
 
 
 app = web.Application()
@@ -42,6 +42,6 @@ app[SICK] = set()
 app.add_routes([web.get("/", answer), web.post("/", answer), web.get("/live", live), web.post("/sick", sick)])
 app.add_routes([web.post("/{path}", answer)])
 app.on_shutdown.append(ended)
-say(event="start")
+log_json(event="start")
 web.run_app(app, port=8080, print=None, access_log=None)
-say(event="end")
+log_json(event="end")

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 SCRIPTS = Path(__file__).parent
-IN_PODS = ("configs.py", "orders.py", "recorder.py", "shop.py", "traffic.py")
+POD_SCRIPTS = ("configs.py", "orders.py", "recorder.py", "shop.py", "traffic.py")
 IMAGE = "rollbook/sidecar:dev"
 
 SECURITY = {
@@ -31,10 +31,10 @@ POD_SECURITY = {
 
 
 def wait_until(condition: Callable[[], Any], *, what: str, seconds: float, every: float = 0.2) -> Any:
-    """Poll a condition until it returns a true value, and return that.
+    """Poll a condition until it returns a truthy value, and return that value.
 
     Raises:
-        AssertionError: it did not in time.
+        AssertionError: the wait timed out.
     """
     end = time.monotonic() + seconds
     while True:
@@ -43,12 +43,12 @@ def wait_until(condition: Callable[[], Any], *, what: str, seconds: float, every
             return value
         if time.monotonic() > end:
             raise AssertionError(f"not within {seconds:g} s: {what}; last: {value!r}")
-        time.sleep(every)  # there is no event to wait for
+        time.sleep(every)
 
 
 @dataclasses.dataclass(frozen=True)
 class ReceivedList:
-    """A state that a caller saw."""
+    """A snapshot of a service's instances, as observed by a caller."""
 
     t: float
     stale: bool
@@ -62,7 +62,7 @@ class Stage:
         self.kubectl = kubectl
         self.namespace = namespace
         self.image = image
-        scripts = {name: (SCRIPTS / name).read_text() for name in IN_PODS}
+        scripts = {name: (SCRIPTS / name).read_text() for name in POD_SCRIPTS}
         self.apply(
             {
                 "apiVersion": "v1",
@@ -114,9 +114,9 @@ class Stage:
         Args:
             service: the name of the Deployment and the service.
             replicas: the number of pods.
-            labels: of its pods, in addition to ``app``.
-            script: the program in the pods.
-            more: further fields of the container.
+            labels: pod labels in addition to ``app``.
+            script: the script that the pods run.
+            more: additional container fields.
         """
         spec = self._pod_spec(
             script,
@@ -149,12 +149,12 @@ class Stage:
         )
 
     def caller(self, name: str, service: str, *, way: str = "") -> None:
-        """Create a caller that logs its sidecar's lists of a service.
+        """Create a pod that watches a service through its sidecar and logs each change.
 
         Args:
-            name: of its pod.
+            name: the name of the pod.
             service: the service that it calls.
-            way: ``pick`` or ``proxy``: it also sends requests to the service, and logs the results.
+            way: if ``pick`` or ``proxy``, the pod instead sends requests that way and logs the results.
         """
         script = "traffic.py" if way else "recorder.py"
         self.pod(name, script, {"rollbook.io/inject": "true"}, service, WAY=way)
@@ -192,13 +192,13 @@ class Stage:
             seconds=120,
         )
 
-    def rolled_out(self, service: str, seconds: int = 180) -> None:
+    def wait_for_rollout(self, service: str, seconds: int = 180) -> None:
         """Wait for a Deployment's rollout."""
         self.kubectl(
             "-n", self.namespace, "rollout", "status", f"deployment/{service}", f"--timeout={seconds}s"
         )
 
-    # --- reading ---
+    # --- queries ---
 
     def pods(self, service: str) -> list[dict[str, Any]]:
         """Return the application's pods that are not terminating."""
@@ -215,7 +215,7 @@ class Stage:
         return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
 
     def seen(self, caller: str) -> list[ReceivedList]:
-        """Return the list states that a caller has seen, in order."""
+        """Return the snapshots that a caller has observed, oldest first."""
         return [
             ReceivedList(line["t"], line["stale"], line["instances"])
             for line in self.lines(caller)
@@ -223,17 +223,17 @@ class Stage:
         ]
 
     def last(self, caller: str) -> dict[str, bool]:
-        """Return the last state that a caller saw: address to health."""
+        """Return a caller's latest snapshot as a mapping from IP address to health."""
         seen = self.seen(caller)
         return seen[-1].instances if seen else {}
 
-    def until_listed(
+    def wait_for_instances(
         self, caller: str, wanted: Callable[[dict[str, bool]], Any], what: str, seconds: float
     ) -> Any:
-        """Wait until a caller sees a list that satisfies a condition."""
+        """Wait until a caller's latest snapshot satisfies a condition."""
         return wait_until(lambda: wanted(self.last(caller)), what=f"{caller} sees {what}", seconds=seconds)
 
-    def ask(
+    def request(
         self, pod: str, url: str, *, method: str = "GET", body: Any = None, **headers: str
     ) -> tuple[int, Any]:
         """Send a request from inside a pod. Underscores in header names become dashes."""
@@ -298,14 +298,17 @@ class Stage:
 
 
 @contextlib.contextmanager
-def following(
+def stream_logs(
     stage: Stage, pods: Iterable[str], container: str = "app"
 ) -> Iterator[dict[str, list[dict[str, Any]]]]:
-    """Follow pods' logs, which are deleted with the pods. Yields each pod's lines."""
+    """Stream pod logs so that they remain available after the pods are deleted.
+
+    Yields a mapping from pod name to the lines received so far.
+    """
     sinks: dict[str, list[dict[str, Any]]] = {pod: [] for pod in pods}
     tails = [_tail(stage, pod, container, sink) for pod, sink in sinks.items()]
     try:
-        wait_until(lambda: all(sinks.values()), what="the logs are followed", seconds=120)
+        wait_until(lambda: all(sinks.values()), what="log streaming starts", seconds=120)
         yield sinks
     finally:
         for process, thread in tails:

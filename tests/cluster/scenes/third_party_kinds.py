@@ -1,8 +1,8 @@
-"""Schemas of the third-party kinds that the chart uses.
+"""Partial schemas of the third-party resource kinds that the chart uses.
 
-They follow the Prometheus operator (``monitoring.coreos.com/v1``, 0.93) and cert-manager
-(``cert-manager.io/v1``, 1.17). An unknown field, type or value is refused. Before the chart uses another one,
-look it up there.
+They are based on Prometheus Operator 0.93 (``monitoring.coreos.com/v1``) and cert-manager 1.17
+(``cert-manager.io/v1``). Unknown fields, types, and values are rejected. Check the upstream schema before
+adding a field.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Word = Annotated[str, Meta(min_length=1)]
 
 
 class Strict(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
-    """Refuses unknown fields."""
+    """Rejects unknown fields."""
 
 
 class Selector(Strict):
@@ -119,6 +119,6 @@ def check(item: dict[str, Any]) -> None:
 
     Raises:
         KeyError: the kind is not defined here.
-        msgspec.ValidationError: names the field.
+        msgspec.ValidationError: a field is invalid.
     """
     msgspec.convert(item["spec"], KINDS[item["apiVersion"], item["kind"]])

@@ -1,8 +1,8 @@
-"""Runs in a pod: callers without a pause, each of which looks up an instance for each request, by ``pick`` or
-``proxy``, or calls a fixed URL.
+"""A pod application that sends continuous traffic through ``pick``, ``proxy``, or a fixed URL.
 
-They send POST, which neither the proxy nor aiohttp's client repeats if it may have arrived, so every error is
-visible. The results of all requests sent before ``since`` are logged.
+It uses POST so that retries cannot hide errors: neither the proxy nor aiohttp retries a POST that may have
+been delivered. Each report includes a ``since`` timestamp, and every request sent before that time has been
+accounted for.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ CALLERS = 4
 PAUSE = 0.02
 
 
-def say(**what):
+def log_json(**what):
     print(json.dumps({"t": time.time(), **what}), flush=True)
 
 
@@ -52,12 +52,12 @@ async def call(http, answers, began, number):
             async with http.post(url) as answer:
                 text = await answer.text()
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            say(failed=repr(error), url=url)
+            log_json(failed=repr(error), url=url)
         else:
             if answer.status == 200:
                 answers[text] += 1
             else:
-                say(failed=f"{answer.status}: {text}", url=url)
+                log_json(failed=f"{answer.status}: {text}", url=url)
         await asyncio.sleep(PAUSE)
 
 
@@ -73,7 +73,7 @@ async def main():
         callers = [asyncio.create_task(call(http, answers, began, n)) for n in range(CALLERS)]
         while True:
             await asyncio.wait(callers, timeout=1)
-            say(answered=sum(answers.values()), by=dict(answers), since=min(began.values()))
+            log_json(answered=sum(answers.values()), by=dict(answers), since=min(began.values()))
             answers.clear()
 
 
