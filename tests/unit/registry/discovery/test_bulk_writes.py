@@ -50,7 +50,7 @@ def watch_lease_event(registry, reason):
     return asyncio.wait_for(happened.wait(), 30)
 
 
-async def test_other_clients_cannot_take_the_room_of_an_accepted_registration(start):
+async def test_accepted_registration_reserves_its_quota(start):
     registry = await start(max_instances=1202)
     steps = begin_registration(registry, make_entries(1200))
     register_others(registry, 2)
@@ -60,7 +60,7 @@ async def test_other_clients_cannot_take_the_room_of_an_accepted_registration(st
     assert len(list_ports(registry)) == 1200
 
 
-async def test_losing_the_lease_frees_the_reserved_room(start):
+async def test_losing_the_lease_frees_the_reserved_quota(start):
     registry = await start(max_instances=1200)
     steps = begin_registration(registry, make_entries(1200))
     registry.core.apply(lambda c, now: c.registrations.release_lease("a", now))
@@ -87,7 +87,7 @@ async def test_a_pod_that_ends_between_steps_is_not_registered(start):
         (Entry(service="orders", ip="10.0.0.1", port=9999), "1201 more requested"),
     ],
 )
-async def test_a_large_registration_that_is_refused_changes_nothing(start, last, detail):
+async def test_a_large_registration_that_is_rejected_changes_nothing(start, last, detail):
     registry = await start(max_instances=1200)
     speaker = await registry.speaker()
     await speaker.attach()
@@ -123,7 +123,7 @@ async def test_a_registration_is_completed_even_if_its_session_ends(start):
     assert len(list_ports(registry)) == 3000
 
 
-async def test_a_large_pattern_is_answered_before_all_of_its_lists(start):
+async def test_large_pattern_response_precedes_its_lists(start):
     registry = await start()
     names = {f"s{n}" for n in range(1500)}
     for name in names:

@@ -339,7 +339,7 @@ async def test_removed_instances_can_be_found_by_address(registry):
     assert [(event.key, event.reason) for event in finish_steps(steps)] == [(gone.ref.key, "expired")]
 
 
-async def test_an_imported_instance_is_unhealthy_because_its_origin_says_so(registry):
+async def test_explanation_attributes_imported_instance_health_to_its_origin(registry):
     entry = register(registry, alive=False, metadata={ORIGIN_KEY: "old"})
     text = await registry.text(f"/services/orders/instances/{entry.ref.key}/explain")
     assert text.count("the registry that it was imported from reports it as unhealthy") == 2

@@ -23,7 +23,7 @@ COMPRESSED_FROM = 1024
 
 
 class JsonCodec:
-    """As Nacos' 1.x: JSON, compressed where it is long."""
+    """A codec that, like Nacos 1.x, sends JSON and compresses large payloads."""
 
     def __init__(self, registry):
         self._registry = registry
@@ -50,17 +50,16 @@ class JsonCodec:
 
 
 class Listener(asyncio.DatagramProtocol):
-    """A client; it may lose, delay, turn around and repeat what it gets and what it says.
+    """A UDP client that can drop, delay, reorder and duplicate pushes, and drop its acknowledgments.
 
-    Args:
-        rng: decides; without it nothing goes wrong.
+    Faults are injected only if ``rng`` is given.
     """
 
     def __init__(self, rng=None):
         self._rng = rng
         self.raw: list[bytes] = []
         self.ports: dict[str, set[int]] = {}
-        """By service: what it holds."""
+        """The most recently received instance ports of each service."""
         self._token: dict[str, int] = {}
 
     def connection_made(self, transport):
@@ -88,8 +87,8 @@ class Listener(asyncio.DatagramProtocol):
             self.transport.sendto(json.dumps({"token": push["token"]}).encode(), addr)
 
 
-class Quiet(asyncio.DatagramProtocol):
-    """A client that never answers."""
+class SilentClient(asyncio.DatagramProtocol):
+    """A client that never acknowledges a push."""
 
     def __init__(self):
         self.received: list[bytes] = []
@@ -119,9 +118,9 @@ async def open_udp(registry):
     opened = []
 
     async def open_udp(codec=None, **settings):
-        # However slow the machine is, nothing is sent again or forgotten unless a test wants it.
-        patient = {"udp_retry": 60.0, "udp_time_to_live": 3600.0}
-        chosen = RegistrySettings(**patient | settings)
+        # Long default timeouts prevent unintended retries and expirations on a slow machine.
+        long_timeouts = {"udp_retry": 60.0, "udp_time_to_live": 3600.0}
+        chosen = RegistrySettings(**long_timeouts | settings)
         udp = await UdpPushSocket.open_udp_socket(
             codec or JsonCodec(registry.core),
             host=chosen.host,
@@ -143,7 +142,7 @@ async def open_udp(registry):
         udp.close()
 
 
-def enter(registry, *ports, **fields):
+def register(registry, *ports, **fields):
     for port in ports:
         entry = an_entry(port=port, **fields)
         registry.core.apply(
@@ -160,26 +159,26 @@ def deregister(registry, port):
     )
 
 
-def counted(registry, outcome):
+def push_count(registry, outcome):
     return registry.server.metrics.get_sample_value("rollbook_udp_pushes_total", {"outcome": outcome})
 
 
 async def test_push_is_received_and_acknowledged(registry, open_udp, listen):
     udp, client = await open_udp(), await listen()
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
-    enter(registry, 8080)
+    register(registry, 8080)
     await until(lambda: client.ports.get("orders") == {8080})
-    await until(lambda: counted(registry, "acknowledged"))
+    await until(lambda: push_count(registry, "acknowledged"))
     value = registry.server.metrics.get_sample_value
     assert value("rollbook_udp_push_seconds_count") == 1
     assert value("rollbook_udp_subscriptions") == 1
     assert 'rollbook_udp_pushes_total{outcome="sent"} 1.0' in await registry.text("/metrics")
 
 
-async def test_changes_in_one_event_are_one_datagram(registry, open_udp, listen):
+async def test_changes_in_one_loop_iteration_are_sent_in_one_datagram(registry, open_udp, listen):
     udp, client = await open_udp(), await listen()
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
-    enter(registry, *range(8080, 8180))
+    register(registry, *range(8080, 8180))
     await until(lambda: client.ports.get("orders") == set(range(8080, 8180)))
     assert len(client.raw) == 1
 
@@ -188,7 +187,7 @@ async def test_compressed_push_arrives_unchanged(registry, open_udp, listen):
     codec = JsonCodec(registry.core)
     udp, client = await open_udp(codec), await listen()
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
-    enter(registry, *range(8080, 8180))
+    register(registry, *range(8080, 8180))
     await until(lambda: client.raw)
     assert client.raw == codec.made
     assert client.raw[0][:2] == b"\x1f\x8b"
@@ -209,9 +208,9 @@ async def test_clients_converge_in_a_lossy_network(registry, open_udp, listen, s
             deregister(registry, port)
             alive.remove(port)
         else:
-            enter(registry, port)
+            register(registry, port)
             alive.add(port)
-        enter(registry, 9000 + len(alive), service="carts")
+        register(registry, 9000 + len(alive), service="carts")
         await asyncio.sleep(0)
         if rng.random() < 0.3:
             await asyncio.sleep(0.01)
@@ -219,22 +218,22 @@ async def test_clients_converge_in_a_lossy_network(registry, open_udp, listen, s
     for client in clients:
         await until(lambda c=client: c.ports.get("orders") == alive and c.ports.get("carts") == carts)
     await until(lambda: not udp.subscriptions._in_flight_since)
-    assert counted(registry, "repeated")
+    assert push_count(registry, "repeated")
 
 
 async def test_silent_client_gets_max_attempts_pushes(registry, open_udp):
     transport, quiet = await asyncio.get_running_loop().create_datagram_endpoint(
-        Quiet, local_addr=("127.0.0.1", 0)
+        SilentClient, local_addr=("127.0.0.1", 0)
     )
     udp = await open_udp(udp_retry=0.01, udp_tries=2)
     udp.subscriptions.add_udp_subscription(ORDERS, *transport.get_extra_info("sockname"))
-    enter(registry, 8080)
-    await until(lambda: counted(registry, "forgotten"))
+    register(registry, 8080)
+    await until(lambda: push_count(registry, "forgotten"))
     assert len(udp.subscriptions) == 0
-    enter(registry, 8081)
+    register(registry, 8081)
     await until(lambda: len(quiet.received) == 2)
-    assert counted(registry, "sent") == 1
-    assert counted(registry, "repeated") == 1
+    assert push_count(registry, "sent") == 1
+    assert push_count(registry, "repeated") == 1
     transport.close()
 
 
@@ -249,10 +248,10 @@ async def test_closed_client_port_is_harmless(registry, open_udp, listen):
     gone.transport.close()
     udp.subscriptions.add_udp_subscription(ORDERS, *gone.address)
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
-    enter(registry, 8080)
+    register(registry, 8080)
     await until(lambda: client.ports.get("orders") == {8080})
     await until(lambda: len(udp.subscriptions) == 1)
-    enter(registry, 8081)
+    register(registry, 8081)
     await until(lambda: client.ports.get("orders") == {8080, 8081})
 
 
@@ -262,22 +261,22 @@ async def test_invalid_acknowledgement_is_counted_and_ignored(registry, open_udp
     datagrams = [b"\xff" * 2000, b"{}", b'{"token": "x"}', b'{"token": 1}', b"[]", b"null"]
     for data in datagrams:
         stranger.transport.sendto(data, ("127.0.0.1", udp.port))
-    await until(lambda: counted(registry, "unknown") == len(datagrams))
-    enter(registry, 8080)
+    await until(lambda: push_count(registry, "unknown") == len(datagrams))
+    register(registry, 8080)
     await until(lambda: client.ports.get("orders") == {8080})
 
 
 async def test_oversized_list_is_logged_once(registry, open_udp, listen):
-    class Wide(JsonCodec):
+    class OversizedCodec(JsonCodec):
         def encode_udp_push(self, *arguments):
             return super().encode_udp_push(*arguments).ljust(65_508)
 
-    udp, client = await open_udp(Wide(registry.core)), await listen()
+    udp, client = await open_udp(OversizedCodec(registry.core)), await listen()
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
     with capture_logs() as logs:
         for port in (8080, 8081):
-            enter(registry, port)
-            await until(lambda p=port: counted(registry, "too_large") == p - 8079)
+            register(registry, port)
+            await until(lambda p=port: push_count(registry, "too_large") == p - 8079)
     entries = [e for e in logs if e["event"] == "too_large_for_udp"]
     assert [(e["service"], e["bytes"]) for e in entries] == [(str(ORDERS), 65_508)]
     assert client.raw == []
@@ -288,18 +287,18 @@ async def test_changes_are_coalesced_while_the_socket_is_blocked(registry, open_
     udp.subscriptions.add_udp_subscription(ORDERS, *client.address)
     udp.pause_writing()
     for port in range(8080, 8090):
-        enter(registry, port)
+        register(registry, port)
         await asyncio.sleep(0)
-    assert counted(registry, "sent") is None
+    assert push_count(registry, "sent") is None
     udp.resume_writing()
     await until(lambda: client.ports.get("orders") == set(range(8080, 8090)))
     assert len(client.raw) == 1
 
 
-async def test_pushes_to_many_subscribers_are_sliced(registry, open_udp, listen):
+async def test_pushes_to_many_subscribers_are_sent_in_batches(registry, open_udp, listen):
     udp, client = await open_udp(max_udp_per_address=10_000), await listen()
     written = []
-    udp._transport, real = _Written(written), udp._transport
+    udp._transport, real = _RecordingTransport(written), udp._transport
     for n in range(10_000):
         udp.subscriptions.add_udp_subscription(key_of(f"s{n}"), *client.address)
     for n in range(10_000):
@@ -314,7 +313,7 @@ async def test_pushes_to_many_subscribers_are_sliced(registry, open_udp, listen)
     udp._transport = real
 
 
-class _Written:
+class _RecordingTransport:
     def __init__(self, written):
         self._written = written
 
@@ -322,7 +321,7 @@ class _Written:
         self._written.append((data, addr))
 
 
-async def test_taken_port_is_reported(registry, open_udp):
+async def test_port_in_use_is_reported(registry, open_udp):
     taken = await open_udp()
     with pytest.raises(OSError, match=rf"127\.0\.0\.1 UDP port {taken.port} \(--udp-port\): "):
         await open_udp(udp_port=taken.port)

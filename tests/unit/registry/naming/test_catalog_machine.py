@@ -1,7 +1,8 @@
-"""Random commands: the catalog stays consistent, and equal to a model and to its followers.
+"""Stateful tests that compare the catalog with a reference model and a follower under random commands.
 
-The model (``tests/support/registry/catalog_oracle.py``) computes the expected lists from the commands. A
-second catalog applies the first one's writes, and the first one is sometimes restored from its records.
+The model (``tests/support/registry/catalog_oracle.py``) computes the expected lists from the commands. The
+follower is a second catalog that applies the writes of the catalog under test, which is occasionally
+restarted from its records.
 """
 
 from __future__ import annotations
@@ -40,20 +41,21 @@ OPERATORS = ("op1", "op2")
 CHECKS = "checker/0"
 PODS = ("u", "v")
 SERVICES = ("orders", "invoices")
-# An instance's own timings: turning silent again long before it would be removed, and being removed first.
+# Per-instance timeouts. They cover an instance that can become unhealthy several times before its removal
+# deadline, and an instance that is removed before it would become unhealthy.
 TIMINGS = [
     {},
     {"preserved.heart.beat.timeout": "2000"},
     {"preserved.heart.beat.timeout": "2000", "preserved.ip.delete.timeout": "60000"},
     {"preserved.ip.delete.timeout": "4000"},
 ]
-REMEMBERED = 5
-"""Older lists of a service from which a subscriber comes."""
+HISTORY_LENGTH = 5
+"""The number of earlier versions of each service from which deltas are verified."""
 
 sessions = st.sampled_from(SESSIONS)
 operators = st.sampled_from(OPERATORS)
 pods = st.sampled_from(PODS)
-# Few different values, so that many commands are about the same instance.
+# Use few distinct values, so that commands often target the same instance.
 ports = st.sampled_from([1, 1, 2])
 ips = st.sampled_from(["10.0.0.1", "10.0.0.1", "10.0.0.1", "10.0.0.2"])
 services = st.sampled_from([SERVICES[0], *SERVICES])
@@ -99,32 +101,32 @@ class CatalogMachine(RuleBasedStateMachine):
         self.epoch = 0
         self.terms: dict[str, int] = defaultdict(int)
         self.settings: dict = {}
-        self.named: Namespace | None = None
-        self.past: dict = defaultdict(lambda: deque(maxlen=REMEMBERED))
-        """Of each service: older numbers, and the lists that they stood for."""
+        self.namespace_quota: Namespace | None = None
+        self.past: dict = defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
+        """The recent versions of each service, with the instance list at each version."""
         self.window = None
 
-    # --- commands of clients ----------------------------------------------------------------------------
+    # --- Client commands -------------------------------------------------------------------------------
 
     def lease(self, name):
         return self.state.catalog.get_lease(name)
 
-    def expected(self, lease, entries):
-        """The code with which a registration has to be refused."""
+    def expected_codes(self, lease, entries):
+        """Return the acceptable error codes for a registration, where None means success."""
         if any(e.owner in self.oracle.ended_pods for e in entries):
             return {"pod_gone", "pod_terminating"}
-        if self.exceeds(lease, entries):
+        if self.exceeds_quota(lease, entries):
             return {"limit_reached"}
         return {None}
 
-    def exceeds(self, lease, entries):
+    def exceeds_quota(self, lease, entries):
         shown = self.oracle.shown()
         instances, names = self.oracle.new(lease, entries)
         known = {s.key for s in self.state.catalog.services}
         quotas = self.quotas or Quotas()
         limits = [(quotas.max_instances, quotas.max_services)]
-        if self.named is not None:
-            limits.append((self.named.max_instances, self.named.max_services))
+        if self.namespace_quota is not None:
+            limits.append((self.namespace_quota.max_instances, self.namespace_quota.max_services))
         return any(
             (most is not None and instances and len(shown) + len(instances) > most)
             or (names_most is not None and names - known and len(known | names) > names_most)
@@ -141,15 +143,16 @@ class CatalogMachine(RuleBasedStateMachine):
         self.oracle.attach(name, SESSION, holder=f"{name}{holder}")
 
     @rule()
-    def another_replica_compares(self):
-        """The digest over all lists is computed on request, so this happens at any time or never."""
+    def read_catalog_digest(self):
+        """The catalog digest is computed lazily, so read it at random times instead of after every step."""
         assert self.state.catalog.catalog_digest == whole_digest(self.state.catalog)
 
     @rule(name=operators, ahead=st.integers(-1, 1))
     def attach_operator(self, name, ahead):
         epoch = self.epoch + ahead
         if epoch < self.epoch and self.state.catalog.operators.epoch < self.epoch:
-            # Restarted, it may have forgotten an operator that had entered nothing; the Lease has not.
+            # A restarted registry can forget the epoch of an operator that registered nothing. The Kubernetes
+            # Lease still records that epoch, so skip this case.
             return
         attachment, code = tried(lambda: self.state.attach(name, operator=True, epoch=epoch))
         assert code == ("epoch_superseded" if ahead < 0 else None)
@@ -183,7 +186,7 @@ class CatalogMachine(RuleBasedStateMachine):
         elif self.oracle.kinds[name][0] == OPERATOR and self.oracle.kinds[name][1] < self.epoch:
             expected = {"epoch_superseded"}
         else:
-            expected = self.expected(name, entries)
+            expected = self.expected_codes(name, entries)
         _, code = tried(lambda: self.state.register(name, *entries))
         assert code in expected
         if not code:
@@ -192,7 +195,7 @@ class CatalogMachine(RuleBasedStateMachine):
     @rule(entry=own_entries)
     def register_http(self, entry):
         name = http_lease_id(entry.ref)
-        expected = self.expected(name, [entry])
+        expected = self.expected_codes(name, [entry])
         term, code = tried(lambda: self.state.register_http(entry))
         assert code in expected
         if not code:
@@ -224,7 +227,7 @@ class CatalogMachine(RuleBasedStateMachine):
             is_current = name in self.oracle.kinds and name not in self.oracle.misinformed
             assert behind or not is_current or owner in self.oracle.ended_pods
             if code == "lease_ended" and not behind and name in self.oracle.kinds:
-                self.oracle.beat(name, down)  # it still counts for the instances that remain
+                self.oracle.beat(name, down)  # The heartbeat still renews the remaining instances.
             return
         assert name in self.oracle.kinds
         assert name not in self.oracle.misinformed
@@ -260,7 +263,7 @@ class CatalogMachine(RuleBasedStateMachine):
         if current:
             self.oracle.synced(name)
 
-    # So seldom that the others have something to do.
+    # Terminate pods rarely, so that the other rules still have pods to work with.
     @precondition(lambda self: len(self.oracle.ended_pods) < 1 or self.state.now > 200)
     @rule(uid=pods, how=st.sampled_from(["close", "fence", "fence with address"]))
     def end_pod(self, uid, how):
@@ -273,7 +276,7 @@ class CatalogMachine(RuleBasedStateMachine):
         self.state.fence(GonePod(uid=uid, ips=ips))
         self.oracle.fence(uid, ips if news else [])
 
-    # --- the store's, and the checker's -----------------------------------------------------------------
+    # --- Durable records and health check verdicts -----------------------------------------------------
 
     def apply_records(self, *records):
         self.state.apply_records(*records)
@@ -313,9 +316,9 @@ class CatalogMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.quotas is not None)
     @rule(most=st.sampled_from([None, 1, 2]), names=st.sampled_from([None, 1]))
-    def name(self, most, names):
-        self.named = Namespace(max_instances=most, max_services=names)
-        self.apply_records(NamespaceChange("public", self.named))
+    def set_namespace_quota(self, most, names):
+        self.namespace_quota = Namespace(max_instances=most, max_services=names)
+        self.apply_records(NamespaceChange("public", self.namespace_quota))
 
     @rule(entry=defined_entries)
     def verdict(self, entry):
@@ -326,11 +329,11 @@ class CatalogMachine(RuleBasedStateMachine):
         self.oracle.register(CHECKS, [entry])
 
     @rule(entry=defined_entries)
-    def no_verdict_any_more(self, entry):
+    def remove_verdict(self, entry):
         self.state.deregister(CHECKS, entry.ref)
         self.oracle.deregister(CHECKS, [entry.ref])
 
-    # --- time -------------------------------------------------------------------------------------------
+    # --- Time ------------------------------------------------------------------------------------------
 
     @rule(ticks=st.sampled_from([1, 4, 20, 61, 121, 300]))
     def wait(self, ticks):
@@ -344,24 +347,24 @@ class CatalogMachine(RuleBasedStateMachine):
         self.oracle.now = self.state.now
         overdue = {(s.lease, s.entry.ref) for s in self.oracle.overdue()}
         kept = {lease for lease, ref in overdue if ref in getattr(self.lease(lease), "entries", ())}
-        self.judge({lease for lease, _ in overdue}, kept, speaking)
+        self.check_expirations({lease for lease, _ in overdue}, kept, speaking)
         self.oracle.turn(self.state.now, kept=kept)
 
-    def judge(self, overdue, kept, speaking):
-        """Without protection everything that is overdue goes."""
+    def check_expirations(self, overdue, kept, speaking):
+        """Assert that every overdue lease has expired, since self-preservation is disabled."""
         assert not kept
 
-    # --- restarts ---------------------------------------------------------------------------------------
+    # --- Restarts --------------------------------------------------------------------------------------
 
     @rule(records_first=st.booleans())
     def restart(self, records_first):
-        """Of the registry: what the disk holds is all that it knows."""
+        """Restart the registry, keeping only its persisted state."""
         self.deliver()
         records = [
             *(PersistentInstanceChange(ref, d) for ref, d in self.oracle.definitions.items()),
             *(OverrideChange(ref, o) for ref, o in self.oracle.overrides.items()),
             *(ServiceSettingsChange(key, found) for key, found in self.settings.items()),
-            *([NamespaceChange("public", self.named)] if self.named is not None else []),
+            *([NamespaceChange("public", self.namespace_quota)] if self.namespace_quota is not None else []),
         ]
         former = self.state
         self.state = SimulatedCatalog(protected=self.protected, quotas=self.quotas, now=former.now)
@@ -372,22 +375,22 @@ class CatalogMachine(RuleBasedStateMachine):
         if not records_first:
             self.state.apply_records(*records)
         self.oracle.restart()
-        # Of operators whose leases are no more a restarted registry knows nothing.
+        # A restarted registry does not remember operators whose leases have ended.
         held = [epoch for kind, epoch in self.oracle.kinds.values() if kind == OPERATOR]
         assert max(held, default=0) <= self.state.catalog.operators.epoch <= self.epoch
-        # A registry forgets operators that had entered nothing; another one may remember that one had
-        # completed its initial sync. Epochs never go back: they come from a Lease.
+        # The restarted registry forgets operators that registered nothing, but the follower may remember
+        # their initial sync. Epochs come from a Kubernetes Lease and never decrease.
         self.epoch = max(self.state.catalog.operators.epoch, self.follower.catalog.operators.synced_epoch)
         self.terms = defaultdict(int, {id_: w.term for id_, (_, w) in former.disk.leases.items()})
         self.past.clear()
         self.window = None
         before = self.follower.listed_instances()
         self.follower.orphan(0)
-        assert self.follower.listed_instances() == before, "who follows keeps what a lost replica had"
+        assert self.follower.listed_instances() == before, "the follower must keep orphaned instances"
 
     @rule()
-    def another_follower(self):
-        """Who begins in the middle, with whole records, has what one has who was there all along."""
+    def replace_follower(self):
+        """Start a new follower from full lease records. It must reach the same state as its predecessor."""
         self.deliver()
         records = self.state.catalog.durable_records
         self.follower = SimulatedCatalog(ordinal=1)
@@ -413,7 +416,7 @@ class CatalogMachine(RuleBasedStateMachine):
         # There is no third replica whose writes about the same entries could still arrive.
         self.follower.do(lambda catalog, now: catalog.superseded.remove_unclaimed_entries(0, now))
 
-    # --- what holds at any time -------------------------------------------------------------------------
+    # --- Invariants ------------------------------------------------------------------------------------
 
     def held(self):
         leases = self.state.catalog.leases.by_id.values()
@@ -449,7 +452,7 @@ class CatalogMachine(RuleBasedStateMachine):
                 assert {r for r, h in lease.entries.items() if h.down} == lease.down & set(lease.entries)
 
     @invariant()
-    def followers_see_the_same(self):
+    def follower_matches_catalog(self):
         self.deliver()
         assert self.follower.listed_instances() == self.state.listed_instances()
         ours, theirs = self.state.catalog, self.follower.catalog
@@ -460,7 +463,7 @@ class CatalogMachine(RuleBasedStateMachine):
         assert self.follower.writes == [] or all(isinstance(t, PodsEnded) for t in self.follower.writes)
 
     @invariant()
-    def the_disk_holds_each_lease_whole(self):
+    def disk_matches_catalog(self):
         catalog = self.state.catalog
         on_disk = {id_: _sorted(w) for id_, (_, w) in self.state.disk.leases.items()}
         assert on_disk == {
@@ -485,14 +488,14 @@ class CatalogMachine(RuleBasedStateMachine):
                 self.past[service.key].append((service, service.version, dict(service.instances)))
 
     @invariant()
-    def what_is_kept_beside_agrees(self):
+    def indexes_and_counts_match_entries(self):
         catalog = self.state.catalog
         by_group = defaultdict(set)
         addresses = defaultdict(set)
         for lease, ref, held in self.held():
             assert held.lease == lease.id
             assert held.entry.ref == ref
-            assert held.ref is ref, "one object, wherever it is a key"
+            assert held.ref is ref, "the entry and its key must share one reference object"
             by_group[group_key(ref)].add(held)
             addresses[ref.ip].add(group_key(ref))
         assert {key: set(catalog.groups.get(key).entries) for key in catalog.groups._groups} == by_group
@@ -550,11 +553,11 @@ def _sorted(write):
 
 
 class SelfPreservationMachine(CatalogMachine):
-    """Self-preservation limits the expired leases of a window."""
+    """Verify that self-preservation limits the number of leases that expire in each window."""
 
     protected = SelfPreservationLimits(share=0.5, floor=1, window=60.0)
 
-    def judge(self, overdue, kept, speaking):
+    def check_expirations(self, overdue, kept, speaking):
         now, limits = self.state.now, self.protected
         if overdue and (self.window is None or now >= self.window["ends"]):
             self.window = {"ends": now + limits.window, "leases": len(speaking), "spent": 0, "kept": set()}
@@ -567,12 +570,12 @@ class SelfPreservationMachine(CatalogMachine):
         gone = overdue - kept
         window["spent"] += len(gone)
         assert not gone or window["spent"] <= allowed
-        assert kept <= window["kept"] or window["spent"] >= allowed, "no lease is kept without need"
+        assert kept <= window["kept"] or window["spent"] >= allowed, "kept a lease despite spare budget"
         window["kept"] = kept
 
 
 class QuotaMachine(CatalogMachine):
-    """The quotas are reached soon."""
+    """Run the same rules with quotas low enough to be reached."""
 
     quotas = Quotas(max_instances=3, max_services=2)
 

@@ -36,8 +36,8 @@ def publish(state, lease, *entries, service=ORDERS):
     return state.do(replace_entries)
 
 
-def leaves_by_silence(state, *, healthy_for):
-    """See the only instance turn unhealthy at that moment, and leave 15 s later."""
+def assert_expires(state, *, healthy_for):
+    """Assert that the instance is unhealthy after ``healthy_for`` seconds and removed 15 seconds later."""
     state.wait(healthy_for - TICK)
     assert state.only().healthy
     state.wait(TICK)
@@ -46,11 +46,11 @@ def leaves_by_silence(state, *, healthy_for):
     assert state.shown() == {}
 
 
-def test_clients_cannot_give_their_leases_such_ids():
+def test_connection_lease_ids_are_not_valid_client_lease_ids():
     assert not is_client_lease_id(ONE)
 
 
-def test_a_second_publish_replaces_the_first_by_one_change_additions_first(state):
+def test_second_publish_replaces_the_first_in_a_single_change(state):
     connect(state, ONE)
     publish(state, ONE, an_entry(1))
     state.take()
@@ -78,7 +78,7 @@ def test_publishing_one_service_does_not_change_others(state):
     assert state.keys(key_of("carts")) == ["10.0.0.1:2:DEFAULT"]
 
 
-def test_a_refused_publish_keeps_the_former_one(state):
+def test_rejected_publish_keeps_the_previous_instances(state):
     connect(state, ONE)
     publish(state, ONE, an_entry(1))
     state.close("gone")
@@ -87,7 +87,7 @@ def test_a_refused_publish_keeps_the_former_one(state):
     assert state.keys() == ["10.0.0.1:1:DEFAULT"]
 
 
-def test_instances_of_two_clients_are_listed_once_if_equal_and_separately_otherwise(state):
+def test_instances_from_two_clients_are_merged_only_if_equal(state):
     connect(state, ONE, TWO)
     publish(state, ONE, an_entry())
     publish(state, TWO, an_entry())
@@ -98,7 +98,7 @@ def test_instances_of_two_clients_are_listed_once_if_equal_and_separately_otherw
     assert state.only().metadata == {"v": "2"}
 
 
-def test_closing_a_connection_removes_its_instances_at_once(state):
+def test_closing_a_connection_removes_its_instances_immediately(state):
     connect(state, ONE)
     publish(state, ONE, an_entry(1), an_entry(2))
     state.release(ONE)
@@ -129,12 +129,12 @@ def test_a_client_that_registers_again_after_a_restart_changes_no_list(state):
     assert len(again.shown()) == 1
 
 
-def test_after_a_restart_a_client_that_registers_again_late_was_healthy_all_the_while(state):
+def test_restored_instance_stays_healthy_during_the_reconnection_grace(state):
     connect(state, ONE)
     publish(state, ONE, an_entry())
     again = SimulatedCatalog(now=state.now, reconnection_grace=30.0)
     again.restore(state.disk)
-    leaves_by_silence(again, healthy_for=45.0)
+    assert_expires(again, healthy_for=45.0)
 
 
 def test_a_redirected_client_may_register_late(state):
@@ -155,14 +155,14 @@ def test_a_redirected_client_that_does_not_return_is_removed(state):
     connect(state, ONE)
     publish(state, ONE, an_entry())
     state.detach(ONE, sent_away=True)
-    leaves_by_silence(state, healthy_for=45.0)
+    assert_expires(state, healthy_for=45.0)
 
 
-def test_its_instances_have_no_timings_of_their_own_as_they_have_no_heartbeats(state):
+def test_connection_lease_ignores_per_instance_heartbeat_timeouts(state):
     connect(state, ONE)
     metadata = {"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}
     publish(state, ONE, an_entry(metadata=metadata))
-    leaves_by_silence(state, healthy_for=15.0)
+    assert_expires(state, healthy_for=15.0)
 
 
 def test_a_deregistered_instance_differs_from_an_expired_one(state):
@@ -172,26 +172,24 @@ def test_a_deregistered_instance_differs_from_an_expired_one(state):
     state.deregister(http_lease_id(a_ref(1)), a_ref(1))
     at = state.now
     state.wait(30.0)
-    out = state.catalog.ended_leases.was_deregistered
-    assert out(http_lease_id(a_ref(1)), since=at)
-    assert not out(http_lease_id(a_ref(1)), since=at + TICK)
+    was_deregistered = state.catalog.ended_leases.was_deregistered
+    assert was_deregistered(http_lease_id(a_ref(1)), since=at)
+    assert not was_deregistered(http_lease_id(a_ref(1)), since=at + TICK)
     assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(a_ref(2)))
-    assert not out(http_lease_id(a_ref(2)), since=0.0)
+    assert not was_deregistered(http_lease_id(a_ref(2)), since=0.0)
     state.register_http(an_entry(1))
-    assert not out(http_lease_id(a_ref(1)), since=0.0)
+    assert not was_deregistered(http_lease_id(a_ref(1)), since=0.0)
 
 
 @pytest.mark.parametrize(("kind", "returns"), [(LeaseKind.SESSION, True), (LeaseKind.CONNECTION, False)])
-def test_whose_broken_connection_is_noticed_after_it_came_back_by_another_leaves_nothing_behind(
-    state, kind, returns
-):
+def test_disconnect_detected_after_a_reconnect_leaves_no_stale_instances(state, kind, returns):
     state.attach(ONE, kind=kind)
     connect(state, TWO)
     publish(state, ONE, an_entry(1), an_entry(2))
     publish(state, TWO, an_entry(1))
     state.detach(ONE)
     state.wait(16.0, TWO)
-    # The other one may still register instances without another publisher.
+    # Port 2 remains because the new connection has not registered it yet.
     seen = sorted((i.port, i.healthy) for i in state.shown().values())
     assert seen == [(1, False), (1, True), (2, False)] if returns else [(1, True), (2, False)]
     publish(state, TWO, an_entry(1), an_entry(2))

@@ -17,7 +17,7 @@ def state():
     return SimulatedCatalog()
 
 
-def found(state):
+def find_drift(state):
     listed = list(find_drifting_pods(state.catalog, state.now, stuck_after=STUCK_AFTER))
     counts = count_drifting_pods(state.catalog, state.now, stuck_after=STUCK_AFTER)
     assert counts == {k: sum(d.kind == k.value for d in listed) for k in DriftKind}
@@ -25,38 +25,38 @@ def found(state):
 
 
 def kinds(state):
-    return sorted(found(state))
+    return sorted(find_drift(state))
 
 
-def managed(state, **fields):
+def register_managed_pod(state, **fields):
     state.enter("operator", an_entry(owner="u", ready=True, beats_required=True, **fields), operator=True)
 
 
 def test_a_ready_pod_whose_sidecar_never_sent_a_heartbeat_is_silent(state):
-    managed(state)
-    assert kinds(state) == [], "a sidecar that has just started is no disagreement"
+    register_managed_pod(state)
+    assert kinds(state) == [], "a starting sidecar must not be reported as drift"
     state.wait(15.0, "operator")
-    (disagreeing,) = found(state).values()
-    assert (disagreeing.kind, disagreeing.owner, disagreeing.seconds) == ("silent", "u", 15.0)
-    assert (disagreeing.services, disagreeing.addresses) == (["public/DEFAULT_GROUP@@orders"], ["10.0.0.1"])
-    assert disagreeing.because == "the pod is ready but is not sending heartbeats"
+    (drift,) = find_drift(state).values()
+    assert (drift.kind, drift.owner, drift.seconds) == ("silent", "u", 15.0)
+    assert (drift.services, drift.addresses) == (["public/DEFAULT_GROUP@@orders"], ["10.0.0.1"])
+    assert drift.because == "the pod is ready but is not sending heartbeats"
 
 
-def test_a_ready_pod_whose_sidecar_has_stopped_is_silent_until_its_next_heartbeat(state):
-    managed(state)
+def test_ready_pod_is_silent_until_its_sidecar_resumes_heartbeats(state):
+    register_managed_pod(state)
     state.enter("a", an_entry(owner="u"))
     state.wait(15.0, "operator")
     assert kinds(state) == []
     state.wait(14.0, "operator")
     assert kinds(state) == []
     state.wait(1.0)
-    assert kinds(state) == [("silent", "u")], "counted from when it fell silent, its removal included"
+    assert kinds(state) == [("silent", "u")], "removing the expired entry must not reset the drift timer"
     state.enter("b", an_entry(owner="u"))
     assert kinds(state) == []
 
 
-def test_heartbeats_in_time_restart_the_measurement(state):
-    managed(state)
+def test_heartbeat_resets_the_drift_timer(state):
+    register_managed_pod(state)
     state.wait(14.0, "operator")
     state.enter("a", an_entry(owner="u"))
     state.release("a")
@@ -64,32 +64,32 @@ def test_heartbeats_in_time_restart_the_measurement(state):
     assert kinds(state) == []
 
 
-def test_a_pod_that_is_not_ready_is_no_drift(state):
+def test_unready_pod_is_not_reported_as_drift(state):
     state.enter("operator", an_entry(owner="u", ready=False, beats_required=True), operator=True)
     state.wait(60.0, "operator")
     assert kinds(state) == []
-    managed(state)
+    register_managed_pod(state)
     state.wait(15.0, "operator")
     assert kinds(state) == [("silent", "u")]
     state.register("operator", an_entry(owner="u", ready=False, beats_required=True))
     assert kinds(state) == []
 
 
-def test_a_pod_without_a_sidecar_is_no_drift(state):
+def test_pod_without_a_sidecar_is_not_reported_as_drift(state):
     state.enter("operator", an_entry(owner="u", ready=True), operator=True)
     state.wait(60.0, "operator")
     assert kinds(state) == []
 
 
-def test_a_silent_pod_that_ends_is_silent_no_more(state):
-    managed(state)
+def test_terminating_pod_is_no_longer_reported_as_silent(state):
+    register_managed_pod(state)
     state.wait(15.0, "operator")
     state.close("u")
     assert kinds(state) == []
 
 
 def test_drift_includes_pods_of_other_replicas(state):
-    managed(state)
+    register_managed_pod(state)
     state.apply_write(a_write(an_entry(owner="u"), lease="a"))
     state.wait(30.0, "operator")
     assert kinds(state) == []
@@ -104,16 +104,16 @@ def refused_registration(state, lease="a"):
     return refused.value.code
 
 
-def test_a_fenced_pod_with_registrations_is_a_zombie_while_they_last(state):
+def test_fenced_pod_is_a_zombie_while_it_keeps_trying_to_register(state):
     state.fence(GonePod(uid="u"))
     assert kinds(state) == []
     assert refused_registration(state) == "pod_gone"
     state.wait(4.0)
-    (disagreeing,) = found(state).values()
-    assert (disagreeing.kind, disagreeing.owner, disagreeing.seconds) == ("zombie", "u", 4.0)
-    assert disagreeing.because == "the pod is confirmed gone, but requests are still being made on its behalf"
+    (drift,) = find_drift(state).values()
+    assert (drift.kind, drift.owner, drift.seconds) == ("zombie", "u", 4.0)
+    assert drift.because == "the pod is confirmed gone, but requests are still being made on its behalf"
     refused_registration(state)
-    assert found(state)["zombie", "u"].seconds == 0.0
+    assert find_drift(state)["zombie", "u"].seconds == 0.0
     state.wait(31.0)
     assert kinds(state) == []
 
@@ -131,21 +131,21 @@ def test_a_long_terminating_pod_is_stuck_until_it_is_fenced(state):
     state.wait(STUCK_AFTER - 1)
     assert kinds(state) == []
     state.wait(1.0)
-    (disagreeing,) = found(state).values()
-    assert (disagreeing.kind, disagreeing.seconds) == ("stuck", STUCK_AFTER)
-    assert disagreeing.because == "the pod has been terminating for too long"
+    (drift,) = find_drift(state).values()
+    assert (drift.kind, drift.seconds) == ("stuck", STUCK_AFTER)
+    assert drift.because == "the pod has been terminating for too long"
     state.fence(GonePod(uid="u"))
     assert kinds(state) == []
 
 
-def test_a_terminating_pod_with_requests_is_no_zombie(state):
+def test_terminating_pod_that_sends_requests_is_not_a_zombie(state):
     state.close("u")
     assert refused_registration(state) == "pod_terminating"
     assert kinds(state) == []
 
 
 def test_each_pod_has_its_own_kind_of_drift(state):
-    managed(state)
+    register_managed_pod(state)
     state.fence(GonePod(uid="v"))
     state.close("w")
     for _ in range(20):

@@ -1,4 +1,4 @@
-"""The latest events of services, and their limits."""
+"""Tests for the per-service event history and its size limits."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE, Event
 from rollbook_registry.naming.events import EntryEvent, EventReason
 
 
-def note(history, service, n, reason=EventReason.REGISTERED):
+def add_event(history, service, n, reason=EventReason.REGISTERED):
     event = EntryEvent(key_of(service), a_ref(n, service=service), LeaseId("a"), reason)
     history.add_event(event, at=float(n), version=n)
 
 
-def keys(history, service):
+def event_ports(history, service):
     return [past.ref.port for past in history.service_events(key_of(service))]
 
 
 def test_the_newest_event_comes_first_with_all_fields():
     history = EventHistory(100)
-    note(history, "orders", 1)
-    note(history, "orders", 2, EventReason.SILENT)
+    add_event(history, "orders", 1)
+    add_event(history, "orders", 2, EventReason.SILENT)
     newest, oldest = history.service_events(key_of("orders"))
     assert (newest.at, newest.key, newest.reason, newest.version) == (
         2.0, "10.0.0.1:2:DEFAULT", EventReason.SILENT, 2,
@@ -30,50 +30,50 @@ def test_the_newest_event_comes_first_with_all_fields():
 
 
 def test_an_unknown_service_has_no_events():
-    assert keys(EventHistory(100), "orders") == []
+    assert event_ports(EventHistory(100), "orders") == []
 
 
-def test_it_is_bounded_per_service():
+def test_history_is_limited_per_service():
     history = EventHistory(10_000)
     for n in range(MAX_EVENTS_PER_SERVICE + 50):
-        note(history, "orders", n)
-    assert keys(history, "orders") == list(reversed(range(50, MAX_EVENTS_PER_SERVICE + 50)))
+        add_event(history, "orders", n)
+    assert event_ports(history, "orders") == list(reversed(range(50, MAX_EVENTS_PER_SERVICE + 50)))
     assert len(history) == MAX_EVENTS_PER_SERVICE
 
 
-def test_it_is_bounded_in_all_and_the_oldest_of_all_services_go_first():
+def test_total_limit_evicts_the_oldest_events_across_services():
     history = EventHistory(5)
     for n in range(4):
-        note(history, "first", n)
+        add_event(history, "first", n)
     for n in range(4):
-        note(history, "second", n)
+        add_event(history, "second", n)
     assert len(history) == 5
-    assert keys(history, "first") == [3]
-    assert keys(history, "second") == [3, 2, 1, 0]
-    note(history, "third", 0)
-    assert keys(history, "first") == []
-    assert sum(1 for _ in history._by_service) == 2, "nothing is kept of a service without events"
+    assert event_ports(history, "first") == [3]
+    assert event_ports(history, "second") == [3, 2, 1, 0]
+    add_event(history, "third", 0)
+    assert event_ports(history, "first") == []
+    assert sum(1 for _ in history._by_service) == 2, "a service without events must be dropped"
 
 
-def test_a_busy_service_does_not_push_others_out():
+def test_busy_service_does_not_evict_events_of_other_services():
     history = EventHistory(MAX_EVENTS_PER_SERVICE + 10)
     for n in range(10):
-        note(history, "quiet", n)
+        add_event(history, "quiet", n)
     for n in range(50 * MAX_EVENTS_PER_SERVICE):
-        note(history, "busy", n)
-    assert keys(history, "quiet") == list(reversed(range(10)))
-    assert len(keys(history, "busy")) == MAX_EVENTS_PER_SERVICE
+        add_event(history, "busy", n)
+    assert event_ports(history, "quiet") == list(reversed(range(10)))
+    assert len(event_ports(history, "busy")) == MAX_EVENTS_PER_SERVICE
 
 
-def test_it_keeps_count_however_services_come_and_go():
+def test_event_count_stays_accurate_across_evictions():
     history = EventHistory(50)
     for n in range(2000):
-        note(history, f"service-{(n * 7) % 13}", n)
+        add_event(history, f"service-{(n * 7) % 13}", n)
         held = sum(len(events) for events in history._by_service.values())
         assert len(history) == held <= 50
 
 
-def test_without_room_nothing_is_kept():
+def test_history_with_zero_capacity_stores_nothing():
     history = EventHistory(0)
-    note(history, "orders", 1)
-    assert (keys(history, "orders"), len(history)) == ([], 0)
+    add_event(history, "orders", 1)
+    assert (event_ports(history, "orders"), len(history)) == ([], 0)

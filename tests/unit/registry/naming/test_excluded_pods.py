@@ -14,7 +14,7 @@ POD = {"owner": "u"}
 REASON = "the test says so"
 
 
-def out(port=8080, **more):
+def excluded_entry(port=8080, **more):
     return an_entry(
         port,
         **POD,
@@ -28,7 +28,7 @@ def out(port=8080, **more):
 
 @pytest.fixture
 def state():
-    """A pod with a sidecar, as the operator has entered it."""
+    """A catalog with one pod that both the operator and the pod's sidecar have registered."""
     state = SimulatedCatalog()
     state.enter("operator", an_entry(**POD, ready=True, beats_required=True), operator=True, epoch=1)
     state.enter("sidecar", an_entry(**POD))
@@ -37,8 +37,8 @@ def state():
     return state
 
 
-def test_a_pod_is_excluded_and_listed_again_at_once_though_its_sidecar_sends_heartbeats(state):
-    state.register("operator", out())
+def test_exclusion_toggles_immediately_despite_sidecar_heartbeats(state):
+    state.register("operator", excluded_entry())
     (change,) = state.changes()
     assert (len(change.put), len(change.drop)) == (0, 1)
     state.wait(60.0, "sidecar", "operator")
@@ -51,7 +51,7 @@ def test_a_pod_is_excluded_and_listed_again_at_once_though_its_sidecar_sends_hea
 def test_all_ports_are_excluded_and_listed_again_in_any_order(state):
     state.register("operator", an_entry(81, **POD, ready=True, beats_required=True))
     assert len(state.shown()) == 2
-    state.register("operator", out(service="elsewhere"))
+    state.register("operator", excluded_entry(service="elsewhere"))
     assert state.shown() == {}
     state.deregister("operator", a_ref(**POD), a_ref(81, **POD))
     assert state.listed_instances() == {}
@@ -62,8 +62,8 @@ def test_all_ports_are_excluded_and_listed_again_in_any_order(state):
 
 
 @pytest.mark.parametrize("listed_at_last", [False, True])
-def test_the_newest_operator_decides(state, listed_at_last):
-    entries = [out(), an_entry(**POD, ready=True, beats_required=True)]
+def test_newest_operator_takes_precedence(state, listed_at_last):
+    entries = [excluded_entry(), an_entry(**POD, ready=True, beats_required=True)]
     state.register("operator", entries[not listed_at_last])
     state.enter("next", entries[listed_at_last], operator=True, epoch=2)
     for _ in range(2):
@@ -71,14 +71,14 @@ def test_the_newest_operator_decides(state, listed_at_last):
         state.synced("next")
 
 
-def test_an_exclusion_outlives_the_silence_of_its_operator(state):
-    state.register("operator", out())
+def test_exclusion_survives_an_operator_outage(state):
+    state.register("operator", excluded_entry())
     state.wait(3600.0, "sidecar")
     assert state.shown() == {}
 
 
 def test_an_exclusion_outlives_a_restart_even_if_the_sidecar_returns_first(state):
-    state.register("operator", out())
+    state.register("operator", excluded_entry())
     after = SimulatedCatalog()
     after.restore(state.disk)
     after.attach("sidecar", term=1)
@@ -87,7 +87,7 @@ def test_an_exclusion_outlives_a_restart_even_if_the_sidecar_returns_first(state
 
 
 def test_another_replica_keeps_the_exclusion_after_the_operators_replica_is_lost(state):
-    state.register("operator", out())
+    state.register("operator", excluded_entry())
     other = SimulatedCatalog(ordinal=1)
     other.enter("sidecar", an_entry(**POD))
     assert other.only().healthy
@@ -102,8 +102,8 @@ def test_another_replica_keeps_the_exclusion_after_the_operators_replica_is_lost
     assert other.shown() == {}
 
 
-def test_a_fenced_pod_leaves_nothing_behind(state):
-    state.register("operator", out())
+def test_terminating_an_excluded_pod_frees_its_state(state):
+    state.register("operator", excluded_entry())
     state.close("u")
     assert state.catalog.groups.get("u") is None
 
@@ -114,15 +114,15 @@ def test_only_an_operator_can_exclude_a_pod(state):
 
 
 def test_an_excluded_pod_is_not_checked_while_its_operator_is_silent(state):
-    state.register("operator", out())
+    state.register("operator", excluded_entry())
     state.wait(60.0, "sidecar")
     assert state.catalog.operators.unverified_entries() == {}
 
 
-def test_the_reason_is_explained(state):
-    state.register("operator", out())
+def test_explanation_includes_the_exclusion_reason(state):
+    state.register("operator", excluded_entry())
     found = explain_instance(state.catalog, a_ref(**POD), state.now)
-    assert found == explain_instance(state.catalog, a_ref(), state.now), "its address is enough"
+    assert found == explain_instance(state.catalog, a_ref(), state.now), "the owner should be optional"
     assert (
         found.because
         == f"it is not listed: {MergeRule.NOT_LISTED.value.removeprefix('not listed: ')}; {REASON}"
@@ -134,7 +134,7 @@ def test_the_reason_is_explained(state):
 
 
 def test_a_registry_without_exclusions_lists_an_excluded_pod_as_disabled(state):
-    entry = out()
+    entry = excluded_entry()
     unknown = msgspec.structs.replace(entry, metadata={})
     state.register("operator", unknown)
     assert (state.only().enabled, state.only().healthy) == (False, False)

@@ -29,7 +29,7 @@ def test_an_instance_with_heartbeats_stays_healthy_without_changes(state):
     assert state.changes() == []
 
 
-def test_it_turns_unhealthy_at_15_s_of_silence_and_is_removed_at_30(state):
+def test_silent_instance_is_unhealthy_after_15_seconds_and_removed_after_30(state):
     state.enter("a", an_entry())
     state.wait(15.0 - TICK)
     assert state.only().healthy
@@ -62,7 +62,7 @@ def test_the_provider_recovers_after_the_removal_time(state):
     state.wait(40.0)
     assert state.shown() == {}
     state.take()
-    # Its late heartbeat is ignored, with the same response for every term.
+    # A late heartbeat is rejected with the same error regardless of its term.
     for late in (term, term + 10):
         with pytest.raises(Problem) as refused:
             state.send_heartbeat("a", term=late)
@@ -72,7 +72,7 @@ def test_the_provider_recovers_after_the_removal_time(state):
     with pytest.raises(Problem) as refused:
         state.register("a", an_entry())
     assert refused.value.code == "lease_ended"
-    # It registers afresh under a higher term, and no stale entry is beside it.
+    # The provider registers again under a higher term, and no stale entry remains.
     attachment = state.attach("a", term=term)
     assert attachment == (term + 1, False)
     state.register("a", an_entry())
@@ -93,7 +93,7 @@ def test_a_heartbeat_of_an_older_term_is_ignored(state):
     assert not state.only().healthy
 
 
-def test_timings_of_an_instance_come_from_nacos_keys(state):
+def test_nacos_metadata_keys_set_per_instance_timeouts(state):
     state.enter("a", an_entry(metadata={UNHEALTHY: "3000", REMOVE: "6000"}), an_entry(81))
     state.wait(3.0)
     assert [i.healthy for i in state.shown().values()] == [False, True]
@@ -103,7 +103,7 @@ def test_timings_of_an_instance_come_from_nacos_keys(state):
     assert not state.only().healthy
 
 
-def test_a_plain_http_client_with_a_timeout_of_milliseconds_gets_the_minimum(state):
+def test_very_short_http_timeout_is_raised_to_the_minimum(state):
     state.register_http(an_entry(metadata={UNHEALTHY: "6", REMOVE: "9"}))
     state.wait(MIN_HTTP_TIMEOUT - TICK)
     assert state.only().healthy
@@ -119,7 +119,7 @@ def test_an_instance_may_be_removed_sooner_than_it_would_turn_unhealthy(state):
     assert state.shown() == {}
 
 
-def test_shorter_timings_of_a_later_registration_count_at_once(state):
+def test_shorter_timeouts_apply_immediately_on_reregistration(state):
     state.enter("a", an_entry())
     state.wait(5.0)
     state.register("a", an_entry(metadata={UNHEALTHY: "1000", REMOVE: "2000"}))
@@ -130,8 +130,8 @@ def test_shorter_timings_of_a_later_registration_count_at_once(state):
 
 
 @pytest.mark.parametrize("plain_http", [False, True])
-def test_a_second_silence_is_noticed_in_time(plain_http):
-    # The removal time is far away: until then the timer wheel would not check the lease again.
+def test_heartbeat_timeout_is_detected_again_after_a_recovery(plain_http):
+    # Use a distant removal deadline, so that the test fails unless a recovery reschedules the timer.
     state = SimulatedCatalog(unhealthy_after=5.0, remove_after=600.0)
     if plain_http:
         state.register_http(an_entry())
@@ -160,7 +160,7 @@ def test_an_application_that_is_down_is_not_alive_despite_heartbeats(state):
     assert state.shown() == {}
 
 
-def test_an_application_recovers_with_the_heartbeat_that_does_not_name_it(state):
+def test_instance_recovers_when_heartbeats_stop_reporting_it_as_down(state):
     state.enter("a", an_entry(alive=False))
     assert not state.only().healthy
     state.take()
@@ -171,7 +171,7 @@ def test_an_application_recovers_with_the_heartbeat_that_does_not_name_it(state)
     assert state.reasons() == ["application_up"]
 
 
-def test_an_instance_named_as_down_and_registered_as_alive_is_alive_until_the_next_heartbeat(state):
+def test_registration_overrides_a_down_report_until_the_next_heartbeat(state):
     state.enter("a", an_entry(81))
     state.send_heartbeat("a", down=[a_ref()])
     state.register("a", an_entry())
@@ -180,7 +180,7 @@ def test_an_instance_named_as_down_and_registered_as_alive_is_alive_until_the_ne
     assert [i.port for i in state.shown().values() if not i.alive] == [8080]
 
 
-# --- plain HTTP -----------------------------------------------------------------------------------------
+# --- Plain HTTP ----------------------------------------------------------------------------------------
 
 
 def test_a_plain_http_client_sends_heartbeats_for_each_instance(state):
@@ -209,7 +209,7 @@ def test_each_instance_of_an_address_keeps_its_own_term(state):
     state.send_http_heartbeat(a_ref())
 
 
-def test_a_heartbeat_without_data_for_an_unknown_instance_is_refused(state):
+def test_a_heartbeat_without_data_for_an_unknown_instance_is_rejected(state):
     with pytest.raises(Problem) as refused:
         state.send_http_heartbeat(a_ref())
     assert refused.value.code == "unknown_instance"
@@ -220,7 +220,7 @@ def test_a_heartbeat_without_data_for_an_unknown_instance_is_refused(state):
 def test_a_late_heartbeat_of_a_plain_http_client_gets_lease_ended(state, how, beside):
     term = state.register_http(an_entry())
     if beside:
-        # Another service of the same process goes on: the address is known, this instance has ended.
+        # Keep another service registered at the same address, so that only this instance is gone.
         state.register_http(an_entry(service="invoices"))
     if how == "expired":
         for _ in range(6):
@@ -262,7 +262,7 @@ def test_changing_an_instance_over_http_does_not_renew_others(state):
     assert not state.only().healthy
 
 
-# --- services -------------------------------------------------------------------------------------------
+# --- Services ------------------------------------------------------------------------------------------
 
 
 def test_an_empty_service_lingers_for_a_minute_and_is_dropped(state):
@@ -275,7 +275,7 @@ def test_an_empty_service_lingers_for_a_minute_and_is_dropped(state):
     assert len(state.catalog.services) == 0
 
 
-def test_a_service_that_is_used_again_lives_on(state):
+def test_new_registration_cancels_the_removal_of_an_empty_service(state):
     state.enter("a", an_entry())
     state.release("a")
     state.wait(59.0)
@@ -299,17 +299,17 @@ def test_a_removed_service_starts_again_with_an_unused_version(state):
     assert [i.port for i in service.changes_since(0)[0]] == [8080]
 
 
-def test_the_changes_that_are_remembered_keep_no_instance_that_was_replaced(state):
+def test_change_log_does_not_retain_replaced_instances(state):
     state.enter("a", an_entry(weight=2.0))
     replaced = state.only()
     state.register("a", an_entry(weight=3.0))
     state.take()
-    # Its local name, and the argument of the call.
+    # The only references are the local variable and the argument to getrefcount().
     assert sys.getrefcount(replaced) == 2
     assert [i.weight for i in state.catalog.get_service(an_entry().service_key).changes_since(0)[0]] == [3.0]
 
 
-def test_services_removed_before_a_digest_leave_nothing_in_it(state):
+def test_removed_service_leaves_no_digest_state(state):
     state.enter("a", an_entry())
     state.release("a")
     state.wait(61.0)
@@ -317,7 +317,7 @@ def test_services_removed_before_a_digest_leave_nothing_in_it(state):
     assert state.catalog.catalog_digest == 0
 
 
-def test_silent_entries_are_counted_so_that_heartbeats_check_only_then(state):
+def test_lease_tracks_its_number_of_silent_entries(state):
     state.enter("a", an_entry(), an_entry(81), an_entry(82))
     lease = state.catalog.get_lease("a")
     state.wait(15.0)
@@ -329,8 +329,8 @@ def test_silent_entries_are_counted_so_that_heartbeats_check_only_then(state):
     assert all(i.healthy for i in state.shown().values())
 
 
-def crowd(state, count, entries=1):
-    """Have so many sessions enter instances, and fall silent until one tick before they turn."""
+def register_silent_sessions(state, count, entries=1):
+    """Register ``count`` sessions and advance to one tick before their instances become unhealthy."""
     for number in range(count):
         ports = range(1, entries + 1)
         state.enter(f"s{number}", *(an_entry(ip=f"10.1.{number >> 8}.{number & 255}", port=p) for p in ports))
@@ -338,8 +338,8 @@ def crowd(state, count, entries=1):
     state.take()
 
 
-def steps_of_a_tick(state):
-    """Begin a tick of the timer wheel, and return an iterator over its steps."""
+def start_tick(state):
+    """Start a tick and return a function that runs its next step, or returns False if none is left."""
     state.now += TICK
     steps = state.expiry.expiry_steps(state.now)
 
@@ -351,8 +351,8 @@ def steps_of_a_tick(state):
 
 @pytest.mark.parametrize(("leases", "entries"), [(3 * ITEMS_PER_STEP, 1), (6, ITEMS_PER_STEP // 2)])
 def test_other_commands_run_between_the_steps_of_a_tick(state, leases, entries):
-    crowd(state, leases, entries)
-    step = steps_of_a_tick(state)
+    register_silent_sessions(state, leases, entries)
+    step = start_tick(state)
     for turned in (1, 2, 3):
         assert step()
         service = state.catalog.get_service(an_entry().service_key)
@@ -360,20 +360,20 @@ def test_other_commands_run_between_the_steps_of_a_tick(state, leases, entries):
     assert not step()
 
 
-def test_all_entries_that_fall_silent_in_one_step_are_one_change_of_their_service(state):
-    crowd(state, 20)
+def test_entries_that_time_out_in_one_step_produce_one_service_change(state):
+    register_silent_sessions(state, 20)
     state.step()
     (change,) = state.changes()
     assert [i.alive for i in change.put] == [False] * 20
 
 
 def test_a_heartbeat_before_the_removal_prevents_it(state):
-    crowd(state, 3 * ITEMS_PER_STEP)
-    state.wait(15.0)  # all have turned, and are due to go with the next tick
-    step = steps_of_a_tick(state)
+    register_silent_sessions(state, 3 * ITEMS_PER_STEP)
+    state.wait(15.0)  # All instances are unhealthy and will be removed on the next tick.
+    step = start_tick(state)
     for _ in range(3):
-        assert step()  # all have been looked at
-    assert step()  # the first are out
+        assert step()  # These steps scan the leases.
+    assert step()  # This step removes the first batch.
     left = [f"s{n}" for n in range(3 * ITEMS_PER_STEP) if state.catalog.get_lease(f"s{n}") is not None]
     assert len(left) == 2 * ITEMS_PER_STEP
     state.send_heartbeat(left[0])
@@ -382,17 +382,17 @@ def test_a_heartbeat_before_the_removal_prevents_it(state):
     assert [n for n in left if state.catalog.get_lease(n) is not None] == left[:1]
     assert state.only().healthy
     state.wait(15.0)
-    assert not state.only().healthy, "its deadline is in the timer wheel again"
+    assert not state.only().healthy, "the lease's timer must be rescheduled"
 
 
-def test_ends_are_remembered_for_ten_minutes_and_of_the_last_hundred_thousand(state, monkeypatch):
+def test_ended_lease_history_is_limited_by_age_and_count(state, monkeypatch):
     monkeypatch.setattr("rollbook_registry.naming.state.ended_leases.MAX_ENDED_LEASES", 200)
     refs = [a_ref(port=port) for port in range(1, 302)]
     for ref in refs:
         state.register_http(an_entry(port=ref.port))
         state.delete(ref)
     remembered = [state.catalog.ended_leases.has_http_instance_ended(http_lease_id(ref)) for ref in refs]
-    # A hundredth goes at once: two.
+    # Each eviction drops 1% of the limit, which is two leases here.
     assert remembered == [False] * 102 + [True] * 199
     state.wait(600.0 - TICK)
     assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
@@ -400,10 +400,10 @@ def test_ends_are_remembered_for_ten_minutes_and_of_the_last_hundred_thousand(st
     assert not state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
 
 
-def test_a_heartbeat_between_two_steps_ends_the_silence(state):
-    crowd(state, 3 * ITEMS_PER_STEP)
-    state.wait(15.0)  # all have turned, and are due to go with the next tick
-    step = steps_of_a_tick(state)
+def test_heartbeat_between_expiry_steps_cancels_the_removal(state):
+    register_silent_sessions(state, 3 * ITEMS_PER_STEP)
+    state.wait(15.0)  # All instances are unhealthy and will be removed on the next tick.
+    step = start_tick(state)
     assert step()
     for n in range(3 * ITEMS_PER_STEP):
         state.send_heartbeat(f"s{n}")
@@ -416,10 +416,10 @@ def test_a_heartbeat_between_two_steps_ends_the_silence(state):
         0,
     )
     state.wait(15.0)
-    assert not any(i.healthy for i in state.shown().values()), "their deadlines are in the timer wheel again"
+    assert not any(i.healthy for i in state.shown().values()), "the timers must be rescheduled"
 
 
-def test_leases_kept_by_self_preservation_expire_after_it():
+def test_leases_kept_by_self_preservation_eventually_expire():
     state = SimulatedCatalog(protected=SelfPreservationLimits(share=0.0, floor=1, window=60.0))
     for port in (1, 2):
         state.register_http(an_entry(port))
@@ -433,7 +433,7 @@ def test_leases_kept_by_self_preservation_expire_after_it():
     assert state.keys() == []
 
 
-def test_the_deadline_of_an_ended_lease_is_forgotten_at_once(state):
+def test_ending_a_lease_cancels_its_timer(state):
     state.register_http(an_entry())
     assert len(state.timer_wheel) == 1
     state.deregister(http_lease_id(a_ref()), a_ref())

@@ -1,4 +1,4 @@
-"""Explanations name the rule that decided; each rule is reached."""
+"""Tests that explanations name the merge rule that determined an instance's state."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def pods_orphan(state):
     state.orphan()
 
 
-REACHED = [
+RULE_SCENARIOS = [
     (
         MergeRule.BEATS,
         beats,
@@ -238,8 +238,10 @@ def explained(state, ref=None):
     return explain_instance(state.catalog, ref or a_ref(), state.now)
 
 
-@pytest.mark.parametrize(("why", "made", "because"), REACHED, ids=lambda v: getattr(v, "__name__", str(v)))
-def test_each_rule_is_named_where_it_decides(state, why, made, because):
+@pytest.mark.parametrize(
+    ("why", "made", "because"), RULE_SCENARIOS, ids=lambda v: getattr(v, "__name__", str(v))
+)
+def test_explanation_names_the_deciding_rule(state, why, made, because):
     made(state)
     owners = {
         h.entry.owner
@@ -254,17 +256,17 @@ def test_each_rule_is_named_where_it_decides(state, why, made, because):
     assert entry.shown is not hidden
 
 
-def test_every_rule_is_reached_above():
-    assert {why for why, _, _ in REACHED} == set(MergeRule)
+def test_scenarios_cover_every_merge_rule():
+    assert {why for why, _, _ in RULE_SCENARIOS} == set(MergeRule)
 
 
-def test_it_shows_the_very_instance_that_the_list_has(state):
+def test_explanation_contains_the_listed_instance(state):
     publisher(state)
     assert explained(state, a_ref(**POD)).instance == state.only()
     assert explained(state, a_ref(99, **POD)).instance is None
 
 
-def test_a_pods_address_is_enough(state):
+def test_pod_instance_can_be_explained_by_address_alone(state):
     publisher(state)
     assert explained(state) == explained(state, a_ref(**POD))
     assert explained(state).instance == state.only()
@@ -293,7 +295,7 @@ def test_an_ended_pod_is_explained(state, end, pod_state, gone):
     assert found.because == f"it is not listed: its pod is {gone}, so its registrations are rejected"
 
 
-def test_readiness_and_being_disabled_are_parts_of_the_sentence(state):
+def test_summary_mentions_unready_and_disabled_states(state):
     state.enter("operator", an_entry(**POD, ready=False, enabled=False), operator=True)
     assert explained(state, a_ref(**POD)).because == (
         "it is unhealthy: it is registered only by the operator; its pod is not ready; it is disabled"
@@ -318,7 +320,7 @@ def test_an_override_without_an_instance_is_explained(state):
     assert explained(state).override.weight == 2.0
 
 
-def test_the_sentence_is_that_of_the_publisher_that_counts(state):
+def test_summary_describes_the_publisher_that_takes_precedence(state):
     state.enter("a", an_entry(**POD))
     state.enter("b", an_entry(**POD, alive=False))
     found = explained(state, a_ref(**POD))
@@ -328,13 +330,13 @@ def test_the_sentence_is_that_of_the_publisher_that_counts(state):
     assert [(e.rule, e.shown) for e in found.entries] == [("application_down", True), ("older", False)]
 
 
-def test_of_a_pod_in_two_services_each_has_its_own_sentence(state):
+def test_pod_in_two_services_is_explained_per_service(state):
     state.enter("a", an_entry(**POD), an_entry(**POD, service="invoices", alive=False))
     assert explained(state, a_ref(**POD)).because.startswith("it is healthy")
     assert explained(state, a_ref(**POD, service="invoices")).because.startswith("it is unhealthy")
 
 
-def test_of_separately_listed_instances_the_one_with_the_plain_key_is_explained(state):
+def test_conflicting_instances_are_explained_by_the_unsuffixed_key(state):
     state.enter("a", an_entry(weight=1.0))
     state.enter("b", an_entry(weight=2.0, alive=False))
     found = explained(state)
@@ -342,7 +344,7 @@ def test_of_separately_listed_instances_the_one_with_the_plain_key_is_explained(
     assert [e.shown for e in found.entries] == [True, True]
 
 
-def test_silence_and_its_limits_are_shown_for_this_replicas_leases(state):
+def test_heartbeat_age_and_timeouts_are_shown_for_local_leases(state):
     state.enter("a", an_entry(metadata={"preserved.heart.beat.timeout": "4000"}))
     state.wait(3.0)
     (entry,) = explained(state).entries
@@ -351,7 +353,7 @@ def test_silence_and_its_limits_are_shown_for_this_replicas_leases(state):
     )  # fmt: skip
 
 
-def test_silence_is_not_shown_for_other_replicas_leases(state):
+def test_heartbeat_age_is_not_shown_for_remote_leases(state):
     state.apply_write(a_write(an_entry(), term=4))
     state.wait(20.0)
     (entry,) = explained(state).entries

@@ -17,36 +17,36 @@ def state():
 
 
 @pytest.fixture(params=["close", "fence"])
-def end(request, state):
-    """End a pod, one way or the other; returns how, and the code that follows."""
+def end_pod(request, state):
+    """Provide a function that terminates or fences a pod and returns the error code to expect afterward."""
 
-    def end(uid):
+    def end_pod(uid):
         if request.param == "close":
             state.close(uid)
             return "pod_terminating"
         state.fence(GonePod(uid=uid, ips=["10.0.0.1"]))
         return "pod_gone"
 
-    return end
+    return end_pod
 
 
-def test_entries_of_all_publishers_are_removed_at_once(state, end):
+def test_entries_of_all_publishers_are_removed_immediately(state, end_pod):
     state.enter("a", an_entry(owner="u"))
     state.register_http(an_entry(81, owner="u"))
     state.enter("operator", an_entry(owner="u"), operator=True)
     state.enter("b", an_entry(owner="v", ip="10.0.0.2"))
     state.take()
-    end("u")
+    end_pod("u")
     assert state.only().owner == "v"
     (change,) = state.changes()
     # The operator had not registered port 81, so the registry never listed it.
     assert list(change.drop) == ["10.0.0.1:8080:DEFAULT:u"]
 
 
-def test_nothing_is_taken_in_its_name_afterwards(state, end):
+def test_requests_for_an_ended_pod_are_rejected(state, end_pod):
     state.enter("a", an_entry(owner="u"))
     state.register_http(an_entry(81, owner="u"))
-    code = end("u")
+    code = end_pod("u")
     state.take()
     attempts = [
         lambda: state.send_heartbeat("a"),
@@ -64,39 +64,39 @@ def test_nothing_is_taken_in_its_name_afterwards(state, end):
     assert state.changes() == []
 
 
-def test_late_heartbeats_of_an_ended_lease_get_pod_gone(state, end):
+def test_late_heartbeats_of_an_ended_lease_get_pod_gone(state, end_pod):
     state.enter("a", an_entry(owner="u"))
     state.detach("a")
-    code = end("u")
+    code = end_pod("u")
     assert state.catalog.get_lease("a") is None
     with pytest.raises(Problem) as refused:
         state.send_heartbeat("a", term=1)
     assert refused.value.code == code
 
 
-def test_an_unknown_pod_can_be_ended_too(state, end):
-    code = end("u")
+def test_an_unknown_pod_can_be_ended_too(state, end_pod):
+    code = end_pod("u")
     with pytest.raises(Problem) as refused:
         state.register_http(an_entry(owner="u"))
     assert refused.value.code == code
 
 
-def test_ending_a_pod_twice_changes_nothing_more(state, end):
+def test_ending_a_pod_is_idempotent(state, end_pod):
     state.enter("a", an_entry(owner="u"))
-    end("u")
+    end_pod("u")
     state.take()
-    end("u")
+    end_pod("u")
     assert state.take() == []
 
 
-def test_other_pods_are_not_concerned(state, end):
+def test_other_pods_are_unaffected(state, end_pod):
     state.enter("a", an_entry(owner="u"))
-    end("v")
+    end_pod("v")
     state.send_heartbeat("a")
     assert state.only().healthy
 
 
-def test_a_closed_pod_is_fenced_later_and_not_closed_again(state):
+def test_fenced_pod_does_not_revert_to_terminating(state):
     state.close("u")
     state.fence(GonePod(uid="u"))
     state.close("u")
@@ -111,12 +111,12 @@ def test_instances_of_plain_clients_at_a_fenced_pods_address_are_removed(state):
     state.fence(GonePod(uid="u", ips=["10.0.0.1"]))
     assert state.only().port == 84
     assert "address_fenced" in state.reasons()
-    # It is no fence for the address: another pod may have it next.
+    # The address itself is not fenced, because another pod may reuse it.
     state.register("sdk", an_entry(81))
     assert len(state.shown()) == 2
 
 
-def test_unless_another_pod_has_the_address_by_then(state):
+def test_fencing_keeps_instances_at_an_address_reused_by_another_pod(state):
     state.enter("old", an_entry(owner="u"))
     state.enter("new", an_entry(owner="v"))
     state.enter("sdk", an_entry(81))
@@ -124,21 +124,21 @@ def test_unless_another_pod_has_the_address_by_then(state):
     assert sorted(i.owner for i in state.shown().values()) == ["", "v"]
 
 
-def test_a_pod_in_the_host_network_does_not_remove_others(state):
+def test_fencing_a_host_network_pod_keeps_other_instances(state):
     state.enter("a", an_entry(owner="u"))
     state.enter("sdk", an_entry(81))
     state.fence(GonePod(uid="u"))
     assert state.only().port == 81
 
 
-def test_closing_does_not_touch_the_address(state):
+def test_terminating_a_pod_keeps_other_instances_at_its_address(state):
     state.enter("a", an_entry(owner="u"))
     state.enter("sdk", an_entry(81))
     state.close("u")
     assert state.only().port == 81
 
 
-def test_a_fence_outlives_every_token(state):
+def test_fence_lasts_until_its_ttl_expires(state):
     state.fence(GonePod(uid="u"))
     state.close("v")
     state.now += FENCE_TTL - 1

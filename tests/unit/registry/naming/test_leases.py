@@ -1,4 +1,4 @@
-"""Attaching, detaching and releasing leases, and the events of commands."""
+"""Tests for attaching, detaching and releasing leases, and for the events that commands emit."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_each_attachment_has_a_higher_term_than_any_before(state):
     assert state.attach("a", term=3) == (11, True)
 
 
-def test_a_session_that_breaks_keeps_its_entries_and_reattaching_gives_a_full_silence_budget(state):
+def test_detached_lease_keeps_entries_and_reattaching_resets_its_timeout(state):
     state.enter("a", an_entry())
     state.detach("a")
     state.wait(14.0)
@@ -68,7 +68,7 @@ def test_a_detached_lease_without_entries_ends(state):
     assert state.attach("a") == (2, False)
 
 
-def test_releasing_a_lease_removes_all_its_instances_at_once(state):
+def test_releasing_a_lease_removes_all_its_instances_immediately(state):
     state.enter("a", an_entry(), an_entry(81), an_entry(service="invoices"))
     state.take()
     state.release("a")
@@ -79,24 +79,24 @@ def test_releasing_a_lease_removes_all_its_instances_at_once(state):
     assert refused.value.code == "lease_ended"
 
 
-def test_registering_without_a_lease_is_refused(state):
+def test_registering_without_a_lease_is_rejected(state):
     with pytest.raises(Problem) as refused:
         state.register("a", an_entry())
     assert refused.value.code == "lease_ended"
     assert state.take() == []
 
 
-def test_a_lease_of_another_kind_is_not_taken_up(state):
+def test_attaching_to_a_lease_of_another_kind_is_rejected(state):
     state.enter("a", an_entry())
     with pytest.raises(Problem) as refused:
         state.attach("a", operator=True, epoch=5)
     assert refused.value.code == "forbidden"
     assert state.catalog.get_lease("a").term == 1
-    # Nothing of it was taken: an operator of a lower epoch is still welcome.
+    # The rejected attempt did not record its epoch, so a lower epoch is still accepted.
     state.attach("operator", operator=True, epoch=4)
 
 
-def test_all_or_nothing(state):
+def test_batch_registration_is_atomic(state):
     state.attach("a")
     state.close("gone")
     state.take()
@@ -107,7 +107,7 @@ def test_all_or_nothing(state):
     assert state.shown() == {}
 
 
-def test_a_second_registration_changes_the_first(state):
+def test_registering_again_updates_the_instance(state):
     state.enter("a", an_entry())
     state.take()
     state.register("a", an_entry(weight=3.0))
@@ -117,7 +117,7 @@ def test_a_second_registration_changes_the_first(state):
     assert state.changes() == []
 
 
-def test_deregistering_unknown_instances_is_no_error_and_no_change(state):
+def test_deregistering_unknown_instances_is_a_no_op(state):
     state.enter("a", an_entry())
     state.take()
     state.deregister("a", a_ref(99))
@@ -125,18 +125,18 @@ def test_deregistering_unknown_instances_is_no_error_and_no_change(state):
     assert state.take() == []
 
 
-def test_a_lease_takes_out_only_its_own_entries(state):
+def test_lease_deregisters_only_its_own_entries(state):
     state.enter("a", an_entry())
     state.enter("b", an_entry(81))
     state.deregister("b", a_ref(), a_ref(81))
     assert state.only().port == 8080
 
 
-def test_one_command_is_one_change_of_each_service_additions_and_removals_together(state):
+def test_command_emits_one_change_per_service(state):
     state.attach("operator", operator=True)
     state.register("operator", an_entry(81, owner="u"), an_entry(82, owner="v", service="invoices"))
     state.take()
-    # The pod's entry moves to a new port as its owner's settings say so, by one frame.
+    # Update one of the pod's entries and add another in the same command.
     state.register("operator", an_entry(81, owner="u", weight=2.0), an_entry(83, owner="u"))
     (change,) = state.changes()
     assert sorted(i.port for i in change.put) == [81, 83]
@@ -151,14 +151,14 @@ def test_additions_and_removals_are_one_change(state):
     state.detach("old")
     state.attach("new")
     state.take()
-    # Another cluster is another key at the same endpoint: the old process' entry is superseded.
+    # A different cluster gives a new key at the same endpoint, which supersedes the old entry.
     state.register("new", an_entry(owner="u", cluster="b"))
     (change,) = state.changes()
     assert ([i.cluster for i in change.put], len(change.drop)) == (["b"], 1)
     assert state.only().cluster == "b"
 
 
-def test_a_new_process_of_a_pod_replaces_the_former_one(state):
+def test_a_new_process_of_a_pod_replaces_the_previous_one(state):
     state.enter("old", an_entry(owner="u"), an_entry(81, owner="u"))
     state.detach("old")
     state.enter("new", an_entry(owner="u", alive=False))
@@ -169,7 +169,7 @@ def test_a_new_process_of_a_pod_replaces_the_former_one(state):
     assert len(state.shown()) == 2
 
 
-def test_a_process_whose_session_stands_is_not_superseded(state):
+def test_process_with_a_connected_session_is_not_superseded(state):
     state.enter("old", an_entry(owner="u"))
     state.enter("new", an_entry(owner="u"))
     assert state.catalog.get_lease("old") is not None
@@ -198,7 +198,7 @@ def test_deregistering_from_all_removes_an_instance_of_any_publisher(state):
     assert state.shown() == {}
 
 
-def test_the_catalog_finds_an_entrys_instance(state):
+def test_find_instance_returns_the_instance_of_the_given_lease(state):
     state.enter("a", an_entry(weight=1.0))
     state.enter("b", an_entry(weight=2.0))
     assert state.catalog.find_instance(a_ref(), "a").weight == 1.0
@@ -207,16 +207,16 @@ def test_the_catalog_finds_an_entrys_instance(state):
     assert state.catalog.find_instance(a_ref(service="x"), "a") is None
 
 
-def test_the_catalog_finds_a_pods_instance_in_its_operators_cluster(state):
+def test_find_instance_uses_the_cluster_set_by_the_operator(state):
     state.enter("operator", an_entry(owner="u", cluster="eu-1"), operator=True)
     state.enter("a", an_entry(owner="u"))
     assert state.catalog.find_instance(a_ref(owner="u"), "a").cluster == "eu-1"
 
 
-# --- operators ------------------------------------------------------------------------------------------
+# --- Operators -----------------------------------------------------------------------------------------
 
 
-def test_an_operator_of_an_older_epoch_is_refused(state):
+def test_an_operator_of_an_older_epoch_is_rejected(state):
     state.attach("new", operator=True, epoch=2)
     with pytest.raises(Problem) as refused:
         state.attach("old", operator=True, epoch=1)
@@ -227,7 +227,7 @@ def test_an_operator_of_an_older_epoch_is_refused(state):
     state.attach("another", operator=True, epoch=2)
 
 
-def test_an_operator_that_was_replaced_may_not_write_any_more(state):
+def test_superseded_operator_cannot_write(state):
     state.enter("old", an_entry(owner="u"), operator=True, epoch=1)
     state.attach("new", operator=True, epoch=2)
     with pytest.raises(Problem) as refused:
@@ -240,7 +240,7 @@ def test_an_operator_that_was_replaced_may_not_write_any_more(state):
     assert state.only().weight == 1.0
 
 
-def test_a_complete_sync_ends_other_operators_entries_and_keeps_its_own(state):
+def test_complete_sync_removes_the_entries_of_older_operators(state):
     state.enter("old", an_entry(owner="u"), an_entry(81, owner="v"), operator=True, epoch=1)
     state.enter("new", an_entry(owner="u"), operator=True, epoch=2)
     assert len(state.shown()) == 2
@@ -248,7 +248,7 @@ def test_a_complete_sync_ends_other_operators_entries_and_keeps_its_own(state):
     state.synced("new")
     assert state.only().owner == "u"
     assert state.catalog.get_lease("old") is None
-    # The instances of both stayed listed without a change.
+    # The instance that both operators registered is unchanged.
     (change,) = state.changes()
     assert (len(change.put), len(change.drop)) == (0, 1)
 
@@ -271,8 +271,8 @@ def test_a_complete_sync_keeps_entries_of_pods(state):
     assert len(state.shown()) == 2
 
 
-class _LongWay(Catalog):
-    """Enters what is first in its lease and its group as it enters everything else."""
+class _CatalogWithoutFastPath(Catalog):
+    """A catalog that sends single-entry registrations through the general path instead of the fast path."""
 
     def __init__(self, timings):
         super().__init__(timings)
@@ -298,15 +298,15 @@ class _LongWay(Catalog):
         an_entry(80, ip="fd00::1", cluster="z"),
     ],
 )
-def test_a_plain_clients_first_registration_has_the_result_of_any_other(entry):
+def test_http_registration_fast_path_matches_the_general_path(entry):
     lease = http_lease_id(entry.ref)
     results = []
-    for make in (Catalog, _LongWay):
+    for make in (Catalog, _CatalogWithoutFastPath):
         catalog = make(ExpiryTimings())
         override = Override(weight=7.0)
         catalog.record_changes.apply_durable_records([OverrideChange(an_entry(owner="u").ref, override)], 0.0)
         for now in (1.0, 2.0):
-            # The second time its former term and its removal are remembered.
+            # On the second pass, the catalog remembers the previous term and the removal.
             catalog.http_instances.register_http_instance(lease, entry, term=2, now=now)
             known = catalog.get_lease(lease)
             state = (
@@ -350,7 +350,7 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS, has_replicas=st.booleans())
-def test_a_plain_clients_deregistration_has_the_result_of_any_other(steps, has_replicas):
+def test_http_deregistration_fast_path_matches_the_general_path(steps, has_replicas):
     def play(catalog, *, fast):
         catalog.registrations.attach_lease("s", kind=LeaseKind.SESSION, term=0, holder="s", now=0.0)
         for number, (step, entry) in enumerate(steps):
@@ -383,7 +383,7 @@ def test_a_plain_clients_deregistration_has_the_result_of_any_other(steps, has_r
     assert list(play(fast, fast=True)) == list(play(general, fast=False))
 
 
-def test_only_an_instance_without_other_publishers_is_deregistered_on_the_fast_path(state):
+def test_deregistration_fast_path_requires_a_single_publisher(state):
     alone, shared = an_entry(80), an_entry(81)
     state.enter("a", shared)
     for entry, is_fast in ((alone, True), (shared, False)):

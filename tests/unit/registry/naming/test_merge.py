@@ -1,4 +1,4 @@
-"""Each rule of the merge."""
+"""Tests for the rules that merge the entries of several publishers into instances."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def operator(state, *entries, lease="operator", epoch=1):
     state.enter(lease, *entries, operator=True, epoch=epoch)
 
 
-# The operator decides settings, service and readiness. The pod's own publishers decide alive.
+# The operator determines the settings, service and readiness. The pod's own publishers determine liveness.
 
 
 def test_settings_come_from_the_operator_and_alive_from_the_sidecar(state):
@@ -39,14 +39,14 @@ def test_settings_come_from_the_operator_and_alive_from_the_sidecar(state):
 
 
 @pytest.mark.parametrize(("ready", "shown"), [(None, True), (True, True), (False, False)])
-def test_ready_is_mirrored_and_absent_means_yes(state, ready, shown):
+def test_readiness_comes_from_the_operator_and_defaults_to_true(state, ready, shown):
     operator(state, an_entry(**POD, ready=ready))
     state.enter("a", an_entry(**POD))
     instance = state.only()
     assert (instance.ready, instance.alive, instance.healthy) == (shown, True, shown)
 
 
-def test_readiness_that_changes_is_one_change(state):
+def test_readiness_update_emits_one_change(state):
     operator(state, an_entry(**POD, ready=False))
     state.take()
     state.register("operator", an_entry(**POD, ready=True))
@@ -54,20 +54,20 @@ def test_readiness_that_changes_is_one_change(state):
     assert [i.healthy for i in change.put] == [True]
 
 
-# "While no operator has spoken, the sidecar's settings count."
+# The sidecar's settings apply until an operator registers the pod.
 
 
-def test_without_an_operators_entry_the_sidecars_settings_count(state):
+def test_sidecar_settings_apply_without_an_operator_entry(state):
     state.enter("a", an_entry(**POD, weight=3.0, cluster="b"))
     assert (state.only().weight, state.only().cluster) == (3.0, "b")
     assert state.only().ready
 
 
-# "Once it has, they do not: an annotation changed on a live pod is obeyed ..., and a pod cannot enter what
-# its manifest does not say."
+# After that, the operator's settings take precedence. Annotation changes on a running pod take effect, and a
+# pod cannot register anything that its manifest does not declare.
 
 
-def test_an_annotation_changed_on_a_live_pod_is_obeyed_though_its_sidecar_has_the_old_one(state):
+def test_changed_annotation_overrides_stale_sidecar_settings(state):
     state.enter("a", an_entry(**POD, service="old"))
     operator(state, an_entry(**POD, service="orders"))
     assert state.only().healthy
@@ -82,13 +82,13 @@ def test_a_pod_cannot_register_ports_that_its_manifest_lacks(state):
     assert state.catalog.get_service(an_entry(service="bank").service_key) is None
 
 
-def test_a_pod_does_not_answer_from_an_address_that_is_not_its_own(state):
+def test_sidecar_entry_with_a_different_address_is_ignored(state):
     operator(state, an_entry(**POD, beats_required=True))
     state.enter("a", an_entry(**POD, ip="10.0.0.99"))
     assert state.shown() == {}
 
 
-# "Until its first verdict a readiness that a probe stands behind counts, else the instance is not alive."
+# Before the sidecar's first verdict, an instance is alive only if its pod has passed a readiness probe.
 
 
 @pytest.mark.parametrize(
@@ -100,16 +100,16 @@ def test_a_pod_does_not_answer_from_an_address_that_is_not_its_own(state):
         ({"ready": True}, False),
     ],
 )
-def test_before_the_first_verdict_a_probed_readiness_counts_and_nothing_else(state, fields, alive):
+def test_liveness_before_the_first_verdict_requires_a_passed_readiness_probe(state, fields, alive):
     operator(state, an_entry(**POD, beats_required=True, **fields))
     state.enter("a", an_entry(**POD, alive=None))
     assert state.only().alive is alive
-    # A heartbeat with unknown health is no verdict.
+    # A heartbeat that reports unknown health is not a verdict.
     state.send_heartbeat("a", down=[a_ref(**POD)])
     assert state.only().alive is alive
 
 
-def test_the_first_verdict_ends_it(state):
+def test_readiness_no_longer_implies_liveness_after_the_first_verdict(state):
     operator(state, an_entry(**POD, probed=True, ready=True))
     state.enter("a", an_entry(**POD, alive=None))
     state.send_heartbeat("a")
@@ -134,22 +134,22 @@ def test_without_an_operator_an_unchecked_instance_is_not_alive(state):
     assert [i.alive for i in state.shown().values()] == [True, True]
 
 
-# "An operator's entry with beats_required is shown only while the pod's sidecar answers for it."
+# An operator entry with beats_required is listed only while the pod's sidecar is registered.
 
 
-def test_a_pod_with_a_sidecar_is_hidden_until_the_sidecar_answers(state):
+def test_pod_with_a_sidecar_is_hidden_until_the_sidecar_registers(state):
     operator(state, an_entry(**POD, beats_required=True))
     assert state.shown() == {}
     state.enter("a", an_entry(**POD))
     assert state.only().healthy
 
 
-def test_a_pod_without_a_sidecar_is_shown_at_once(state):
+def test_a_pod_without_a_sidecar_is_shown_immediately(state):
     operator(state, an_entry(**POD))
     assert state.only().healthy
 
 
-def test_silent_instances_are_removed_and_come_back_with_heartbeats_not_by_reconciling(state):
+def test_expired_instance_is_restored_by_its_sidecar_not_by_the_operator(state):
     operator(state, an_entry(**POD, beats_required=True))
     state.enter("a", an_entry(**POD))
     state.wait(15.0, "operator")
@@ -164,7 +164,7 @@ def test_silent_instances_are_removed_and_come_back_with_heartbeats_not_by_recon
     assert (state.only().alive, state.only().ready) == (True, False)
 
 
-def test_a_port_that_the_sidecar_does_not_know_has_the_pods_liveness(state):
+def test_port_unknown_to_the_sidecar_inherits_the_pod_liveness(state):
     operator(state, an_entry(**POD, beats_required=True), an_entry(81, **POD, beats_required=True))
     state.enter("a", an_entry(**POD))
     assert [i.alive for i in state.shown().values()] == [True, True]
@@ -174,7 +174,7 @@ def test_a_port_that_the_sidecar_does_not_know_has_the_pods_liveness(state):
     assert not any(i.alive for i in state.shown().values())
 
 
-def test_pods_of_a_silent_operator_stay_as_last_known_and_are_unverified(state):
+def test_pods_of_a_silent_operator_keep_their_state_but_are_unconfirmed(state):
     operator(state, an_entry(**POD), an_entry(81, owner="v"))
     state.enter("a", an_entry(81, owner="v"))
     state.wait(60.0, "a")
@@ -185,7 +185,7 @@ def test_pods_of_a_silent_operator_stay_as_last_known_and_are_unverified(state):
     assert not any(i.unconfirmed for i in state.shown().values())
 
 
-def test_an_instance_that_the_operator_reported_as_down_stays_down_while_it_is_silent(state):
+def test_instance_reported_down_stays_down_while_the_operator_is_silent(state):
     operator(state, an_entry(**POD, alive=False))
     assert not state.only().alive
     state.wait(60.0)
@@ -198,11 +198,11 @@ def test_entries_of_a_silent_operator_stay_for_ten_minutes(state):
     state.wait(599.0, "a")
     assert len(state.shown()) == 2
     state.wait(1.0, "a")
-    # Then the pods that answer for themselves are left, with their own settings.
+    # Only the pod with a sidecar remains, and it reverts to the sidecar's settings.
     assert (state.only().owner, state.only().cluster) == ("v", "DEFAULT")
 
 
-# Of several publishers of the same instance, the newest counts.
+# When several publishers register the same instance, the newest takes precedence.
 
 
 @pytest.mark.parametrize("with_operator", [False, True])
@@ -218,7 +218,7 @@ def test_a_restarted_sidecar_must_prove_again_that_its_application_works(state, 
     assert state.only().alive
 
 
-def test_entries_of_an_older_operator_stay_until_the_newer_ones_list_is_complete(state):
+def test_old_operator_entries_stay_until_the_new_operator_has_synced(state):
     operator(state, an_entry(**POD), an_entry(90, **POD), lease="old", epoch=1)
     operator(state, an_entry(**POD), lease="new", epoch=2)
     assert {i.port for i in state.shown().values()} == {an_entry(**POD).port, 90}
@@ -226,13 +226,13 @@ def test_entries_of_an_older_operator_stay_until_the_newer_ones_list_is_complete
     assert {i.port for i in state.shown().values()} == {an_entry(**POD).port}
 
 
-def test_of_two_operators_the_newer_epoch_counts(state):
+def test_operator_with_the_newer_epoch_takes_precedence(state):
     operator(state, an_entry(**POD, weight=1.0), lease="old", epoch=1)
     operator(state, an_entry(**POD, weight=2.0), lease="new", epoch=2)
     assert state.only().weight == 2.0
 
 
-# "Entries without an owner stay apart, as Nacos keeps them; equal ones are shown once."
+# As in Nacos, entries without an owner are listed separately unless they are equal.
 
 
 def test_equal_entries_without_an_owner_are_shown_once(state):
@@ -248,7 +248,7 @@ def test_equal_entries_without_an_owner_are_shown_once(state):
 
 
 @pytest.mark.parametrize("survivor", ["a", "b"])
-def test_a_silent_bridge_replica_changes_nothing_while_another_publishes_the_same_copy(state, survivor):
+def test_copy_stays_healthy_while_any_bridge_replica_sends_heartbeats(state, survivor):
     for lease in ("a", "b"):
         state.enter(lease, an_entry(metadata={"sourceClusterId": "west"}))
     state.take()
@@ -264,7 +264,7 @@ def test_a_copy_becomes_unhealthy_when_all_bridge_replicas_are_silent(state):
     assert not state.only().healthy
 
 
-def test_different_ones_stand_side_by_side(state):
+def test_different_entries_without_an_owner_are_listed_separately(state):
     state.enter("a", an_entry(weight=1.0))
     state.enter("b", an_entry(weight=2.0))
     state.enter("c", an_entry(weight=3.0))
@@ -272,13 +272,13 @@ def test_different_ones_stand_side_by_side(state):
     assert all(key == i.key for key, i in state.shown().items())
 
 
-def test_the_first_has_the_plain_key_and_registering_again_does_not_swap_them(state):
+def test_first_publisher_keeps_the_unsuffixed_key_after_reregistration(state):
     state.enter("a", an_entry(weight=1.0))
     state.enter("b", an_entry(weight=2.0))
     before = state.shown()
     assert before["10.0.0.1:8080:DEFAULT"].weight == 1.0
     state.take()
-    # As every client does after a reconnection.
+    # Clients register again whenever they reconnect.
     state.register("a", an_entry(weight=1.0))
     state.register("b", an_entry(weight=2.0))
     assert state.changes() == []
@@ -289,7 +289,7 @@ def test_the_first_has_the_plain_key_and_registering_again_does_not_swap_them(st
 
 
 @pytest.mark.parametrize("lease", ["x/10.0.0.9:8080", "0123456789abcdef", "same-end-12345678", "b"])
-def test_every_key_beside_another_can_be_read_and_hides_the_lease(state, lease):
+def test_suffixed_keys_are_parsable_and_do_not_reveal_the_lease_id(state, lease):
     state.enter("same-beginning-and-end-12345678", an_entry(weight=1.0))
     state.enter("another-end-12345678", an_entry(weight=2.0))
     state.enter(lease, an_entry(weight=3.0))
@@ -304,18 +304,18 @@ def test_another_cluster_or_port_is_another_instance(state):
     assert state.keys() == ["10.0.0.1:8080:DEFAULT", "10.0.0.1:8080:b", "10.0.0.1:81:DEFAULT"]
 
 
-def test_two_pods_at_one_address_stay_apart(state):
+def test_two_pods_at_one_address_are_listed_separately(state):
     state.enter("a", an_entry(owner="u"))
     state.enter("b", an_entry(owner="v"))
     assert len(state.shown()) == 2
 
 
-def test_an_instance_without_a_name_gets_one(state):
+def test_missing_instance_id_is_generated(state):
     state.enter("a", an_entry(**POD), an_entry(81), an_entry(82, instance_id="mine"))
     assert {i.instance_id for i in state.shown().values()} == {"orders:8080:u", "orders:81:10.0.0.1", "mine"}
 
 
-def test_of_several_publishers_without_the_port_one_with_heartbeats_decides(state):
+def test_unchecked_port_is_healthy_while_any_pod_publisher_sends_heartbeats(state):
     operator(state, an_entry(**POD))
     state.enter("a", an_entry(81, **POD))
     state.enter("b", an_entry(82, **POD))

@@ -1,4 +1,4 @@
-"""Quotas of the registry and of namespaces; known instances may always register again."""
+"""Tests for registry-wide and per-namespace quotas."""
 
 from __future__ import annotations
 
@@ -25,29 +25,29 @@ def state():
     return SimulatedCatalog(quotas=Quotas(max_instances=3, max_services=2))
 
 
-def refused(command, *args):
+def assert_over_quota(command, *args):
     with pytest.raises(Problem) as found:
         command(*args)
     assert found.value.code == "limit_reached"
     return found.value
 
 
-def test_a_full_registry_refuses_new_instances_and_names_the_limit(state):
+def test_a_full_registry_rejects_new_instances_and_names_the_limit(state):
     state.enter("a", an_entry(1), an_entry(2), an_entry(3))
     state.take()
-    problem = refused(state.register, "a", an_entry(4))
+    problem = assert_over_quota(state.register, "a", an_entry(4))
     assert problem.detail == (
         "quota exceeded for instances: 3 in use and 1 more requested, but the limit is 3 (--max-instances)"
     )
-    refused(state.register_http, an_entry(4))
+    assert_over_quota(state.register_http, an_entry(4))
     assert state.take() == []
     assert len(state.shown()) == 3
     assert state.catalog.get_lease(http_lease_id(a_ref(4))) is None
 
 
-def test_a_message_that_exceeds_the_limit_is_refused_as_a_whole(state):
+def test_a_message_that_exceeds_the_limit_is_rejected_as_a_whole(state):
     state.enter("a", an_entry(1))
-    refused(state.register, "a", an_entry(2), an_entry(3), an_entry(4))
+    assert_over_quota(state.register, "a", an_entry(2), an_entry(3), an_entry(4))
     assert len(state.shown()) == 1
 
 
@@ -60,7 +60,7 @@ def test_freed_quota_can_be_used(state):
     state.enter("a", an_entry(1), an_entry(2), an_entry(3))
     state.deregister("a", a_ref(1))
     state.register("a", an_entry(4))
-    refused(state.register, "a", an_entry(5))
+    assert_over_quota(state.register, "a", an_entry(5))
 
 
 def test_existing_instances_can_be_changed_at_a_full_quota(state):
@@ -71,7 +71,7 @@ def test_existing_instances_can_be_changed_at_a_full_quota(state):
 
 def test_a_restarted_client_can_register_again_at_a_full_quota(state):
     state.enter("a", an_entry(1), an_entry(2), an_entry(3))
-    # Its former connection has not been noticed to be broken: what it says is equal.
+    # The old connection still appears to be open, but equal entries use no additional quota.
     state.enter("b", an_entry(1), an_entry(2))
     assert len(state.shown()) == 3
     state.detach("a")
@@ -79,17 +79,17 @@ def test_a_restarted_client_can_register_again_at_a_full_quota(state):
     assert len(state.shown()) == 3
 
 
-def test_others_at_the_same_endpoint_are_listed_separately_and_count(state):
+def test_different_instances_at_one_endpoint_each_use_quota(state):
     state.enter("a", an_entry(1, weight=1.0))
     state.enter("b", an_entry(1, weight=2.0))
     state.enter("c", an_entry(1, weight=3.0))
     assert len(state.shown()) == 3
-    refused(state.enter, "d", an_entry(1, weight=4.0))
+    assert_over_quota(state.enter, "d", an_entry(1, weight=4.0))
 
 
-def test_each_port_of_a_pod_counts(state):
+def test_each_port_of_a_pod_uses_quota(state):
     state.enter("a", an_entry(1, owner="u"), an_entry(2, owner="u"), an_entry(3, owner="u"))
-    refused(state.register, "a", an_entry(4, owner="u"))
+    assert_over_quota(state.register, "a", an_entry(4, owner="u"))
 
 
 def test_operator_and_sidecar_count_as_one_instance(state):
@@ -98,7 +98,7 @@ def test_operator_and_sidecar_count_as_one_instance(state):
     assert len(state.shown()) == 3
 
 
-def test_a_check_result_is_never_refused(state):
+def test_a_check_result_is_never_rejected(state):
     entries = [an_entry(p, ephemeral=False) for p in (1, 2, 3)]
     state.apply_records(*(PersistentInstanceChange(e.ref, PersistentInstance(entry=e)) for e in entries))
     state.attach("checker/0", kind=LeaseKind.CHECKER)
@@ -106,17 +106,17 @@ def test_a_check_result_is_never_refused(state):
     assert [i.healthy for i in state.shown().values()] == [False, True, True]
 
 
-def test_a_persistent_instance_is_checked_before_it_is_written(state):
+def test_quota_check_covers_persistent_instances(state):
     entries = [an_entry(p, ephemeral=False) for p in (1, 2, 3, 4)]
     state.apply_records(*(PersistentInstanceChange(e.ref, PersistentInstance(entry=e)) for e in entries[:3]))
     state.catalog.quotas.check_instance_limits(PERSISTENT_LEASE_ID, entries[:3])
-    refused(state.catalog.quotas.check_instance_limits, PERSISTENT_LEASE_ID, entries[3:])
+    assert_over_quota(state.catalog.quotas.check_instance_limits, PERSISTENT_LEASE_ID, entries[3:])
 
 
-def test_services_count_even_without_instances(state):
+def test_empty_services_use_the_service_quota(state):
     state.enter("a", an_entry(service="one"), an_entry(service="two"))
     state.deregister("a", a_ref(service="one"))
-    problem = refused(state.register, "a", an_entry(service="three"))
+    problem = assert_over_quota(state.register, "a", an_entry(service="three"))
     assert "--max-services" in problem.detail
     state.register("a", an_entry(service="one"))
     state.deregister("a", a_ref(service="one"))
@@ -124,15 +124,15 @@ def test_services_count_even_without_instances(state):
     state.register("a", an_entry(service="three"))
 
 
-def test_a_known_pods_new_service_counts_as_one(state):
+def test_new_service_of_a_known_pod_uses_the_service_quota(state):
     state.enter("a", an_entry(service="one", owner="u"), an_entry(service="two", owner="u"))
-    refused(state.register, "a", an_entry(service="three", owner="u"))
+    assert_over_quota(state.register, "a", an_entry(service="three", owner="u"))
 
 
 def test_a_namespace_has_a_quota_of_instances(state):
     state.apply_records(NamespaceChange("tenant", Namespace(max_instances=1, max_services=1)))
     state.enter("a", an_entry(1, namespace="tenant"))
-    problem = refused(state.register, "a", an_entry(2, namespace="tenant"))
+    problem = assert_over_quota(state.register, "a", an_entry(2, namespace="tenant"))
     assert problem.detail == (
         "quota exceeded for instances in namespace tenant: 1 in use and 1 more requested, but the limit is 1"
     )
@@ -143,7 +143,7 @@ def test_a_namespace_has_a_quota_of_instances(state):
 def test_a_namespace_has_a_quota_of_services(state):
     state.apply_records(NamespaceChange("tenant", Namespace(max_services=1)))
     state.enter("a", an_entry(1, namespace="tenant"))
-    refused(state.register, "a", an_entry(1, namespace="tenant", service="another"))
+    assert_over_quota(state.register, "a", an_entry(1, namespace="tenant", service="another"))
     state.register("a", an_entry(2, namespace="tenant"))
 
 
@@ -152,35 +152,35 @@ def test_a_deleted_or_lowered_quota_applies_to_later_registrations(state):
     state.enter("a", an_entry(1, namespace="tenant"))
     state.apply_records(NamespaceChange("tenant", Namespace(max_instances=0)))
     assert state.catalog.services.namespace_usage("tenant").instances == 1
-    refused(state.register, "a", an_entry(2, namespace="tenant"))
+    assert_over_quota(state.register, "a", an_entry(2, namespace="tenant"))
     state.apply_records(NamespaceChange("tenant", None))
     state.register("a", an_entry(2, namespace="tenant"))
 
 
-def test_replicated_instances_are_never_refused(state):
-    """Their clients got the response that they are registered."""
+def test_replicated_instances_are_never_rejected(state):
+    """Another replica has already confirmed these registrations to the clients."""
     other = SimulatedCatalog(ordinal=1)
     other.enter("b", *(an_entry(p) for p in range(1, 6)))
     assert state.apply_write(other.catalog.leases.full_lease_write("b"), origin=1) == "taken"
     assert len(state.shown()) == 5
 
 
-# --- metadata, and instances without a pod ---------------------------------------------------------------
+# --- Metadata, and instances without a pod -------------------------------------------------------------
 
 LARGE = {"x": "y" * 1000}
 
 
-def test_metadata_have_a_limit_in_bytes(state):
+def test_total_metadata_size_is_limited(state):
     state.catalog.quotas.limits = Quotas(max_metadata=2500)
     state.enter("a", an_entry(1, metadata=LARGE), an_entry(2, metadata=LARGE))
-    problem = refused(state.register, "a", an_entry(3, metadata=LARGE))
+    problem = assert_over_quota(state.register, "a", an_entry(3, metadata=LARGE))
     assert "quota exceeded for bytes of metadata:" in problem.detail
     assert "the limit is 2500 (--max-metadata-bytes)" in problem.detail
     state.register("a", an_entry(3))
-    # Existing instances may be registered again, and become smaller, but not larger.
+    # At the limit, an existing instance can register again or shrink its metadata, but cannot grow it.
     state.register("a", an_entry(1, metadata=LARGE))
-    refused(state.register, "a", an_entry(3, metadata=LARGE))
-    refused(state.register_http, an_entry(4, metadata=LARGE))
+    assert_over_quota(state.register, "a", an_entry(3, metadata=LARGE))
+    assert_over_quota(state.register_http, an_entry(4, metadata=LARGE))
     state.register("a", an_entry(1))
     state.register("a", an_entry(3, metadata=LARGE))
     for port in (1, 2, 3):
@@ -190,21 +190,27 @@ def test_metadata_have_a_limit_in_bytes(state):
 
 
 @pytest.mark.parametrize("text", ["x" * 7996 + "😀", "中" * 2666], ids=["emoji", "Chinese"])
-def test_non_ascii_metadata_counts_with_its_size_in_memory(state, text):
+def test_non_ascii_metadata_is_measured_by_its_size_in_memory(state, text):
     state.catalog.quotas.limits = Quotas(max_metadata=sys.getsizeof(text) + len(text.encode()) - 100)
     state.enter("a", an_entry(1))
-    assert "--max-metadata-bytes" in refused(state.register, "a", an_entry(2, metadata={"a": text})).detail
-    assert "--max-metadata-bytes" in refused(state.register, "a", an_entry(2, metadata={text: "a"})).detail
+    assert (
+        "--max-metadata-bytes"
+        in assert_over_quota(state.register, "a", an_entry(2, metadata={"a": text})).detail
+    )
+    assert (
+        "--max-metadata-bytes"
+        in assert_over_quota(state.register, "a", an_entry(2, metadata={text: "a"})).detail
+    )
 
 
-def test_metadata_of_services_count_too(state):
+def test_service_metadata_uses_the_metadata_quota(state):
     state.catalog.quotas.limits = Quotas(max_metadata=2500)
     key, settings = make_service_key("bills"), ServiceSettings(metadata=LARGE)
     state.apply_records(ServiceSettingsChange(key, settings))
     state.enter("a", an_entry(1, metadata=LARGE))
-    refused(state.catalog.quotas.check_settings_limits, make_service_key("carts"), settings)
+    assert_over_quota(state.catalog.quotas.check_settings_limits, make_service_key("carts"), settings)
     state.catalog.quotas.check_settings_limits(key, settings)
-    refused(state.register, "a", an_entry(2, metadata=LARGE))
+    assert_over_quota(state.register, "a", an_entry(2, metadata=LARGE))
     state.apply_records(ServiceSettingsChange(key, None))
     state.register("a", an_entry(2, metadata=LARGE))
 
@@ -213,7 +219,7 @@ def test_instances_without_a_pod_leave_quota_for_pods(state):
     state.catalog.quotas.limits = Quotas(max_instances=4, max_metadata=10_000, ownerless_share=0.5)
     state.register_http(an_entry(1))
     state.register_http(an_entry(2))
-    problem = refused(state.register_http, an_entry(3))
+    problem = assert_over_quota(state.register_http, an_entry(3))
     assert (
         "quota exceeded for instances without a pod: 2 in use and 1 more requested, but "
         "the limit is 2 (--ownerless-share of --max-instances)"
@@ -221,22 +227,22 @@ def test_instances_without_a_pod_leave_quota_for_pods(state):
     state.register_http(an_entry(1))
     state.enter("a", an_entry(3, owner="u"), an_entry(4, owner="v"))
     state.deregister("a", a_ref(3, owner="u"))
-    # An administrator may take what is left.
+    # An administrator can use the share that is reserved for pods.
     state.catalog.quotas.check_instance_limits(PERSISTENT_LEASE_ID, [an_entry(5)], trusted=True)
-    refused(state.catalog.quotas.check_instance_limits, PERSISTENT_LEASE_ID, [an_entry(5)])
+    assert_over_quota(state.catalog.quotas.check_instance_limits, PERSISTENT_LEASE_ID, [an_entry(5)])
 
 
-def test_metadata_of_clusters_count_like_their_services(state):
+def test_cluster_metadata_uses_the_metadata_quota(state):
     state.catalog.quotas.limits = Quotas(max_metadata=2500)
     clusters = {name: ClusterSettings(metadata=LARGE) for name in ("a", "b", "c")}
-    refused(
+    assert_over_quota(
         state.catalog.quotas.check_settings_limits,
         make_service_key("bills"),
         ServiceSettings(clusters=clusters),
     )
     del clusters["c"]
     state.apply_records(ServiceSettingsChange(make_service_key("bills"), ServiceSettings(clusters=clusters)))
-    refused(state.register_http, an_entry(1, metadata=LARGE))
+    assert_over_quota(state.register_http, an_entry(1, metadata=LARGE))
     state.apply_records(ServiceSettingsChange(make_service_key("bills"), None))
     assert state.catalog.durable_records.service_metadata_size == 0
 
@@ -249,29 +255,29 @@ def test_services_without_a_pod_leave_quota_for_pods(state):
     )
     state.register_http(an_entry(1, service="one"))
     state.apply_records(ServiceSettingsChange(make_service_key("two"), ServiceSettings(metadata=LARGE)))
-    problem = refused(state.register_http, an_entry(1, service="three"))
+    problem = assert_over_quota(state.register_http, an_entry(1, service="three"))
     assert (
         "quota exceeded for services without a pod: 2 in use and 1 more requested, but "
         "the limit is 2 (--ownerless-share of --max-services)"
     ) in problem.detail
-    refused(check_services, [make_service_key("three")])
+    assert_over_quota(check_services, [make_service_key("three")])
     check_services([make_service_key("three")], trusted=True)
-    refused(check_settings, make_service_key("one"), ServiceSettings(metadata=LARGE))
+    assert_over_quota(check_settings, make_service_key("one"), ServiceSettings(metadata=LARGE))
     check_settings(make_service_key("one"), ServiceSettings(metadata=LARGE), trusted=True)
-    # With its first pod a service is one of those that the room is kept for, and with its last one no more.
+    # A service is exempt from the ownerless share only while it has at least one pod.
     state.enter("a", an_entry(1, service="one", owner="u"), an_entry(1, service="three", owner="u"))
     state.register_http(an_entry(1, service="four"))
     state.deregister("a", a_ref(1, service="one", owner="u"))
     assert state.catalog.services.totals.podless_services == 3
 
 
-def test_metadata_of_several_clients_about_one_instance_count_for_each(state):
+def test_metadata_of_a_shared_instance_is_counted_once_per_publisher(state):
     state.catalog.quotas.limits = Quotas(max_metadata=3600)
     same = an_entry(1, metadata=LARGE)
     for client in "abc":
         state.enter(client, same)
     assert len(state.shown()) == 1
-    refused(state.enter, "d", same)
+    assert_over_quota(state.enter, "d", same)
     state.register("a", same)
     state.deregister("a", same.ref)
     state.enter("e", same)

@@ -1,4 +1,4 @@
-"""Self-preservation, without the problems of Eureka's."""
+"""Tests for self-preservation, which limits how many leases can expire in each time window."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPre
 WINDOW = 60.0
 
 
-def crowd(count, *, floor=2, share=0.1, rng=1, lease="lease-{}", **fields):
-    """A catalog with many leases, one instance each."""
+def make_catalog(count, *, floor=2, share=0.1, rng=1, lease="lease-{}", **fields):
+    """Return a catalog with ``count`` leases that each have one instance."""
     state = SimulatedCatalog(protected=SelfPreservationLimits(share=share, floor=floor, window=WINDOW))
     state.protection._rng = random.Random(rng)
     for n in range(count):
@@ -24,30 +24,30 @@ def crowd(count, *, floor=2, share=0.1, rng=1, lease="lease-{}", **fields):
     return state
 
 
-def there(state):
+def listed_ports(state):
     return {int(i.port) for i in state.shown().values()}
 
 
-def expired(state):
-    return state.reasons().count("expired") // 2  # of the entry, and of its lease
+def count_expired(state):
+    return state.reasons().count("expired") // 2  # The entry and its lease each emit an event.
 
 
-# --- bounded --------------------------------------------------------------------------------------------
+# --- Expiry budget -------------------------------------------------------------------------------------
 
 
-def test_when_all_fall_silent_at_once_a_share_expires_in_each_window():
-    state = crowd(100)
+def test_mass_heartbeat_loss_expires_only_a_share_of_leases_per_window():
+    state = make_catalog(100)
     state.wait(30.0)
-    assert len(there(state)) == 90
-    assert expired(state) == 10
+    assert len(listed_ports(state)) == 90
+    assert count_expired(state) == 10
     state.wait(WINDOW - TICK)
-    assert len(there(state)) == 90
+    assert len(listed_ports(state)) == 90
     assert state.protection.active
     assert state.protection.kept_count == 90
 
 
 def test_protected_instances_are_listed_as_unhealthy_and_logged_once():
-    state = crowd(100)
+    state = make_catalog(100)
     state.wait(30.0)
     assert not any(i.healthy for i in state.shown().values())
     assert state.reasons().count("protected") == 90
@@ -55,39 +55,39 @@ def test_protected_instances_are_listed_as_unhealthy_and_logged_once():
     assert state.take() == []
 
 
-def test_few_that_fall_silent_go_at_once():
-    state = crowd(100)
+def test_silent_leases_within_the_budget_expire_on_time():
+    state = make_catalog(100)
     state.wait(30.0, *(f"lease-{n}" for n in range(95)))
-    assert len(there(state)) == 95
+    assert len(listed_ports(state)) == 95
     assert not state.protection.active
 
 
-def test_a_later_silence_gets_the_rest_of_the_windows_budget():
-    state = crowd(100)
+def test_later_expirations_use_the_remaining_budget_of_the_window():
+    state = make_catalog(100)
     state.wait(10.0)
     for n in range(6, 100):
         state.send_heartbeat(f"lease-{n}")
     state.wait(20.0)
-    assert len(there(state)) == 94
+    assert len(listed_ports(state)) == 94
     state.wait(10.0)
-    assert len(there(state)) == 90
+    assert len(listed_ports(state)) == 90
     assert state.protection.kept_count == 90
 
 
-# --- random, with the rng passed in ---------------------------------------------------------------------
+# --- Random selection ----------------------------------------------------------------------------------
 
 
 def test_leases_to_expire_are_chosen_at_random_and_reproducibly():
     chosen = []
     for seed in (1, 1, 2):
-        state = crowd(100, rng=seed)
+        state = make_catalog(100, rng=seed)
         state.wait(30.0)
-        chosen.append(frozenset(range(1, 101)) - there(state))
+        chosen.append(frozenset(range(1, 101)) - listed_ports(state))
     assert chosen[0] == chosen[1] != chosen[2]
-    assert chosen[0] != frozenset(range(1, 11)), "not those that were registered first"
+    assert chosen[0] != frozenset(range(1, 11)), "leases must not expire in registration order"
 
 
-def test_no_service_loses_all_it_has_first():
+def test_expirations_are_spread_across_services():
     state = SimulatedCatalog(protected=SelfPreservationLimits(share=0.2, floor=1, window=WINDOW))
     for n in range(100):
         state.enter(f"lease-{n}", an_entry(n + 1, service=f"service-{n // 10}"))
@@ -97,13 +97,13 @@ def test_no_service_loses_all_it_has_first():
     assert min(left) > 0
 
 
-# --- the base: confirmed ends leave it ------------------------------------------------------------------
+# --- The base: the lease count from which the budget is computed ---------------------------------------
 
 
 @pytest.mark.parametrize(
     "end", ["goodbye", "deregistered", "deleted", "closed", "fenced", "address", "moved"]
 )
-def test_confirmed_ends_reduce_the_base_and_use_no_budget(end):
+def test_explicit_removals_reduce_the_base_and_use_no_budget(end):
     owner = {"owner": "u"} if end in {"closed", "fenced"} else {}
     state = SimulatedCatalog(protected=SelfPreservationLimits(share=0.2, floor=1, window=WINDOW))
     for n in range(100):
@@ -111,8 +111,8 @@ def test_confirmed_ends_reduce_the_base_and_use_no_budget(end):
         mine = {"owner": f"{n}"} if owner and going else {}
         state.enter(f"lease-{n}", an_entry(n + 1, ip="10.0.0.2" if going else "10.0.0.1", **mine))
     state.enter("first", an_entry(999))
-    state.wait(30.0, *(f"lease-{n}" for n in range(100)))  # the first one's end begins the window
-    assert len(there(state)) == 100
+    state.wait(30.0, *(f"lease-{n}" for n in range(100)))  # The window starts when "first" expires.
+    assert len(listed_ports(state)) == 100
     for n in range(50):
         ref = a_ref(n + 1, ip="10.0.0.2")
         match end:
@@ -139,13 +139,13 @@ def test_confirmed_ends_reduce_the_base_and_use_no_budget(end):
     assert state.catalog.expiry.count_expirable_leases() == 50
     state.take()
     state.wait(30.0)
-    # A fifth of the 51 that it has come to since the window began, and not of 101; one was used before.
-    assert expired(state) == 10 - 1
+    # The budget is 20% of the reduced base of 51, not of 101. The lease "first" already used one slot.
+    assert count_expired(state) == 10 - 1
 
 
 def test_leases_that_come_and_go_within_a_window_do_not_reduce_the_base():
-    """Rolling updates confirm as many ends as they make beginnings."""
-    state = crowd(100)
+    """A rolling update removes as many leases as it adds."""
+    state = make_catalog(100)
     state.enter("first", an_entry(999))
     state.wait(30.0, *(f"lease-{n}" for n in range(100)))
     for n in range(500):
@@ -154,71 +154,71 @@ def test_leases_that_come_and_go_within_a_window_do_not_reduce_the_base():
     state.wait(30.0 - 5.0)
     state.take()
     state.wait(5.0)
-    assert expired(state) == 10 - 1
+    assert count_expired(state) == 10 - 1
 
 
-def test_sessions_that_hold_nothing_are_not_in_the_base():
-    state = crowd(20)
+def test_sessions_without_instances_are_excluded_from_the_base():
+    state = make_catalog(20)
     for n in range(1000):
         state.attach(f"subscriber-{n}")
     state.wait(30.0)
-    assert len(there(state)) == 18
+    assert len(listed_ports(state)) == 18
 
 
-def test_leases_of_other_replicas_do_not_reduce_the_base():
-    state = crowd(20)
+def test_leases_of_other_replicas_are_excluded_from_the_base():
+    state = make_catalog(20)
     for n in range(1000):
         state.apply_write(a_write(an_entry(n + 1, ip="10.0.0.9"), lease=f"theirs-{n}"))
     state.wait(30.0)
     assert sum(1 for i in state.shown().values() if i.ip == "10.0.0.1") == 18
 
 
-def test_scaling_down_by_confirmed_deletions_never_brings_protection_on():
-    """Eureka #1267: autoscaling drove it into self-preservation for ever."""
-    state = crowd(100)
+def test_graceful_scale_down_does_not_trigger_self_preservation():
+    """Guard against a known Eureka problem, where autoscaling leaves self-preservation on permanently."""
+    state = make_catalog(100)
     for n in range(95):
         state.close(f"{n}")
         state.release(f"lease-{n}")
         state.wait(1.0, *(f"lease-{m}" for m in range(n + 1, 100)))
     state.wait(120.0, *(f"lease-{m}" for m in range(95, 100)))
     assert not state.protection.active
-    assert len(there(state)) == 5
-    # And what is left is judged by silence alone: the floor is for such.
+    assert len(listed_ports(state)) == 5
+    # The floor lets leases in the small remaining catalog expire normally.
     state.wait(30.0, *(f"lease-{m}" for m in range(97, 100)))
-    assert len(there(state)) == 3
+    assert len(listed_ports(state)) == 3
 
 
-# --- it ends by itself ----------------------------------------------------------------------------------
+# --- Leaving self-preservation -------------------------------------------------------------------------
 
 
 def test_the_base_shrinks_with_each_window_until_no_silent_lease_is_left():
-    state = crowd(50, share=0.5, floor=1)
+    state = make_catalog(50, share=0.5, floor=1)
     state.wait(30.0)
-    left = [len(there(state))]
+    left = [len(listed_ports(state))]
     while state.protection.active:
         state.wait(WINDOW)
-        left.append(len(there(state)))
+        left.append(len(listed_ports(state)))
     assert left == [25, 13, 7, 4, 2, 1, 0]
     assert state.catalog.lease_count == 0
 
 
 def test_recovered_leases_do_not_expire():
-    state = crowd(100)
+    state = make_catalog(100)
     state.wait(30.0)
-    kept = sorted(there(state))
+    kept = sorted(listed_ports(state))
     for port in kept:
         state.send_heartbeat(f"lease-{port - 1}")
     assert all(i.healthy for i in state.shown().values())
     beating = [f"lease-{port - 1}" for port in kept]
     state.wait(2 * WINDOW, *beating)
-    assert sorted(there(state)) == kept
+    assert sorted(listed_ports(state)) == kept
     assert not state.protection.active
 
 
-def test_a_second_silence_counts_like_any_other():
-    state = crowd(100)
+def test_recovered_lease_can_become_unhealthy_again():
+    state = make_catalog(100)
     state.wait(30.0)
-    (port, *_) = sorted(there(state))
+    (port, *_) = sorted(listed_ports(state))
     state.send_heartbeat(f"lease-{port - 1}")
     assert state.shown()[f"10.0.0.1:{port}:DEFAULT"].healthy
     state.wait(15.0)
@@ -226,9 +226,9 @@ def test_a_second_silence_counts_like_any_other():
     assert state.take()
 
 
-def test_protection_does_not_begin_and_end_with_each_window():
+def test_self_preservation_stays_active_across_windows():
     """Self-preservation stays active while a lease is kept. Otherwise it would be logged once a minute."""
-    state = crowd(100, floor=1, share=0.02)
+    state = make_catalog(100, floor=1, share=0.02)
     state.now += TICK / 3  # windows end between two ticks of the timer wheel
     state.wait(31.0)
     assert state.protection.active
@@ -237,23 +237,23 @@ def test_protection_does_not_begin_and_end_with_each_window():
         assert state.protection.active
 
 
-# --- what else a kept lease holds -----------------------------------------------------------------------
+# --- Entries of protected leases -----------------------------------------------------------------------
 
 
-def test_an_instance_that_would_go_before_it_turns_silent_turns_silent_when_it_is_kept():
-    state = crowd(100, metadata={"preserved.ip.delete.timeout": "4000"})
+def test_protected_instance_with_a_short_removal_timeout_becomes_unhealthy():
+    state = make_catalog(100, metadata={"preserved.ip.delete.timeout": "4000"})
     state.wait(4.0)
-    assert len(there(state)) == 90
+    assert len(listed_ports(state)) == 90
     assert not any(i.healthy for i in state.shown().values())
-    port = min(there(state))
+    port = min(listed_ports(state))
     state.send_heartbeat(f"lease-{port - 1}")
     assert state.shown()[f"10.0.0.1:{port}:DEFAULT"].healthy
     state.wait(4.0)
     assert not state.shown()[f"10.0.0.1:{port}:DEFAULT"].healthy
 
 
-def test_the_rest_of_a_kept_lease_is_still_listened_to():
-    state = crowd(100)
+def test_other_entries_of_a_protected_lease_still_time_out():
+    state = make_catalog(100)
     state.register("lease-0", an_entry(1, metadata={"preserved.ip.delete.timeout": "4000"}), an_entry(500))
     for n in range(1, 11):
         state.register(f"lease-{n}", an_entry(n + 1, metadata={"preserved.ip.delete.timeout": "3000"}))
@@ -264,8 +264,8 @@ def test_the_rest_of_a_kept_lease_is_still_listened_to():
     assert not state.shown()["10.0.0.1:500:DEFAULT"].healthy
 
 
-def test_a_plain_http_clients_lease_is_counted_once_despite_its_other_heartbeats():
-    state = crowd(100, floor=1, share=0.01)
+def test_partly_renewed_http_lease_is_counted_once():
+    state = make_catalog(100, floor=1, share=0.01)
     state.do(
         lambda c, now: c.http_instances.register_http_instance(
             "http/10.0.0.1:600", an_entry(600), term=0, now=now
@@ -288,33 +288,33 @@ def test_a_plain_http_clients_lease_is_counted_once_despite_its_other_heartbeats
     assert state.shown()["10.0.0.1:600:z"].healthy
 
 
-# --- limits ---------------------------------------------------------------------------------------------
+# --- Limits --------------------------------------------------------------------------------------------
 
 
 def test_small_catalogs_have_no_self_preservation():
-    state = crowd(20, floor=20)
+    state = make_catalog(20, floor=20)
     state.wait(30.0)
-    assert there(state) == set()
+    assert listed_ports(state) == set()
     assert not state.protection.active
 
 
 def test_a_share_of_one_disables_self_preservation():
-    state = crowd(3, share=1.0, floor=0)
+    state = make_catalog(3, share=1.0, floor=0)
     state.wait(30.0)
     for n in range(100):
         state.enter(f"new-{n}", an_entry(n + 100))
     state.wait(30.0)
-    assert there(state) == set()
+    assert listed_ports(state) == set()
     assert not state.protection.active
 
 
-def test_a_share_of_nothing_keeps_all_but_the_floor():
-    state = crowd(50, share=0.0, floor=3)
+def test_share_of_zero_expires_only_the_floor():
+    state = make_catalog(50, share=0.0, floor=3)
     state.wait(30.0 + WINDOW - TICK)
-    assert len(there(state)) == 47
+    assert len(listed_ports(state)) == 47
 
 
-def test_nothing_overdue_spends_nothing():
+def test_no_budget_is_used_when_no_lease_is_overdue():
     protection = SelfPreservation(SelfPreservationLimits(share=0.5, floor=1), random.Random(1))
     judged = protection.select_expired_leases([], count_leases=lambda: 10, now=0.0)
     assert judged == ([], [])
@@ -338,7 +338,7 @@ def test_a_new_window_has_a_new_budget():
     assert not protection.active
 
 
-def test_its_reason_is_logged():
-    state = crowd(100)
+def test_protection_emits_a_protected_event():
+    state = make_catalog(100)
     state.wait(30.0)
     assert EventReason.PROTECTED.value in state.reasons()

@@ -1,4 +1,4 @@
-"""The time between a sidecar's start and its first check of the application."""
+"""Tests for instance health between a sidecar's start and its first health check of the application."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _operator(catalog, **fields):
     catalog.registrations.register_entries(OPERATOR, [_entry(beats_required=True, **fields)], 1.0)
 
 
-def test_a_probed_readiness_counts_until_the_first_verdict(catalog):
+def test_readiness_probe_determines_health_until_the_first_verdict(catalog):
     catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=False, probed=True)
     assert _healthy(catalog) == [False]
@@ -46,7 +46,7 @@ def test_a_probed_readiness_counts_until_the_first_verdict(catalog):
     assert _healthy(catalog) == [True]
 
 
-def test_a_readiness_without_a_probe_does_not_count_for_the_application(catalog):
+def test_readiness_without_a_probe_does_not_make_an_instance_healthy(catalog):
     catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=True, probed=False)
     assert _healthy(catalog) == [False]
@@ -54,7 +54,7 @@ def test_a_readiness_without_a_probe_does_not_count_for_the_application(catalog)
     assert _healthy(catalog) == [True]
 
 
-def test_after_the_first_verdict_only_verdicts_count(catalog):
+def test_readiness_probe_does_not_override_later_verdicts(catalog):
     catalog.registrations.register_entries(SIDECAR, [_entry(alive=None)], 1.0)
     _operator(catalog, ready=True, probed=True)
     catalog.registrations.renew_lease(SIDECAR, term=1, down=frozenset(), now=2.0)

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from rollbook_registry.naming.timer_wheel import TimerWheel
 
 TICK = 0.25
-quarters = st.integers(0, 4000).map(lambda n: n / 100)
+durations = st.integers(0, 4000).map(lambda n: n / 100)
 
 
-def test_a_key_is_due_once_its_time_has_come_and_only_once():
+def test_key_is_due_exactly_once_at_its_deadline():
     timer_wheel = TimerWheel(0.0, tick=TICK)
     timer_wheel.schedule_key("a", 1.0)
     assert timer_wheel.pop_due_keys(0.99) == []
@@ -28,14 +28,14 @@ def test_a_past_deadline_is_due_at_the_next_tick():
     assert timer_wheel.pop_due_keys(10.25) == ["a"]
 
 
-def test_the_earlier_of_two_deadlines_counts_and_the_later_is_passed_over():
+def test_earliest_deadline_of_a_key_takes_precedence():
     timer_wheel = TimerWheel(0.0, tick=TICK)
     timer_wheel.schedule_key("a", 9.0)
     timer_wheel.schedule_key("a", 2.0)
     timer_wheel.schedule_key("a", 5.0)
     assert len(timer_wheel) == 1
     assert timer_wheel.pop_due_keys(2.0) == ["a"]
-    # Where it was before, nothing is due.
+    # The superseded deadlines do not fire.
     timer_wheel.schedule_key("a", 20.0)
     assert timer_wheel.pop_due_keys(19.0) == []
     assert timer_wheel.pop_due_keys(20.0) == ["a"]
@@ -49,39 +49,39 @@ def test_a_deadline_within_a_tick_is_due_at_its_end():
     assert timer_wheel.pop_due_keys(0.5) == ["a"]
 
 
-class Counting(dict):
-    """Counts how often a slot is looked for."""
+class CountingDict(dict):
+    """A dictionary that counts membership tests."""
 
-    looks = 0
+    lookups = 0
 
     def __contains__(self, key):
-        Counting.looks += 1
+        CountingDict.lookups += 1
         return super().__contains__(key)
 
 
-def test_after_a_long_pause_only_due_keys_cost_time():
+def test_empty_slots_are_not_scanned_after_a_long_pause():
     timer_wheel = TimerWheel(0.0, tick=TICK)
-    timer_wheel._slots = Counting()
+    timer_wheel._slots = CountingDict()
     timer_wheel.schedule_key("a", 1.0)
     timer_wheel.schedule_key("b", 1e9)
-    Counting.looks = 0
+    CountingDict.lookups = 0
     assert timer_wheel.pop_due_keys(1e8) == ["a"]
-    assert Counting.looks < 10
-    # A tick in which nothing is due costs one look, however many keys there are.
+    assert CountingDict.lookups < 10
+    # An idle tick takes at most one lookup, regardless of the number of keys.
     for n in range(1000):
         timer_wheel.schedule_key(n, 2e8 + n)
-    Counting.looks = 0
+    CountingDict.lookups = 0
     assert timer_wheel.pop_due_keys(1e8 + TICK) == []
-    assert Counting.looks <= 1
+    assert CountingDict.lookups <= 1
 
 
 @settings(max_examples=200)
 @given(
-    start=quarters,
-    steps=st.lists(st.tuples(st.lists(st.tuples(st.sampled_from("abcd"), quarters), max_size=4), quarters)),
+    start=durations,
+    steps=st.lists(st.tuples(st.lists(st.tuples(st.sampled_from("abcd"), durations), max_size=4), durations)),
 )
-def test_it_agrees_with_a_list_of_deadlines(start, steps):
-    """Never early, at most one tick late; of several deadlines of a key the earliest counts."""
+def test_timer_wheel_matches_the_reference_model(start, steps):
+    """Each key fires no sooner than its earliest deadline and at most one tick after it."""
     timer_wheel = TimerWheel(start, tick=TICK)
     naive: dict[str, float] = {}
     now = start
@@ -95,7 +95,7 @@ def test_it_agrees_with_a_list_of_deadlines(start, steps):
         assert len(set(due)) == len(due)
         for key in due:
             assert naive.pop(key) <= now, "early"
-        # What was added in the tick that is under way waits for the next.
+        # A key scheduled during the current tick does not fire until the next tick.
         for key, at in naive.items():
             assert max(at, before) > now - TICK, f"{key} is late"
     assert sorted(timer_wheel.pop_due_keys(now + 100.0)) == sorted(naive)
@@ -103,7 +103,7 @@ def test_it_agrees_with_a_list_of_deadlines(start, steps):
     assert len(timer_wheel) == 0
 
 
-def test_deadlines_that_are_brought_forward_leave_nothing_behind():
+def test_moving_deadlines_earlier_does_not_leak_slots():
     timer_wheel = TimerWheel(0.0, tick=0.25)
     for n in range(10_000):
         timer_wheel.schedule_key("a", 86_400.0)
@@ -113,7 +113,7 @@ def test_deadlines_that_are_brought_forward_leave_nothing_behind():
     assert timer_wheel._slots == {}
 
 
-def test_a_cancelled_key_is_never_due_and_leaves_nothing_behind():
+def test_a_canceled_key_is_never_due_and_leaves_nothing_behind():
     timer_wheel = TimerWheel(0.0, tick=1.0)
     for key, at in (("a", 2.0), ("b", 2.0), ("c", 3.0)):
         timer_wheel.schedule_key(key, at)

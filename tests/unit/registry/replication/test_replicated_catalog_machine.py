@@ -1,7 +1,8 @@
-"""Replicas agree once all writes are delivered, for any commands of their clients.
+"""Stateful tests that replicas converge once all writes are delivered.
 
-Each replica gets another's writes in order, at any later time. Clients move between replicas, and late
-messages of their former sessions arrive. Lost messages and crashes are tested by the simulation.
+Writes between each pair of replicas arrive in order but with arbitrary delays. Clients move between replicas,
+and messages from their previous sessions can arrive late. The simulation tests cover lost messages and
+crashes.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from rollbook_registry.naming.events import PodsEnded
 REPLICAS = 3
 CLIENTS = ("a", "b")
 PODS = ("u", "v")
-FINE = {None, "pod_terminating", "pod_gone"}
-"""Results that every command may have."""
+ACCEPTABLE_CODES = {None, "pod_terminating", "pod_gone"}
+"""Error codes that are acceptable for any command, where None means success."""
 
 replicas = st.integers(0, REPLICAS - 1)
 clients = st.sampled_from(CLIENTS)
@@ -44,127 +45,129 @@ class Replicas(RuleBasedStateMachine):
         self.links = {(a, b): deque() for a in range(REPLICAS) for b in range(REPLICAS) if a != b}
         self.terms: dict[str, int] = {}
         """The last term that each client received."""
-        self.at: dict[str, int] = {}
-        """To which replica each is connected."""
+        self.connected_to: dict[str, int] = {}
+        """The replica that each client is connected to."""
         self.operators: list[str] = []
         self.complete: set[str] = set()
-        """Operators that have entered a complete list."""
+        """Operators that have completed their initial sync."""
         self.ended: set[str] = set()
 
-    # --- the network ------------------------------------------------------------------------------------
+    # --- The network -----------------------------------------------------------------------------------
 
-    def post(self):
+    def queue_writes(self):
         for n, replica in enumerate(self.replicas):
             writes, replica.writes = replica.writes, []
             for other in range(REPLICAS):
                 if other != n:
                     self.links[n, other].extend(writes)
 
-    def carry(self, link):
+    def deliver_one(self, link):
         """Deliver one message."""
         origin, to = link
         message = self.links[link].popleft()
-        there = self.replicas[to]
+        replica = self.replicas[to]
         if isinstance(message, PodsEnded):
-            there.mark(*message.pods)
-        elif there.apply_write(message, origin=origin) == "needs_whole":
-            # The whole record is requested; it is sent in order with the owner's other writes.
-            self.post()
+            replica.mark(*message.pods)
+        elif replica.apply_write(message, origin=origin) == "needs_whole":
+            # The receiver requests the full record, which is queued behind the owner's other writes.
+            self.queue_writes()
             owner = self.replicas[origin].catalog
             if message.id in set(owner.leases.own_lease_ids()):
                 self.links[link].append(owner.leases.full_lease_write(message.id))
-        self.post()
+        self.queue_writes()
 
     @rule(a=replicas, b=replicas, most=st.integers(1, 4))
     def deliver(self, a, b, most):
         if a != b:
             for _ in range(min(most, len(self.links[a, b]))):
-                self.carry((a, b))
+                self.deliver_one((a, b))
 
     @rule()
     def deliver_all(self):
         while busy := [link for link, messages in self.links.items() if messages]:
-            self.carry(busy[0])
-        self.all_agree()
+            self.deliver_one(busy[0])
+        self.assert_converged()
 
-    # --- clients ----------------------------------------------------------------------------------------
+    # --- Clients ---------------------------------------------------------------------------------------
 
     def attach(self, name, n, **how):
         attachment = self.replicas[n].attach(name, term=self.terms.get(name, 0), holder=f"{name}@{n}", **how)
         assert attachment.term > self.terms.get(name, 0)
         self.terms[name] = attachment.term
-        self.at[name] = n
+        self.connected_to[name] = n
 
     @rule(name=clients, n=replicas)
-    def go_to(self, name, n):
+    def connect(self, name, n):
         self.attach(name, n)
 
     @rule(name=clients, n=replicas)
-    def break_off(self, name, n):
-        """Some replica notices that the connection which the client had to it is broken."""
+    def disconnect(self, name, n):
+        """Make replica ``n`` detect that the client's connection to it has closed."""
         self.replicas[n].detach(name, f"{name}@{n}")
-        if self.at.get(name) == n:
-            del self.at[name]
+        if self.connected_to.get(name) == n:
+            del self.connected_to[name]
 
     @rule(name=clients, registered=st.lists(entries, min_size=1, max_size=2))
     def register(self, name, registered):
-        if name not in self.at:
+        if name not in self.connected_to:
             return
-        self.run_for_client(name, lambda there: there.register(name, *registered))
+        self.run_for_client(name, lambda replica: replica.register(name, *registered))
 
     @rule(
         name=clients,
         down=st.sets(st.builds(a_ref, st.sampled_from([1, 2]), owner=st.sampled_from(["", *PODS]))),
     )
     def send_heartbeat(self, name, down):
-        if name not in self.at:
+        if name not in self.connected_to:
             return
-        self.run_for_client(name, lambda there: there.send_heartbeat(name, term=self.terms[name], down=down))
+        self.run_for_client(
+            name, lambda replica: replica.send_heartbeat(name, term=self.terms[name], down=down)
+        )
 
     def run_for_client(self, name, command):
         """Run a client's command. The client disconnects if its lease has ended."""
-        _, code = tried(lambda: command(self.replicas[self.at[name]]))
-        assert code in {*FINE, "lease_ended"}
+        _, code = tried(lambda: command(self.replicas[self.connected_to[name]]))
+        assert code in {*ACCEPTABLE_CODES, "lease_ended"}
         if code == "lease_ended":
-            del self.at[name]
+            del self.connected_to[name]
 
     @rule(name=clients, port=st.sampled_from([1, 2]), owner=st.sampled_from(["", *PODS]))
     def deregister(self, name, port, owner):
-        if name in self.at:
-            self.replicas[self.at[name]].deregister(name, a_ref(port, owner=owner))
+        if name in self.connected_to:
+            self.replicas[self.connected_to[name]].deregister(name, a_ref(port, owner=owner))
 
     @rule(name=clients, n=replicas)
-    def say_goodbye(self, name, n):
+    def release_lease(self, name, n):
         self.replicas[n].release(name)
-        if self.at.get(name) == n:
-            del self.at[name]
+        if self.connected_to.get(name) == n:
+            del self.connected_to[name]
 
     @rule(n=replicas, entry=entries)
     def register_http(self, n, entry):
         _, code = tried(lambda: self.replicas[n].register_http(entry))
-        assert code in FINE
+        assert code in ACCEPTABLE_CODES
 
     @rule(n=replicas, port=st.sampled_from([1, 2]), owner=st.sampled_from(["", *PODS]))
     def send_http_heartbeat(self, n, port, owner):
         _, code = tried(lambda: self.replicas[n].send_http_heartbeat(a_ref(port, owner=owner)))
-        assert code in {*FINE, "unknown_instance", "lease_ended"}
+        assert code in {*ACCEPTABLE_CODES, "unknown_instance", "lease_ended"}
 
     @rule(n=replicas, port=st.sampled_from([1, 2]), owner=st.sampled_from(["", *PODS]))
     def delete(self, n, port, owner):
         self.replicas[n].delete(a_ref(port, owner=owner))
 
-    # --- operators and pods -----------------------------------------------------------------------------
+    # --- Operators and pods ----------------------------------------------------------------------------
 
     @rule(n=replicas)
     def operator_starts(self, n):
-        """Each start is a new process: a new lease, and a new epoch."""
+        """Start a new operator process with a new lease and a new epoch."""
         self.operators.append(f"operator {len(self.operators)}")
         self.attach(self.operators[-1], n, operator=True, epoch=len(self.operators))
 
     @precondition(lambda self: self.operators)
     @rule(which=st.integers(0, 9), n=replicas)
     def operator_moves(self, which, n):
-        """After a reconnect, the operator completes its initial sync again if it had before."""
+        """Reconnect an operator, and repeat its initial sync if it had completed one."""
         name, epoch = self.operator(which)
         _, code = tried(lambda: self.attach(name, n, operator=True, epoch=epoch))
         assert code in {None, "epoch_superseded"}
@@ -175,16 +178,16 @@ class Replicas(RuleBasedStateMachine):
     @rule(which=st.integers(0, 9), registered=st.lists(operator_entries, max_size=2), complete=st.booleans())
     def register_operator_entries(self, which, registered, complete):
         name, _ = self.operator(which)
-        if name in self.at:
-            there = self.replicas[self.at[name]]
-            _, code = tried(lambda: there.register(name, *registered))
-            assert code in {*FINE, "epoch_superseded", "lease_ended"}
+        if name in self.connected_to:
+            replica = self.replicas[self.connected_to[name]]
+            _, code = tried(lambda: replica.register(name, *registered))
+            assert code in {*ACCEPTABLE_CODES, "epoch_superseded", "lease_ended"}
             if not code and complete:
-                there.synced(name)
+                replica.synced(name)
                 self.complete.add(name)
 
     def operator(self, which):
-        """One of the last two."""
+        """Return the name and epoch of one of the two most recent operators."""
         which = max(0, len(self.operators) - 1 - which % 2)
         return self.operators[which], which + 1
 
@@ -203,15 +206,15 @@ class Replicas(RuleBasedStateMachine):
             for replica in self.replicas:
                 replica.step()
         assert len({replica.now for replica in self.replicas}) == 1
-        self.post()
+        self.queue_writes()
 
-    # --- what holds -------------------------------------------------------------------------------------
+    # --- Invariants ------------------------------------------------------------------------------------
 
     @invariant()
-    def what_was_written_is_on_its_way(self):
-        self.post()
+    def queue_writes_after_each_step(self):
+        self.queue_writes()
 
-    def all_agree(self):
+    def assert_converged(self):
         lists = [replica.listed_instances() for replica in self.replicas]
         assert lists[0] == lists[1] == lists[2]
         owned = [dict.fromkeys(r.catalog.leases.own_lease_ids(), n) for n, r in enumerate(self.replicas)]
@@ -225,7 +228,7 @@ class Replicas(RuleBasedStateMachine):
                     replica.catalog.leases.full_lease_write(id_),
                     self.replicas[n].catalog.leases.full_lease_write(id_),
                 )
-                assert _facts(ours) == _facts(theirs)
+                assert _comparable_fields(ours) == _comparable_fields(theirs)
             for uid in self.ended:
                 assert replica.catalog.groups.get(uid) is None
 
@@ -243,7 +246,7 @@ class Replicas(RuleBasedStateMachine):
             assert replica.catalog.lease_count == 0, "no lease is left without an owner"
 
 
-def _facts(write):
+def _comparable_fields(write):
     return (write.version, write.kind, write.attached, sorted(write.put, key=lambda r: r.order))
 
 

@@ -1,4 +1,4 @@
-"""Writes of other replicas: which record wins, orphans, and restored snapshots."""
+"""Tests for applying the writes of other replicas: conflict resolution, orphans and restored snapshots."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def state():
     return SimulatedCatalog()
 
 
-def an_end(lease="a", *, reason="released", **fields):
+def end_write(lease="a", *, reason="released", **fields):
     return a_write(lease=lease, ended=True, whole=False, reason=reason, **fields)
 
 
-def written(state):
+def take_writes(state):
     return [e.write for e in state.take() if isinstance(e, LeaseWritten)]
 
 
-# --- whose record counts --------------------------------------------------------------------------------
+# --- Conflict resolution -------------------------------------------------------------------------------
 
 
 def test_writes_of_another_replica_are_listed_and_not_forwarded(state):
@@ -41,11 +41,11 @@ def test_writes_of_another_replica_are_listed_and_not_forwarded(state):
     assert state.only().weight == 3.0
     assert state.catalog.get_lease("a").origin == 1
     assert list(state.catalog.leases.own_lease_ids()) == []
-    assert written(state) == []
+    assert take_writes(state) == []
 
 
-class _LongWay(Catalog):
-    """Applies first entries without the shortcut for them."""
+class _CatalogWithoutFastPath(Catalog):
+    """A catalog with the single-entry fast path disabled."""
 
     def __init__(self, timings):
         super().__init__(timings)
@@ -121,8 +121,8 @@ _WRITES = st.builds(
         max_size=4,
     )
 )
-def test_first_entries_have_the_result_of_any_others_when_applied_at_once(commands):
-    short, long = Catalog(ExpiryTimings()), _LongWay(ExpiryTimings())
+def test_fast_path_matches_the_general_path_for_random_writes(commands):
+    short, long = Catalog(ExpiryTimings()), _CatalogWithoutFastPath(ExpiryTimings())
     for now, (command, origin, writes) in enumerate(commands, 1):
         for catalog in (short, long):
             if command == "replicate":
@@ -135,13 +135,13 @@ def test_first_entries_have_the_result_of_any_others_when_applied_at_once(comman
 
 
 @pytest.mark.parametrize("way", ["replicated", "restored", "restored as one's own"])
-def test_the_first_entry_for_an_endpoint_has_the_result_of_any_other(way):
+def test_fast_path_matches_the_general_path_for_edge_cases(way):
     first = a_write(an_entry(), an_entry(81), order=5)
     writes = [
         a_write(an_entry(), lease="b", order=7),
         a_write(an_entry(82, owner="u"), lease="c", order=8),
         a_write(an_entry(83), lease="d", order=9),
-        a_write(an_entry(83, weight=2.0), lease="e", order=10),  # the same, in the same command
+        a_write(an_entry(83, weight=2.0), lease="e", order=10),  # A duplicate endpoint in one command.
         a_write(an_entry(84), lease="f", order=11),
         a_write(an_entry(85, service="invoices"), lease="g", order=12),
         a_write(lease="f", n=2, ended=True, whole=False),
@@ -150,11 +150,11 @@ def test_the_first_entry_for_an_endpoint_has_the_result_of_any_other(way):
     writes.append(a_write(lease="h", put=put))
     writes.append(a_write(an_entry(87), lease="i", term=9, order=14))
     found = []
-    for make in (Catalog, _LongWay):
+    for make in (Catalog, _CatalogWithoutFastPath):
         catalog = make(ExpiryTimings())
         catalog.record_changes.apply_durable_records([OverrideChange(a_ref(83), Override(weight=7.0))], 0.0)
         catalog.replicated_writes.apply_lease_writes([first], origin=1, now=1.0)
-        # Its client was here before, and has named as down what it had yet to enter.
+        # The client of lease "i" was connected here and reported an unregistered entry as down.
         term = catalog.registrations.attach_lease(
             "i", kind=LeaseKind.SESSION, term=0, holder=object(), now=1.0
         ).term
@@ -171,7 +171,7 @@ def test_the_first_entry_for_an_endpoint_has_the_result_of_any_other(way):
     assert found[0] == found[1]
 
 
-def test_a_difference_changes_only_its_entries(state):
+def test_partial_write_changes_only_its_own_entries(state):
     state.apply_write(a_write(an_entry(), an_entry(81)))
     put = [EntryRecord(entry=an_entry(82), order=3, since=3)]
     assert (
@@ -181,20 +181,20 @@ def test_a_difference_changes_only_its_entries(state):
     assert [i.port for i in state.shown().values()] == [81, 82]
 
 
-def test_a_whole_record_removes_missing_entries(state):
+def test_full_write_removes_the_entries_that_it_omits(state):
     state.apply_write(a_write(an_entry(), an_entry(81)))
     state.apply_write(a_write(an_entry(81), n=2))
     assert state.only().port == 81
 
 
-def test_a_difference_to_an_unknown_lease_asks_for_the_whole_one_and_changes_nothing(state):
+def test_partial_write_to_an_unknown_lease_requests_the_full_record(state):
     put = [EntryRecord(entry=an_entry(), order=1, since=1)]
     assert state.apply_write(a_write(whole=False, put=put)) == "needs_whole"
     assert state.shown() == {}
     assert state.catalog.lease_count == 0
 
 
-def test_the_higher_term_counts(state):
+def test_higher_term_wins(state):
     state.apply_write(a_write(an_entry(weight=3.0), term=3), origin=1)
     assert state.apply_write(a_write(an_entry(weight=2.0), term=2), origin=2) == "older"
     assert state.only().weight == 3.0
@@ -203,14 +203,14 @@ def test_the_higher_term_counts(state):
     assert state.catalog.get_lease("a").origin == 2
 
 
-def test_of_equal_terms_the_one_that_a_session_holds_counts(state):
+def test_attached_lease_wins_when_terms_are_equal(state):
     state.apply_write(a_write(an_entry(weight=3.0), attached=False), origin=1)
     assert state.apply_write(a_write(an_entry(weight=4.0)), origin=2) == "taken"
     assert state.only().weight == 4.0
     assert state.apply_write(a_write(an_entry(weight=3.0), attached=False), origin=1) == "older"
 
 
-def test_of_equal_terms_both_held_or_neither_the_lower_ordinal_counts(state):
+def test_lower_ordinal_wins_when_term_and_attachment_are_equal(state):
     state.apply_write(a_write(an_entry(weight=3.0)), origin=2)
     assert state.apply_write(a_write(an_entry(weight=4.0)), origin=3) == "older"
     assert state.apply_write(a_write(an_entry(weight=4.0)), origin=1) == "taken"
@@ -224,10 +224,10 @@ def test_writes_of_the_owner_are_applied_with_any_version(state):
     assert state.only().weight == 4.0
 
 
-# --- yielding -------------------------------------------------------------------------------------------
+# --- Yielding ------------------------------------------------------------------------------------------
 
 
-def test_an_own_lease_whose_client_went_on_elsewhere_is_yielded_without_a_gap(state):
+def test_local_lease_is_yielded_without_a_gap_when_its_client_moves(state):
     state.enter("a", an_entry())
     state.take()
     assert state.apply_write(a_write(an_entry(), term=2)) == "taken"
@@ -237,12 +237,12 @@ def test_an_own_lease_whose_client_went_on_elsewhere_is_yielded_without_a_gap(st
     assert (write.ended, write.yielded, write.term, write.successor) == (True, True, 1, 2)
     lease = state.catalog.get_lease("a")
     assert (lease.origin, lease.term, lease.holder) == (1, 2, None)
-    # And its silence is not this replica's to judge any more.
+    # This replica is no longer responsible for expiring the lease.
     state.wait(60.0)
     assert state.only().healthy
 
 
-def test_heartbeats_of_the_former_session_get_lease_ended(state):
+def test_heartbeats_of_the_previous_session_get_lease_ended(state):
     state.enter("a", an_entry())
     state.apply_write(a_write(an_entry(), term=2))
     with pytest.raises(Problem) as refused:
@@ -252,7 +252,7 @@ def test_heartbeats_of_the_former_session_get_lease_ended(state):
     assert state.only().healthy
 
 
-def test_an_own_lease_is_not_yielded_to_an_older_record(state):
+def test_local_lease_is_not_yielded_to_an_older_record(state):
     state.attach("a", term=4)
     state.register("a", an_entry(weight=2.0))
     assert state.apply_write(a_write(an_entry(), term=4)) == "older"
@@ -263,7 +263,7 @@ def test_an_own_lease_is_not_yielded_to_an_older_record(state):
 def test_a_third_replica_keeps_a_yielded_lease_until_its_new_owner_writes_it(state):
     state.apply_write(a_write(an_entry()), origin=1)
     state.take()
-    state.apply_write(an_end(reason="yielded", n=2, successor=2), origin=1)
+    state.apply_write(end_write(reason="yielded", n=2, successor=2), origin=1)
     assert state.only().healthy
     assert state.catalog.get_lease("a").orphan
     state.apply_write(a_write(an_entry(), term=2), origin=2)
@@ -272,12 +272,12 @@ def test_a_third_replica_keeps_a_yielded_lease_until_its_new_owner_writes_it(sta
     assert state.changes() == []
 
 
-def test_a_yielded_lease_that_its_new_owner_has_ended_does_not_stay(state):
+def test_yielded_lease_ended_by_its_new_owner_is_removed(state):
     state.apply_write(a_write(an_entry(), term=2), origin=2)
-    state.apply_write(an_end(term=2, n=2), origin=2)
+    state.apply_write(end_write(term=2, n=2), origin=2)
     # The former owner's writes arrive late.
     state.apply_write(a_write(an_entry(), term=1), origin=1)
-    state.apply_write(an_end(term=1, n=2, reason="yielded", successor=2), origin=1)
+    state.apply_write(end_write(term=1, n=2, reason="yielded", successor=2), origin=1)
     assert state.shown() == {}
     assert state.catalog.lease_count == 0
 
@@ -285,48 +285,48 @@ def test_a_yielded_lease_that_its_new_owner_has_ended_does_not_stay(state):
 def test_a_yielded_lease_without_entries_is_not_kept(state):
     state.close("u")
     state.apply_write(a_write(an_entry(owner="u")))
-    state.apply_write(an_end(n=2, reason="yielded", successor=2))
+    state.apply_write(end_write(n=2, reason="yielded", successor=2))
     assert state.catalog.lease_count == 0
 
 
 def test_a_yielded_lease_that_ended_before_it_was_known_is_not_kept(state):
-    state.apply_write(an_end(term=2, n=2), origin=2)
+    state.apply_write(end_write(term=2, n=2), origin=2)
     state.apply_write(a_write(an_entry(), term=1), origin=1)
-    state.apply_write(an_end(term=1, n=2, reason="yielded", successor=2), origin=1)
+    state.apply_write(end_write(term=1, n=2, reason="yielded", successor=2), origin=1)
     assert state.catalog.lease_count == 0
 
 
 def test_a_late_write_of_an_older_term_does_not_lower_the_remembered_term(state):
-    state.apply_write(an_end(term=5), origin=1)
+    state.apply_write(end_write(term=5), origin=1)
     state.apply_write(a_write(an_entry(), term=2), origin=2)
-    state.apply_write(an_end(term=2, n=2), origin=2)
+    state.apply_write(end_write(term=2, n=2), origin=2)
     assert state.attach("a").term == 6
 
 
-def test_another_replicas_end_takes_its_entries_out(state):
+def test_replicated_lease_end_removes_its_entries(state):
     state.apply_write(a_write(an_entry()))
-    state.apply_write(an_end(n=2, reason="expired"))
+    state.apply_write(end_write(n=2, reason="expired"))
     assert state.shown() == {}
     assert "expired" in state.reasons()
 
 
 def test_an_end_by_a_replica_that_never_owned_the_lease_is_ignored(state):
     state.enter("a", an_entry())
-    state.apply_write(an_end(term=1, reason="released"), origin=1)
-    state.apply_write(an_end(term=9, reason="yielded"), origin=1)
+    state.apply_write(end_write(term=1, reason="released"), origin=1)
+    state.apply_write(end_write(term=9, reason="yielded"), origin=1)
     assert state.only().healthy
 
 
-def test_a_reason_of_a_newer_version_is_understood_as_an_end(state):
+def test_lease_end_with_an_unknown_reason_is_applied(state):
     state.apply_write(a_write(an_entry()))
-    state.apply_write(an_end(n=2, reason="something_new"))
+    state.apply_write(end_write(n=2, reason="something_new"))
     assert state.shown() == {}
 
 
-# --- orphans --------------------------------------------------------------------------------------------
+# --- Orphans -------------------------------------------------------------------------------------------
 
 
-def test_leases_of_a_lost_replica_stay_as_last_known(state):
+def test_leases_of_a_lost_replica_keep_their_last_known_state(state):
     state.apply_write(a_write(an_entry()))
     state.apply_write(a_write(an_entry(81), lease="b", order=5, put=[
         EntryRecord(entry=an_entry(81), order=5, since=5, down=True),
@@ -344,7 +344,7 @@ def test_an_attaching_client_takes_over_its_orphan_with_all_entries(state):
     state.take()
     assert state.attach("a", term=3) == (4, True)
     assert state.catalog.get_lease("a").origin == 0
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert (write.whole, write.term, len(write.put), write.attached) == (True, 4, 2, True)
     state.wait(15.0 - TICK)
     assert all(i.healthy for i in state.shown().values())
@@ -382,7 +382,7 @@ def test_a_live_lease_of_a_pod_hides_its_newer_orphan(state):
     assert state.only().healthy
 
 
-def test_orphans_of_one_replica_are_not_anothers(state):
+def test_losing_a_replica_orphans_only_its_own_leases(state):
     state.apply_write(a_write(an_entry()), origin=1)
     state.apply_write(a_write(an_entry(81), lease="b"), origin=2)
     state.orphan(1)
@@ -400,13 +400,13 @@ def test_a_write_of_a_returning_owner_replaces_its_orphan(state):
     assert state.only().weight == 2.0
 
 
-def test_an_equal_term_from_elsewhere_replaces_an_orphan_too(state):
+def test_equal_term_from_another_replica_replaces_an_orphan(state):
     state.apply_write(a_write(an_entry(), term=3), origin=1)
     state.orphan(1)
     assert state.apply_write(a_write(an_entry(weight=2.0), term=3, attached=False), origin=2) == "taken"
 
 
-def test_forgetting_hides_a_lost_replicas_leases_and_remembers_no_end(state):
+def test_hidden_leases_are_not_recorded_as_ended(state):
     state.apply_write(a_write(an_entry()))
     state.apply_write(a_write(an_entry(81), lease="http/10.0.0.1:81", kind=LeaseKind.HTTP, attached=False))
     state.orphan()
@@ -415,12 +415,12 @@ def test_forgetting_hides_a_lost_replicas_leases_and_remembers_no_end(state):
     assert state.shown() == {}
     assert state.reasons().count("hidden") == 4
     assert state.catalog.ended_leases.ended_term("a") is None
-    # A heartbeat gets unknown_instance, not lease_ended, so the client registers at once.
+    # A heartbeat returns unknown_instance instead of lease_ended, so the client registers immediately.
     assert not state.catalog.ended_leases.has_http_instance_ended("http/10.0.0.1:81")
     assert state.apply_write(a_write(an_entry())) == "taken"
 
 
-def test_hiding_leases_affects_only_those_of_that_replica(state):
+def test_hiding_affects_only_leases_of_the_given_replica(state):
     state.enter("a", an_entry())
     state.apply_write(a_write(an_entry(81), lease="b"), origin=2)
     state.forget("a", "b", "unknown", origin=1)
@@ -430,23 +430,23 @@ def test_hiding_leases_affects_only_those_of_that_replica(state):
 
 def test_deleting_an_instance_of_a_lost_replica_removes_it_at_all_replicas(state):
     state.apply_write(a_write(an_entry(), an_entry(81), term=2))
-    assert not state.delete(a_ref()), "what another replica owns, only that one can take out"
+    assert not state.delete(a_ref()), "only the owning replica can remove the instance"
     state.orphan()
     state.take()
     assert state.delete(a_ref())
     assert state.only().port == 81
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert (write.term, write.whole, [r.entry.port for r in write.put]) == (3, True, [81])
 
 
-def test_a_lease_that_was_taken_over_and_ended_at_once_ends_at_its_former_owner(state):
-    """A plain HTTP client's instance may be taken out at any replica."""
+def test_takeover_with_immediate_deletion_ends_the_lease_on_all_replicas(state):
+    """An instance registered over plain HTTP can be deregistered through any replica."""
     owner = SimulatedCatalog(ordinal=1)
     owner.register_http(an_entry())
     state.apply_write(owner.catalog.leases.full_lease_write(HTTP), origin=1)
     state.take()
     assert state.delete(a_ref())
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert (write.ended, write.term) == (True, 2)
     owner.apply_write(write, origin=0)
     assert owner.shown() == {}
@@ -458,7 +458,7 @@ def test_a_lease_that_was_taken_over_and_ended_at_once_ends_at_its_former_owner(
 
 def test_an_end_of_an_older_term_does_not_end_a_later_registration(state):
     state.register_http(an_entry(), term=5)
-    state.apply_write(an_end(HTTP, kind=LeaseKind.HTTP, term=6), origin=1)
+    state.apply_write(end_write(HTTP, kind=LeaseKind.HTTP, term=6), origin=1)
     assert state.only().healthy
 
 
@@ -468,13 +468,13 @@ def test_a_newer_process_at_another_replica_supersedes_a_detached_one(state):
     state.take()
     state.apply_write(a_write(an_entry(owner="u"), lease="new", order=9))
     assert state.catalog.get_lease("old") is None
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert (write.ended, write.reason) == (True, "superseded")
     assert state.only().healthy
 
 
 def supersede_entries(state, origin=1):
-    """A third replica receives two superseded entries, one after the other, without their successor."""
+    """Replicate the removal of two superseded entries before the entries that replace them."""
     state.apply_write(a_write(an_entry(), an_entry(81), lease="old"), origin)
     state.take()
     fields = {"lease": "old", "whole": False, "reason": "superseded"}
@@ -502,17 +502,17 @@ def test_a_superseded_entry_without_a_successor_is_removed_after_all_writes(stat
     assert state.catalog.lease_count == 0
 
 
-def test_a_superseded_entry_with_a_known_successor_is_removed_at_once(state):
+def test_a_superseded_entry_with_a_known_successor_is_removed_immediately(state):
     state.apply_write(a_write(an_entry(), an_entry(81), lease="old"))
     state.apply_write(a_write(an_entry(), lease="new", order=9), origin=2)
     state.apply_write(a_write(lease="old", n=2, whole=False, drop=[a_ref()], reason="superseded"))
     assert list(state.catalog.get_lease("old").entries) == [a_ref(81)]
 
 
-# --- pods -----------------------------------------------------------------------------------------------
+# --- Pods ----------------------------------------------------------------------------------------------
 
 
-def test_pods_that_another_replica_reports_as_terminating_are_terminating_here_with_one_event(state):
+def test_replicated_pod_termination_is_applied_and_emitted_once(state):
     state.apply_write(a_write(an_entry(owner="u")))
     state.mark(PodRecord(uid="u"))
     assert state.shown() == {}
@@ -540,7 +540,7 @@ def test_an_address_that_was_fenced_long_ago_may_belong_to_another_pod(state):
     assert state.shown() == {}
 
 
-def test_a_fenced_address_takes_no_persistent_instances_verdict_with_it(state):
+def test_fencing_an_address_keeps_verdicts_of_persistent_instances(state):
     entry = an_entry(ephemeral=False)
     state.apply_records(PersistentInstanceChange(entry.ref, PersistentInstance(entry=entry)))
     state.attach("checker/0", kind=LeaseKind.CHECKER)
@@ -549,7 +549,7 @@ def test_a_fenced_address_takes_no_persistent_instances_verdict_with_it(state):
     assert not state.only().healthy
 
 
-# --- restore --------------------------------------------------------------------------------------------
+# --- Restore -------------------------------------------------------------------------------------------
 
 
 def restarted(state):
@@ -558,7 +558,7 @@ def restarted(state):
     return new
 
 
-def test_after_a_restart_all_leases_have_their_full_time(state):
+def test_restart_resets_the_timeouts_of_all_leases(state):
     state.enter("a", an_entry())
     state.register_http(an_entry(81))
     state.wait(14.0)
@@ -573,7 +573,7 @@ def test_after_a_restart_all_leases_have_their_full_time(state):
     assert new.shown() == {}
 
 
-def test_silent_entries_stay_silent_after_a_restart_and_have_time_to_come_back(state):
+def test_silent_entries_stay_unhealthy_after_a_restart_but_can_recover(state):
     state.enter("a", an_entry())
     state.wait(29.0)
     new = restarted(state)
@@ -583,14 +583,14 @@ def test_silent_entries_stay_silent_after_a_restart_and_have_time_to_come_back(s
     assert new.only().healthy
 
 
-def test_terms_go_on_after_a_restart(state):
+def test_terms_keep_increasing_after_a_restart(state):
     state.attach("a", term=6)
     state.register("a", an_entry())
     new = restarted(state)
     assert new.attach("a") == (8, True)
 
 
-def test_the_order_continues_after_a_restart_so_that_the_newest_publisher_counts(state):
+def test_newest_publisher_still_takes_precedence_after_a_restart(state):
     for _ in range(5):
         state.enter("old", an_entry(owner="u"))
     new = restarted(state)
@@ -613,8 +613,8 @@ def test_entries_of_terminating_or_fenced_pods_are_not_restored(state):
     assert {p.uid for p in new.catalog.pods.iterate_pod_records(new.now)} == {"u", "v"}
 
 
-def test_of_two_processes_at_one_endpoint_a_restart_ends_neither(state):
-    """The order on disk means nothing, and no client is attached yet."""
+def test_restart_keeps_both_leases_at_a_shared_endpoint(state):
+    """Neither lease can supersede the other, because both are detached and restored in arbitrary order."""
     state.enter("old", an_entry(owner="u"))
     state.enter("new", an_entry(owner="u", weight=2.0))
     new = restarted(state)
@@ -651,52 +651,52 @@ def test_older_leases_are_replaced_by_restored_ones(state):
     assert state.catalog.get_lease("a").term == 5
 
 
-def test_restored_leases_are_written_again_whole(state):
+def test_restored_leases_are_rewritten_in_full(state):
     state.enter("a", an_entry())
     new = restarted(state)
-    (write,) = written(new)
+    (write,) = take_writes(new)
     assert write.whole
     assert write.n > state.catalog.get_lease("a").n
 
 
-def test_a_lease_that_held_nothing_does_not_come_back(state):
+def test_empty_lease_is_not_restored(state):
     state.attach("a")
     new = restarted(state)
     assert new.catalog.lease_count == 0
-    assert [w.ended for w in written(new)] == [True]
+    assert [w.ended for w in take_writes(new)] == [True]
 
 
-# --- operators ------------------------------------------------------------------------------------------
+# --- Operators -----------------------------------------------------------------------------------------
 
 
-def an_operators(*entries, lease="op", epoch=1, synced=False, **fields):
+def operator_write(*entries, lease="op", epoch=1, synced=False, **fields):
     put = [EntryRecord(entry=e, order=i + 1, since=i + 1, epoch=epoch) for i, e in enumerate(entries)]
     return a_write(lease=lease, kind=LeaseKind.OPERATOR, epoch=epoch, synced=synced, put=put, **fields)
 
 
-def test_another_replicas_operator_whose_list_is_complete_ends_older_ones_here(state):
+def test_operator_sync_on_another_replica_ends_older_local_operator_leases(state):
     state.enter("old", an_entry(owner="u"), an_entry(81, owner="v"), operator=True, epoch=1)
-    state.apply_write(an_operators(an_entry(owner="u"), epoch=2))
+    state.apply_write(operator_write(an_entry(owner="u"), epoch=2))
     assert len(state.shown()) == 2
-    state.apply_write(an_operators(an_entry(owner="u"), epoch=2, n=2, synced=True, whole=False))
+    state.apply_write(operator_write(an_entry(owner="u"), epoch=2, n=2, synced=True, whole=False))
     assert state.only().owner == "u"
     assert state.catalog.get_lease("old") is None
 
 
-def test_a_late_write_of_an_older_operator_is_refused(state):
-    state.apply_write(an_operators(an_entry(owner="u"), epoch=2, synced=True))
+def test_a_late_write_of_an_older_operator_is_rejected(state):
+    state.apply_write(operator_write(an_entry(owner="u"), epoch=2, synced=True))
     assert (
-        state.apply_write(an_operators(an_entry(81, owner="v"), lease="old", epoch=1), origin=2)
+        state.apply_write(operator_write(an_entry(81, owner="v"), lease="old", epoch=1), origin=2)
         == "superseded"
     )
     assert state.only().owner == "u"
 
 
-def test_a_late_write_of_an_older_operator_is_refused_after_a_restart(state):
+def test_a_late_write_of_an_older_operator_is_rejected_after_a_restart(state):
     state.enter("new", an_entry(owner="u"), operator=True, epoch=2)
     state.synced("new")
     new = restarted(state)
-    assert new.apply_write(an_operators(an_entry(81, owner="v"), lease="old", epoch=1)) == "superseded"
+    assert new.apply_write(operator_write(an_entry(81, owner="v"), lease="old", epoch=1)) == "superseded"
     with pytest.raises(Problem):
         new.attach("old", operator=True, epoch=1)
 
@@ -705,20 +705,20 @@ def test_two_operators_of_one_epoch_do_not_remove_each_other(state):
     """Otherwise, instances that only operators publish would be removed at both replicas."""
     state.enter("new", an_entry(owner="u"), operator=True, epoch=1)
     state.synced("new")
-    assert state.apply_write(an_operators(an_entry(owner="u"), lease="old", synced=True)) == "taken"
+    assert state.apply_write(operator_write(an_entry(owner="u"), lease="old", synced=True)) == "taken"
     assert state.catalog.get_lease("new") is not None
-    state.apply_write(an_end("old", n=2, kind=LeaseKind.OPERATOR, reason="superseded"))
+    state.apply_write(end_write("old", n=2, kind=LeaseKind.OPERATOR, reason="superseded"))
     assert state.only().owner == "u"
 
 
-def test_a_complete_list_ends_detached_leases_of_its_own_epoch(state):
+def test_operator_sync_ends_detached_leases_of_the_same_epoch(state):
     state.enter("old", an_entry(81, owner="v"), operator=True, epoch=1)
     state.detach("old")
-    state.apply_write(an_operators(an_entry(owner="u"), lease="new", synced=True))
+    state.apply_write(operator_write(an_entry(owner="u"), lease="new", synced=True))
     assert state.only().owner == "u"
 
 
-def test_a_list_that_was_complete_under_another_epoch_need_not_be_any_more(state):
+def test_new_epoch_resets_the_synced_flag(state):
     state.enter("op", an_entry(owner="u"), operator=True, epoch=1)
     state.synced("op")
     state.attach("op", operator=True, epoch=2)
@@ -727,7 +727,7 @@ def test_a_list_that_was_complete_under_another_epoch_need_not_be_any_more(state
     assert state.catalog.leases.full_lease_write("op").synced
 
 
-def test_entries_of_an_older_epoch_stay_older_at_other_replicas(state):
+def test_replicated_entries_keep_their_original_epoch(state):
     state.enter("first", an_entry(owner="u", weight=1.0), operator=True, epoch=1)
     state.enter("second", an_entry(owner="u", weight=2.0), operator=True, epoch=2)
     state.attach("first", operator=True, epoch=3)
@@ -737,11 +737,11 @@ def test_entries_of_an_older_epoch_stay_older_at_other_replicas(state):
     assert follower.only().weight == state.only().weight == 2.0
 
 
-def test_of_operators_at_two_replicas_the_higher_epoch_wins_in_any_order(state):
-    """Cut off from each other, the older one's replica may have counted further."""
-    old = an_operators(an_entry(owner="u", weight=1.0), lease="old", epoch=1)
+def test_higher_operator_epoch_wins_regardless_of_entry_order(state):
+    """During a partition, the older operator's replica can assign higher order numbers."""
+    old = operator_write(an_entry(owner="u", weight=1.0), lease="old", epoch=1)
     old.put[0] = msgspec.structs.replace(old.put[0], order=9)
-    new = an_operators(an_entry(owner="u", weight=2.0), lease="new", epoch=2)
+    new = operator_write(an_entry(owner="u", weight=2.0), lease="new", epoch=2)
     state.apply_write(old, origin=1)
     state.apply_write(new, origin=2)
     assert state.only().weight == 2.0
@@ -751,23 +751,23 @@ def test_of_operators_at_two_replicas_the_higher_epoch_wins_in_any_order(state):
     assert third.only().weight == 2.0
 
 
-# --- written changes ------------------------------------------------------------------------------------
+# --- Emitted writes ------------------------------------------------------------------------------------
 
 
-def test_a_command_makes_one_write_and_an_unchanged_heartbeat_none(state):
+def test_commands_emit_one_write_and_unchanged_heartbeats_emit_none(state):
     state.enter("a", an_entry(), an_entry(81))
-    assert len(written(state)) == 2
+    assert len(take_writes(state)) == 2
     state.send_heartbeat("a")
-    assert written(state) == []
+    assert take_writes(state) == []
     state.send_heartbeat("a", down=[a_ref()])
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert [(r.entry.port, r.down) for r in write.put] == [(8080, True)]
     state.wait(15.0)
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert [(r.entry.port, r.silent) for r in write.put] == [(8080, True), (81, True)]
 
 
-def test_one_check_may_find_a_silent_and_an_expired_entry(state):
+def test_one_write_can_contain_both_a_silent_and_an_expired_entry(state):
     state.enter(
         "a",
         an_entry(metadata={"preserved.heart.beat.timeout": "4000"}),
@@ -775,7 +775,7 @@ def test_one_check_may_find_a_silent_and_an_expired_entry(state):
     )
     state.take()
     state.wait(4.0)
-    (write,) = written(state)
+    (write,) = take_writes(state)
     assert ([r.entry.port for r in write.put], [ref.port for ref in write.drop]) == ([8080], [81])
     assert list(state.disk.leases["a"][1].put) == list(state.catalog.leases.full_lease_write("a").put)
 

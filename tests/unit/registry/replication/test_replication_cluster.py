@@ -35,11 +35,11 @@ async def cluster(tmp_path):
 
 
 @pytest.fixture
-async def three(cluster):
+async def nodes(cluster):
     return await cluster.ready()
 
 
-async def lists(replica, service="orders"):
+async def fetch_ports(replica, service="orders"):
     status, body, _ = await replica.request("GET", f"/services/{service}")
     assert status == 200
     return sorted(i["port"] for i in body["instances"])
@@ -49,91 +49,91 @@ async def send_heartbeat(replica, key="10.0.0.1:8080:DEFAULT", **options):
     return (await replica.request("PUT", f"{INSTANCES}/{key}/beat", **options))[0]
 
 
-# --- replicated writes ----------------------------------------------------------------------------------
+# --- Replicated writes ---------------------------------------------------------------------------------
 
 
-async def test_a_registration_is_pushed_to_subscribers_of_all_replicas(three):
-    async with Client(three[1].address) as near, Client(three[2].address) as far:
+async def test_a_registration_is_pushed_to_subscribers_of_all_replicas(nodes):
+    async with Client(nodes[1].address) as near, Client(nodes[2].address) as far:
         lists_ = [await client.subscribe("orders") for client in (near, far)]
-        assert (await three[0].request("POST", INSTANCES, json=BODY))[0] == 201
+        assert (await nodes[0].request("POST", INSTANCES, json=BODY))[0] == 201
         await until(lambda: all(len(shown.instances) == 1 for shown in lists_))
-    assert [await lists(replica) for replica in three] == [[8080]] * 3
+    assert [await fetch_ports(replica) for replica in nodes] == [[8080]] * 3
 
 
-async def test_a_session_continues_at_another_replica(cluster, three):
-    speaker = await three[0].speaker()
+async def test_a_session_continues_at_another_replica(cluster, nodes):
+    speaker = await nodes[0].speaker()
     await speaker.attach("a")
     await speaker.register(an_entry(8080), an_entry(8081))
-    await until(lambda: all(r.ports() == [8080, 8081] for r in three))
+    await until(lambda: all(r.ports() == [8080, 8081] for r in nodes))
     await speaker.ws.close()
-    speaker = await three[1].speaker()
+    speaker = await nodes[1].speaker()
     attached = await speaker.attach("a", term=1)
     assert attached.resumed
     await speaker.ask(protocol.Deregister(id=1, entries=[a_ref(8081)]), protocol.Done)
-    await until(lambda: all(r.ports() == [8080] for r in three))
-    lease = {r.catalog.get_lease("a").origin for r in three}
+    await until(lambda: all(r.ports() == [8080] for r in nodes))
+    lease = {r.catalog.get_lease("a").origin for r in nodes}
     assert lease == {1}
 
 
-async def test_a_terminating_pod_is_refused_by_all_replicas(three):
-    three[0].core.apply(lambda c, now: c.pod_removal.apply_pod_records([PodRecord(uid="u1")], now))
-    await until(lambda: all(r.catalog.pods.pod_state("u1") == "closed" for r in three))
-    problem = await three[2].problem("POST", INSTANCES, json={**BODY, "owner": "u1"})
+async def test_a_terminating_pod_is_rejected_by_all_replicas(nodes):
+    nodes[0].core.apply(lambda c, now: c.pod_removal.apply_pod_records([PodRecord(uid="u1")], now))
+    await until(lambda: all(r.catalog.pods.pod_state("u1") == "closed" for r in nodes))
+    problem = await nodes[2].problem("POST", INSTANCES, json={**BODY, "owner": "u1"})
     assert problem["code"] == "pod_terminating"
 
 
-# --- plain HTTP clients -----------------------------------------------------------------------------------
+# --- Plain HTTP clients --------------------------------------------------------------------------------
 
 
-async def test_http_clients_may_use_any_replica(three):
-    assert (await three[0].request("POST", INSTANCES, json=BODY))[0] == 201
-    await until(lambda: all(r.ports() == [8080] for r in three))
-    assert [await send_heartbeat(r) for r in three] == [202] * 3
-    changed = await three[1].request("PATCH", f"{INSTANCES}/10.0.0.1:8080:DEFAULT", json={"weight": 3})
+async def test_http_clients_may_use_any_replica(nodes):
+    assert (await nodes[0].request("POST", INSTANCES, json=BODY))[0] == 201
+    await until(lambda: all(r.ports() == [8080] for r in nodes))
+    assert [await send_heartbeat(r) for r in nodes] == [202] * 3
+    changed = await nodes[1].request("PATCH", f"{INSTANCES}/10.0.0.1:8080:DEFAULT", json={"weight": 3})
     assert changed[0] == 200
     await until(
-        lambda: all(i.weight == 3 for r in three for i in r.catalog.get_service(ORDERS).instances.values())
+        lambda: all(i.weight == 3 for r in nodes for i in r.catalog.get_service(ORDERS).instances.values())
     )
-    assert (await three[2].request("DELETE", f"{INSTANCES}/10.0.0.1:8080:DEFAULT"))[0] == 204
-    await until(lambda: all(r.ports() == [] for r in three))
+    assert (await nodes[2].request("DELETE", f"{INSTANCES}/10.0.0.1:8080:DEFAULT"))[0] == 204
+    await until(lambda: all(r.ports() == [] for r in nodes))
 
 
-async def test_nacos_clients_may_deregister_at_another_replica(three):
+async def test_nacos_clients_may_deregister_at_another_replica(nodes):
     query = "serviceName=orders&ip=10.0.0.1&port=8080"
 
     async def nacos(replica, method, path):
         async with aiohttp.request(method, f"{replica.url}/nacos/v1/ns/{path}?{query}") as response:
             return response.status, await response.text()
 
-    assert await nacos(three[0], "POST", "instance") == (200, "ok")
-    await until(lambda: all(r.ports() == [8080] for r in three))
-    assert (await nacos(three[1], "PUT", "instance/beat"))[0] == 200
-    assert await nacos(three[2], "DELETE", "instance") == (200, "ok")
-    await until(lambda: all(r.ports() == [] for r in three))
+    assert await nacos(nodes[0], "POST", "instance") == (200, "ok")
+    await until(lambda: all(r.ports() == [8080] for r in nodes))
+    assert (await nacos(nodes[1], "PUT", "instance/beat"))[0] == 200
+    assert await nacos(nodes[2], "DELETE", "instance") == (200, "ok")
+    await until(lambda: all(r.ports() == [] for r in nodes))
 
 
 async def test_heartbeats_to_any_replica_keep_an_instance_alive(tmp_path):
     timers = {"unhealthy_after": 1.0, "remove_after": 2.0, "heartbeat_interval": 0.3, "expiry_tick": 0.1}
     async with replicas(tmp_path, **timers) as cluster:
-        three = await cluster.ready()
-        assert (await three[0].request("POST", INSTANCES, json=BODY))[0] == 201
-        await until(lambda: all(r.ports() == [8080] for r in three))
+        nodes = await cluster.ready()
+        assert (await nodes[0].request("POST", INSTANCES, json=BODY))[0] == 201
+        await until(lambda: all(r.ports() == [8080] for r in nodes))
         for n in range(10):
-            # Each heartbeat goes to another replica, and never to the owner twice in a row.
-            assert await send_heartbeat(three[n % 3]) == 202
+            # Rotate through the replicas, so that most heartbeats do not go to the owner.
+            assert await send_heartbeat(nodes[n % 3]) == 202
             await asyncio.sleep(0.3)
-        for replica in three:
+        for replica in nodes:
             reasons = replica.core.metrics.events.counts
             assert reasons["silent",] == 0
             assert replica.ports() == [8080]
         # Without heartbeats it is removed everywhere.
-        await until(lambda: all(r.ports() == [] for r in three))
+        await until(lambda: all(r.ports() == [] for r in nodes))
 
 
-# --- starts and stops ---------------------------------------------------------------------------------------
+# --- Starts and stops ----------------------------------------------------------------------------------
 
 
-async def test_without_a_catalog_requests_get_an_error_with_the_reason(cluster):
+async def test_replica_without_a_catalog_reports_that_it_is_not_ready(cluster):
     alone = await cluster.start(0)
     problem = await alone.problem("GET", "/services/orders")
     assert (problem["status"], problem["code"]) == (503, "not_ready")
@@ -182,8 +182,8 @@ asyncio.run(main())
 
 async def test_the_first_start_does_not_wait(tmp_path):
     async with replicas(tmp_path, snapshot_after=500.0) as cluster:
-        three = await cluster.ready()
-    assert {r.replication.readiness().reason.value for r in three}
+        nodes = await cluster.ready()
+    assert {r.replication.readiness().reason.value for r in nodes}
 
 
 async def test_a_starting_replica_copies_the_catalog(cluster):
@@ -200,8 +200,8 @@ async def test_a_starting_replica_copies_the_catalog(cluster):
     await cluster.equal()
 
 
-async def test_instances_of_a_single_replica_reach_later_ones(cluster):
-    """Scaling from one to three: the first replica knows no others until its restart."""
+async def test_instances_are_replicated_when_scaling_up_from_one_replica(cluster):
+    """The first replica does not have the new peers in its configuration until it restarts."""
     (first,) = await cluster.ready(0, peers=f"0=127.0.0.1:{cluster.session_ports[0]}")
     speaker = await first.speaker()
     await speaker.attach("a")
@@ -231,31 +231,31 @@ async def test_subscribers_keep_instances_when_the_only_replica_loses_its_disk(c
         await only.stop()
         (only,) = await cluster.ready(0, **alone, data_dir=cluster.directory / "new")
         assert only.ports() == []
-        # It has answered this client's subscription with its list.
+        # Once this call returns, the client has also received the response to its resubscription.
         await client.subscribe("carts")
         assert [i.port for i in followed.instances] == [8080]
 
 
-async def test_a_stopping_replica_passes_on_all_writes(cluster, three):
+async def test_stopping_replica_flushes_its_writes_to_peers(cluster, nodes):
     await asyncio.gather(
-        *(three[0].request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 1000 + n}) for n in range(50))
+        *(nodes[0].request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 1000 + n}) for n in range(50))
     )
-    await three[0].stop()
-    ports = [r.ports() for r in three[1:]]
+    await nodes[0].stop()
+    ports = [r.ports() for r in nodes[1:]]
     assert ports == [list(range(1000, 1050))] * 2
     # The peers did not have to wait for a timeout.
-    assert {o.replication.describe_cluster().turns["peer_left"] for o in three[1:]} == {1}
-    assert {o.replication.describe_cluster().turns.get("peer_lost", 0) for o in three[1:]} <= {0, 1}
+    assert {o.replication.describe_cluster().turns["peer_left"] for o in nodes[1:]} == {1}
+    assert {o.replication.describe_cluster().turns.get("peer_lost", 0) for o in nodes[1:]} <= {0, 1}
 
 
-async def test_sessions_of_a_stopping_replica_continue_at_another(three):
-    addresses = [three[0].address, three[1].address]
-    async with Client(*addresses) as client, Client(three[2].address) as other:
+async def test_sessions_of_a_stopping_replica_continue_at_another(nodes):
+    addresses = [nodes[0].address, nodes[1].address]
+    async with Client(*addresses) as client, Client(nodes[2].address) as other:
         followed = await other.subscribe("orders")
         async with client.register(an_entry(8080)):
             await until(lambda: len(followed.instances) == 1)
-            (lease,) = (lease for r in three for lease in r.catalog.leases.own_lease_ids())
-            home = next(r for r in three if lease in set(r.catalog.leases.own_lease_ids()))
+            (lease,) = (lease for r in nodes for lease in r.catalog.leases.own_lease_ids())
+            home = next(r for r in nodes if lease in set(r.catalog.leases.own_lease_ids()))
             shown = []
 
             async def note():
@@ -263,7 +263,7 @@ async def test_sessions_of_a_stopping_replica_continue_at_another(three):
 
             noting = asyncio.create_task(note())
             await home.stop()
-            left = three[1] if home is three[0] else three[0]
+            left = nodes[1] if home is nodes[0] else nodes[0]
             await until(
                 lambda: left.catalog.get_lease(lease) is not None and left.catalog.get_lease(lease).holder
             )
@@ -272,31 +272,31 @@ async def test_sessions_of_a_stopping_replica_continue_at_another(three):
             assert shown.count(0) == 0
 
 
-async def test_instances_of_a_dead_replica_stay_until_their_time_is_up(tmp_path):
+async def test_instances_of_a_dead_replica_stay_until_the_orphan_ttl_expires(tmp_path):
     async with replicas(tmp_path, orphan_ttl=2.5) as cluster:
-        three = await cluster.ready()
-        speaker = await three[0].speaker()
+        nodes = await cluster.ready()
+        speaker = await nodes[0].speaker()
         await speaker.attach("a")
         await speaker.register(an_entry(8080))
-        await until(lambda: all(r.ports() == [8080] for r in three))
-        three[0].fall_silent()
+        await until(lambda: all(r.ports() == [8080] for r in nodes))
+        nodes[0].fall_silent()
         await until(
-            lambda: all(r.replication.describe_cluster().streams[0].orphaned is not None for r in three[1:])
+            lambda: all(r.replication.describe_cluster().streams[0].orphaned is not None for r in nodes[1:])
         )
-        assert [r.ports() for r in three[1:]] == [[8080]] * 2
-        await until(lambda: all(r.ports() == [] for r in three[1:]))
+        assert [r.ports() for r in nodes[1:]] == [[8080]] * 2
+        await until(lambda: all(r.ports() == [] for r in nodes[1:]))
 
 
-async def test_a_second_process_with_the_same_ordinal_is_refused(cluster, three):
-    double = await cluster.start(2, session_port=0, data_dir=cluster.directory / "double")
-    await until(lambda: double.replication.readiness().reason.value == "replaced")
-    assert await double.text("/readyz") == "not ready: replaced\n"
-    assert three[2].replication.readiness().ready
-    await double.stop()
-    await cluster.equal(*three)
+async def test_a_second_process_with_the_same_ordinal_is_rejected(cluster, nodes):
+    duplicate = await cluster.start(2, session_port=0, data_dir=cluster.directory / "double")
+    await until(lambda: duplicate.replication.readiness().reason.value == "replaced")
+    assert await duplicate.text("/readyz") == "not ready: replaced\n"
+    assert nodes[2].replication.readiness().ready
+    await duplicate.stop()
+    await cluster.equal(*nodes)
 
 
-async def test_a_peer_with_another_secret_is_refused(cluster):
+async def test_a_peer_with_another_secret_is_rejected(cluster):
     first, second = await cluster.ready(0, 1)
     other = cluster.directory / "other"
     other.write_text("what they do not know\n")
@@ -307,7 +307,7 @@ async def test_a_peer_with_another_secret_is_refused(cluster):
     assert [r.replication.describe_cluster().streams.keys() for r in (first, second)] == [{0, 1}] * 2
 
 
-async def test_repeated_refusals_are_logged_once(cluster, monkeypatch):
+async def test_repeated_rejections_are_logged_once(cluster, monkeypatch):
     monkeypatch.setattr(log_throttle, "REPEAT_INTERVAL", 1e9)
     other = cluster.directory / "other"
     other.write_text("what they do not know\n")
@@ -315,32 +315,32 @@ async def test_repeated_refusals_are_logged_once(cluster, monkeypatch):
         await cluster.ready(0, 1)
         stranger = await cluster.start(2, peer_secret_file=other)
         refused = asyncio.Event()
-        turned_away = LogThrottle.should_log
+        should_log = LogThrottle.should_log
 
-        def count(self, what, seen=[]):  # noqa: B006  # of all calls
+        def count(self, what, seen=[]):  # noqa: B006  # shared between calls
             seen.append(what)
             if len(seen) >= 8:
                 refused.set()
-            return turned_away(self, what)
+            return should_log(self, what)
 
         monkeypatch.setattr(LogThrottle, "should_log", count)
         async with asyncio.timeout(60):
             await refused.wait()
         await stranger.stop()
-        double = await cluster.start(1, session_port=0, data_dir=cluster.directory / "double")
-        turns = double.replication._event_counter.counts
+        duplicate = await cluster.start(1, session_port=0, data_dir=cluster.directory / "double")
+        turns = duplicate.replication._event_counter.counts
         await until(lambda: turns["refused_by_peer",] >= 3, 60)
     events = [entry["event"] for entry in logs if entry["log_level"] == "warning"]
     assert events.count("refused_by_peer") == 1
-    # Both replicas refused the one with the wrong secret, and the first one also the duplicate.
+    # Replicas 0 and 1 each logged the wrong secret, and replica 0 also logged the duplicate ordinal.
     assert events.count("peer_refused") == 3
 
 
-async def test_a_secret_can_be_replaced_while_replicas_run(cluster):
+async def test_secret_can_be_rotated_while_replicas_run(cluster):
     first, second = await cluster.ready(0, 1)
     new = cluster.directory / "new"
     new.write_text("what they all shall know\nwhat they all know\n")
-    # The running replicas do not know it yet, so it is first added below the old one.
+    # Add the new secret below the old secret, so that the running replicas accept both.
     cluster.secret.write_text("what they all know\nwhat they all shall know\n")
     third = (await cluster.ready(2, peer_secret_file=new))[0]
     await until(lambda: all(m.linked for m in third.replication.describe_cluster().members))
@@ -350,22 +350,22 @@ async def test_a_secret_can_be_replaced_while_replicas_run(cluster):
 @pytest.mark.parametrize(
     "sent", [b"", b"\x00", b"\xff" * 100, b"\x81\xa5nonce\xc4\x01a"], ids=["nothing", "null", "noise", "odd"]
 )
-async def test_invalid_greetings_are_refused(three, sent):
+async def test_invalid_handshakes_are_rejected(nodes, sent):
     async with (
         aiohttp.ClientSession() as http,
-        http.ws_connect(f"http://{three[0].address}/peers") as ws,
+        http.ws_connect(f"http://{nodes[0].address}/peers") as ws,
     ):
         await ws.receive_bytes()
         await ws.send_bytes(sent)
         message = await ws.receive(timeout=10)
         assert message.type in {aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED}
-    assert all(m.linked for m in three[0].replication.describe_cluster().members)
+    assert all(m.linked for m in nodes[0].replication.describe_cluster().members)
 
 
-async def test_unauthenticated_clients_cannot_send_large_messages(three):
+async def test_unauthenticated_clients_cannot_send_large_messages(nodes):
     async with (
         aiohttp.ClientSession() as http,
-        http.ws_connect(f"http://{three[0].address}/peers") as ws,
+        http.ws_connect(f"http://{nodes[0].address}/peers") as ws,
     ):
         await ws.receive_bytes()
         transport = ws.get_extra_info("socket")
@@ -374,7 +374,7 @@ async def test_unauthenticated_clients_cannot_send_large_messages(three):
             await ws.send_bytes(b"x" * peer_handshake.MAX_HANDSHAKE_BYTES)
         message = await ws.receive(timeout=10)
         assert message.type in {aiohttp.WSMsgType.ERROR, aiohttp.WSMsgType.CLOSED}
-    closed = three[0].server.connection_monitor._metrics.connections_closed.labels("too_much")
+    closed = nodes[0].server.connection_monitor._metrics.connections_closed.labels("too_much")
     assert closed._value.get() == 1
 
 
@@ -390,37 +390,37 @@ async def test_idle_handshakes_do_not_block_replicas(cluster):
         await until(
             lambda: any(m.linked for m in first.replication.describe_cluster().members if m.ordinal == 1)
         )
-        # Before the idle handshakes time out.
+        # The replica connected without waiting for the idle handshakes to time out.
         assert first.server._peers._pending_handshakes or time.monotonic() - began > HANDSHAKE_TIMEOUT
 
 
-async def test_a_damaged_message_ends_the_connection_and_it_is_reopened(three):
-    link = three[0].server._peers.find_peer_connection(1)
+async def test_peers_reconnect_after_a_corrupt_message(nodes):
+    link = nodes[0].server._peers.find_peer_connection(1)
     link.queue_message(b"\xc1")
-    await until(lambda: three[0].server._peers.find_peer_connection(1) not in {None, link})
-    await until(lambda: all(m.linked for m in three[0].replication.describe_cluster().members))
+    await until(lambda: nodes[0].server._peers.find_peer_connection(1) not in {None, link})
+    await until(lambda: all(m.linked for m in nodes[0].replication.describe_cluster().members))
 
 
 async def test_a_peer_that_reads_nothing_is_disconnected_and_catches_up(tmp_path):
     async with replicas(tmp_path, max_peer_unsent=1024 * 1024) as cluster:
-        three = await cluster.ready()
-        link = three[0].server._peers.find_peer_connection(1)
+        nodes = await cluster.ready()
+        link = nodes[0].server._peers.find_peer_connection(1)
         link.queue_message(b"\xc0" * 2 * 1024 * 1024)
         assert link.unsent_bytes == 0
         assert "--max-peer-unsent" in link.end_reason
-        assert (await three[0].request("POST", INSTANCES, json=BODY))[0] == 201
-        await until(lambda: three[1].ports() == [8080])
+        assert (await nodes[0].request("POST", INSTANCES, json=BODY))[0] == 201
+        await until(lambda: nodes[1].ports() == [8080])
 
 
-# --- barriers -----------------------------------------------------------------------------------------------
+# --- Barriers ------------------------------------------------------------------------------------------
 
 
-async def test_a_barrier_waits_for_subscribers_of_all_replicas(three):
-    provider = await three[0].speaker()
+async def test_a_barrier_waits_for_subscribers_of_all_replicas(nodes):
+    provider = await nodes[0].speaker()
     await provider.attach("a")
     await provider.register(an_entry(8080))
-    await until(lambda: three[2].ports() == [8080])
-    reader = await three[2].speaker()
+    await until(lambda: nodes[2].ports() == [8080])
+    reader = await nodes[2].speaker()
     await reader.say(protocol.Subscribe(id=1, service="orders"))
     first = await reader.hear(protocol.Snapshot)
     await reader.say(protocol.Ack(service="orders", revision=first.revision))
@@ -437,29 +437,29 @@ async def test_a_barrier_waits_for_subscribers_of_all_replicas(three):
     assert (done.id, done.complete) == (3, True)
 
 
-async def test_a_barrier_does_not_wait_for_a_lost_replica(three):
-    provider = await three[0].speaker()
+async def test_a_barrier_does_not_wait_for_a_lost_replica(nodes):
+    provider = await nodes[0].speaker()
     await provider.attach("a")
-    three[2].fall_silent()
+    nodes[2].fall_silent()
     await provider.say(protocol.Barrier(id=1, services=[ORDERS], timeout=20.0))
     done = await provider.hear(protocol.Done)
     assert (done.id, done.complete) == (1, True)
 
 
-# --- status -------------------------------------------------------------------------------------------------
+# --- Status --------------------------------------------------------------------------------------------
 
 
-async def test_each_replica_describes_the_cluster(cluster, three):
-    assert (await three[1].request("POST", INSTANCES, json=BODY))[0] == 201
+async def test_each_replica_describes_the_cluster(cluster, nodes):
+    assert (await nodes[1].request("POST", INSTANCES, json=BODY))[0] == 201
     await cluster.equal()
-    views = [await r.view() for r in three]
+    views = [await r.view() for r in nodes]
     assert [v["ordinal"] for v in views] == [0, 1, 2]
     assert {v["visible"] for v in views} == {views[0]["visible"]} != {"0" * 16}
     assert {v["streams"]["1"]["digest"] for v in views} == {views[1]["streams"]["1"]["digest"]}
     assert {v["streams"]["1"]["leases"] for v in views} == {1}
     assert all(v["majority"] and v["ready"] and v["replicas"] == 3 for v in views)
     assert all(m["linked"] and m["address"] == "127.0.0.1" for v in views for m in v["members"])
-    text = await three[1].text("/metrics")
+    text = await nodes[1].text("/metrics")
     assert 'rollbook_cluster_peers{state="linked"} 2.0' in text
     assert 'rollbook_cluster_leases{owner="own"} 1.0' in text
     assert "rollbook_cluster_majority 1.0" in text
@@ -472,51 +472,51 @@ async def test_a_single_registry_describes_a_cluster_of_one(registry):
     assert view.keys() == set(ClusterView.__struct_fields__)
 
 
-async def test_last_ref_times_grow_across_replicas_with_different_clocks(three):
-    """Up to the time that a message takes. The clocks differ by years."""
-    behind = three[1].server.time
+async def test_last_ref_times_grow_across_replicas_with_different_clocks(nodes):
+    """The times may differ by the message latency, even though the wall clocks differ by years."""
+    behind = nodes[1].server.time
     behind._wall = lambda: 1000.0
-    await until(lambda: abs(behind.read_milliseconds() - three[0].server.time.read_milliseconds()) < 5000)
-    assert (await three[0].request("POST", INSTANCES, json=BODY))[0] == 201
-    await until(lambda: three[1].ports() == [8080])
-    before = three[0].server.nacos_context.ref_times.last_ref_time(
-        ORDERS, three[0].catalog.get_service(ORDERS).version
+    await until(lambda: abs(behind.read_milliseconds() - nodes[0].server.time.read_milliseconds()) < 5000)
+    assert (await nodes[0].request("POST", INSTANCES, json=BODY))[0] == 201
+    await until(lambda: nodes[1].ports() == [8080])
+    before = nodes[0].server.nacos_context.ref_times.last_ref_time(
+        ORDERS, nodes[0].catalog.get_service(ORDERS).version
     )
-    assert (await three[1].request("DELETE", f"{INSTANCES}/10.0.0.1:8080:DEFAULT"))[0] == 204
-    after = three[1].server.nacos_context.ref_times.last_ref_time(
-        ORDERS, three[1].catalog.get_service(ORDERS).version
+    assert (await nodes[1].request("DELETE", f"{INSTANCES}/10.0.0.1:8080:DEFAULT"))[0] == 204
+    after = nodes[1].server.nacos_context.ref_times.last_ref_time(
+        ORDERS, nodes[1].catalog.get_service(ORDERS).version
     )
     assert after > before - 1000
 
 
-async def test_durable_records_need_etcd_with_several_replicas(three):
-    problem = await three[0].problem("POST", INSTANCES, json={**BODY, "ephemeral": False})
+async def test_durable_records_need_etcd_with_several_replicas(nodes):
+    problem = await nodes[0].problem("POST", INSTANCES, json={**BODY, "ephemeral": False})
     assert problem["status"] == 501
     assert "--etcd-endpoints" in problem["detail"]
 
 
-async def test_each_replica_checks_its_share_of_persistent_instances(three):
+async def test_each_replica_checks_its_share_of_persistent_instances(nodes):
     refs = [a_ref(port) for port in range(1, 200)]
-    await until(lambda: all(len(r.replication.serving_replicas()) == 3 for r in three))
+    await until(lambda: all(len(r.replication.serving_replicas()) == 3 for r in nodes))
 
     def checkers():
-        return [[r.server.instance_checks.is_assigned(ref) for r in three].count(True) for ref in refs]
+        return [[r.server.instance_checks.is_assigned(ref) for r in nodes].count(True) for ref in refs]
 
     await until(lambda: set(checkers()) == {1})
-    assert all(any(r.server.instance_checks.is_assigned(ref) for ref in refs) for r in three)
-    await three[2].stop()
+    assert all(any(r.server.instance_checks.is_assigned(ref) for ref in refs) for r in nodes)
+    await nodes[2].stop()
     await until(
         lambda: (
-            {[r.server.instance_checks.is_assigned(ref) for r in three[:2]].count(True) for ref in refs}
+            {[r.server.instance_checks.is_assigned(ref) for r in nodes[:2]].count(True) for ref in refs}
             == {1}
         )
     )
 
 
-async def test_leases_of_other_replicas_are_in_every_snapshot(three):
+async def test_leases_of_other_replicas_are_in_every_snapshot(nodes):
     entered = time.time()
-    await three[0].request("POST", INSTANCES, json=BODY)
-    await until(lambda: all((r.server.snapshots.saved_at or 0.0) >= entered for r in three))
+    await nodes[0].request("POST", INSTANCES, json=BODY)
+    await until(lambda: all((r.server.snapshots.saved_at or 0.0) >= entered for r in nodes))
 
 
 async def test_a_replica_that_stops_during_bootstrap_keeps_its_old_snapshot(tmp_path):
@@ -526,7 +526,7 @@ async def test_a_replica_that_stops_during_bootstrap_keeps_its_old_snapshot(tmp_
         await all_.equal()
         for replica in started:
             await replica.stop()
-        # Without a peer its snapshot is not in use yet, and its catalog is incomplete.
+        # With no peer available, the replica has not applied its snapshot yet, so its catalog is incomplete.
         early = await all_.start(0, snapshot_after=60.0)
         assert (await early.text("/readyz")).startswith("not ready")
         early.server.snapshots.mark_changed()

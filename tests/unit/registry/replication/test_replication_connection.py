@@ -10,8 +10,8 @@ from rollbook_common.program import pacing
 from rollbook_registry.replication.peer_connections import PeerConnection
 
 
-class Full:
-    """A socket with all messages in its buffer."""
+class BufferedWebSocket:
+    """A fake WebSocket whose messages are already buffered, so that ``receive()`` never suspends."""
 
     def __init__(self, *messages):
         self.left = [WSMessage(WSMsgType.BINARY, data, None) for data in messages]
@@ -26,7 +26,7 @@ class Full:
 async def test_buffered_messages_do_not_block_the_event_loop(monkeypatch):
     monkeypatch.setattr(pacing, "SLICE_SECONDS", 0)
     link = PeerConnection(
-        Full(b"1", b"2", b"3"), ordinal=1, boot="b", address="a", max_unsent_bytes=100, now=0.0
+        BufferedWebSocket(b"1", b"2", b"3"), ordinal=1, boot="b", address="a", max_unsent_bytes=100, now=0.0
     )
     turns = []
 

@@ -17,13 +17,13 @@ from rollbook_registry.replication.core.peer_addresses import PeerAddress, parse
 SECRET = b"sixteen bytes or more"
 
 
-def refused(call, *args, **kwargs):
+def expect_problem(call, *args, **kwargs):
     with pytest.raises(Problem) as caught:
         call(*args, **kwargs)
     return caught.value
 
 
-# --- addresses -----------------------------------------------------------------------------------------
+# --- Addresses -----------------------------------------------------------------------------------------
 
 
 def test_peers_are_a_list_or_a_pattern():
@@ -53,15 +53,15 @@ def test_peers_are_a_list_or_a_pattern():
         "-1=a:1",
     ],
 )
-def test_invalid_peers_are_refused_with_the_accepted_form(text):
-    problem = refused(parse_peer_addresses, text, 1)
+def test_invalid_peers_are_rejected_with_the_accepted_form(text):
+    problem = expect_problem(parse_peer_addresses, text, 1)
     assert problem.field == "--peers"
     assert "ordinal=host:port" in problem.accepted
 
 
-def test_a_list_that_contradicts_replicas_is_refused():
-    assert refused(parse_peer_addresses, "0=a:1,1=b:1,2=c:1", 2).field == "--replicas"
-    assert refused(parse_peer_addresses, ",".join(f"{n}=a:1" for n in range(16)), 1).field == "--peers"
+def test_a_list_that_contradicts_replicas_is_rejected():
+    assert expect_problem(parse_peer_addresses, "0=a:1,1=b:1,2=c:1", 2).field == "--replicas"
+    assert expect_problem(parse_peer_addresses, ",".join(f"{n}=a:1" for n in range(16)), 1).field == "--peers"
 
 
 @pytest.mark.parametrize(
@@ -96,9 +96,9 @@ def test_the_ordinal_is_at_the_end_of_the_host_name(host, ordinal):
         ),
     ],
 )
-def test_contradictory_settings_are_refused(given_, field, monkeypatch):
+def test_contradictory_settings_are_rejected(given_, field, monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "here")
-    assert refused(RegistrySettings, **given_).field == field
+    assert expect_problem(RegistrySettings, **given_).field == field
 
 
 def test_the_host_name_determines_the_replica(monkeypatch):
@@ -108,7 +108,7 @@ def test_the_host_name_determines_the_replica(monkeypatch):
     assert RegistrySettings().replica_ordinal == 0
 
 
-# --- secrets -------------------------------------------------------------------------------------------
+# --- Secrets -------------------------------------------------------------------------------------------
 
 
 def test_a_secret_file_has_one_secret_per_line(tmp_path):
@@ -141,11 +141,11 @@ def test_byte_order_marks_do_not_change_a_secret(tmp_path):
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\n", b"short", SECRET + b"\nshort"])
-def test_an_unusable_secret_file_is_named(tmp_path, content):
+def test_error_for_an_unusable_secret_file_names_the_flag(tmp_path, content):
     path = tmp_path / "secret"
     if content is not None:
         path.write_bytes(content)
-    problem = refused(peer_handshake.read_peer_secrets, path)
+    problem = expect_problem(peer_handshake.read_peer_secrets, path)
     assert problem.field == "--peer-secret-file"
     assert "short" not in str(problem).replace("short secret", "")
 
@@ -163,10 +163,10 @@ def test_a_proof_is_valid_for_one_secret_purpose_and_message(parts, other, word)
     assert peer_handshake.verify_proof((SECRET,), proof, word, *other) is (parts == other)
 
 
-# --- time ----------------------------------------------------------------------------------------------
+# --- Time ----------------------------------------------------------------------------------------------
 
 
-def test_hybrid_clocks_follow_the_one_that_is_ahead():
+def test_hybrid_clock_advances_to_the_latest_peer_time():
     wall = {"a": 100.0, "b": 5000.0}
     a, b = HybridClock(lambda: wall["a"]), HybridClock(lambda: wall["b"])
     a.merge_peer_time(b.read_milliseconds())

@@ -54,7 +54,7 @@ class Replica:
         self.out = []
         self.cluster_events = []
         self.put = []
-        """Ports that came into its lists, or were changed there."""
+        """The ports of the instances that were added to or updated in this replica's lists."""
         self.distro = DistroProtocol(
             ordinal=ordinal,
             boot=boot,
@@ -86,7 +86,7 @@ class Replica:
                 (to, decode_peer_message(encode_peer_message(send.message))) for to in send.recipients
             ]
 
-    def enter(self, lease, *entries, kind=LeaseKind.SESSION):
+    def register(self, lease, *entries, kind=LeaseKind.SESSION):
         now = self.net.now
         self.do(
             lambda r: r.catalog.registrations.attach_lease(
@@ -96,23 +96,23 @@ class Replica:
         self.do(lambda r: r.catalog.registrations.register_entries(lease, entries, now))
 
     @property
-    def shown(self):
+    def instances(self):
         return {i.port: i for s in self.catalog.services for i in s.instances.values()}
 
-    def turns(self):
+    def event_types(self):
         return [t.event for t in self.cluster_events]
 
 
-class Net:
+class SimulatedNetwork:
     """Replicas and a network that a test can interrupt."""
 
     def __init__(self):
         self.now = 100.0
         self.replicas = {}
         self.cut = set()
-        self.lost = ()
-        """Types of messages that do not arrive."""
-        self.carried = []
+        self.dropped_types = ()
+        """Message types that the network drops."""
+        self.messages = []
 
     def start(self, ordinal, members=(0, 1, 2), boot=None, **options):
         replica = Replica(self, ordinal, members, boot or f"{ordinal}.1", **options)
@@ -123,15 +123,15 @@ class Net:
                 replica.do(lambda r, o=other.ordinal: r.distro.add_peer_connection(o, self.now))
         return replica
 
-    def carry(self):
+    def deliver(self):
         """Deliver all messages."""
         while any(r.out for r in self.replicas.values()):
             for replica in list(self.replicas.values()):
                 out, replica.out = replica.out, []
                 for to, message in out:
                     if to in self.replicas and (replica.ordinal, to) not in self.cut:
-                        self.carried.append((replica.ordinal, to, message))
-                        if isinstance(message, self.lost):
+                        self.messages.append((replica.ordinal, to, message))
+                        if isinstance(message, self.dropped_types):
                             continue
                         peer = self.replicas[to]
                         peer.do(
@@ -146,10 +146,10 @@ class Net:
             self.now += 0.25
             for replica in list(self.replicas.values()):
                 replica.do(lambda r: r.distro.run_timers(self.now))
-            self.carry()
+            self.deliver()
 
     def kill(self, ordinal, *, seen=False):
-        """End a replica; with ``seen`` its connections are closed, as when a process dies."""
+        """Kill a replica. If ``seen`` is true, its peers see the connections close, as after a crash."""
         del self.replicas[ordinal]
         for other in self.replicas.values() if seen else ():
             other.do(lambda r: r.distro.remove_peer_connection(ordinal, process_died=True))
@@ -158,36 +158,36 @@ class Net:
         for other in self.replicas:
             self.cut |= {(ordinal, other), (other, ordinal)}
 
-    def of(self, kind, sender=None):
-        return [m for s, _, m in self.carried if isinstance(m, kind) and sender in {None, s}]
+    def messages_of_type(self, kind, sender=None):
+        return [m for s, _, m in self.messages if isinstance(m, kind) and sender in {None, s}]
 
 
 @pytest.fixture
 def net():
-    return Net()
+    return SimulatedNetwork()
 
 
 @pytest.fixture
-def three(net):
+def cluster(net):
     """Three ready replicas."""
     for ordinal in range(3):
         net.start(ordinal)
     net.run(40.0)
     assert [r.distro.rank for r in net.replicas.values()] == [ReplicaRank.READY] * 3
-    net.carried.clear()
+    net.messages.clear()
     return net
 
 
-def three_with_small_parts(net, owner, *, leases):
-    """Return three ready replicas with more leases than fit into a part."""
+def start_cluster_with_small_parts(net, owner, *, leases):
+    """Start three replicas and give ``owner`` more leases than fit in one part of a pull response."""
     for ordinal in range(3):
         net.start(ordinal, part_entries=4)
     net.run(40.0)
     for n in range(leases):
-        net.replicas[owner].enter(f"lease{n}", an_entry(n + 1))
+        net.replicas[owner].register(f"lease{n}", an_entry(n + 1))
 
 
-# --- messages -----------------------------------------------------------------------------------------------
+# --- Messages ------------------------------------------------------------------------------------------
 
 
 def test_unknown_message_types_are_ignored():
@@ -209,7 +209,7 @@ def test_damaged_messages_raise_a_clear_error(data):
     assert caught.value.code == "bad_frame"
 
 
-# --- greetings ----------------------------------------------------------------------------------------------
+# --- Handshakes ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -232,35 +232,35 @@ def test_adjacent_protocol_versions_are_accepted(net, proto, refused):
     assert replica.distro.membership.get_or_add_peer(1).boot == ("" if refused else "x")
 
 
-def test_mutual_refusals_do_not_loop(net):
+def test_mutual_rejections_do_not_loop(net):
     old = net.start(0)
     new = net.start(1)
     for replica in (old, new):
         replica.distro._check_hello = lambda *_: RefusalReason.PROTO_TOO_NEW
     net.run(10.0)
     assert old.distro.membership.linked_ordinals(net.now) == []
-    assert len(net.carried) < 300  # a Hello, its refusal and a ping in each direction, twice a second
+    assert len(net.messages) < 300  # A Hello, a Refusal and a ping in each direction, twice per second.
 
 
-def test_an_ordinal_in_use_cannot_be_taken(three):
-    replica = three.replicas[0]
+def test_an_ordinal_in_use_cannot_be_taken(cluster):
+    replica = cluster.replicas[0]
     replica.do(
         lambda r: r.distro.handle_peer_message(
-            1, Hello(proto=PROTOCOL_VERSION, ordinal=1, boot="other"), three.now
+            1, Hello(proto=PROTOCOL_VERSION, ordinal=1, boot="other"), cluster.now
         )
     )
     assert [m.reason for _, m in replica.out if isinstance(m, Refusal)] == [RefusalReason.ORDINAL_TAKEN]
     assert replica.distro.membership.get_or_add_peer(1).boot == "1.1"
 
 
-def test_a_replaced_replica_is_not_ready_until_a_peer_knows_it(three):
-    replica = three.replicas[1]
+def test_replaced_replica_is_not_ready_until_a_peer_accepts_it(cluster):
+    replica = cluster.replicas[1]
     replica.do(
-        lambda r: r.distro.handle_peer_message(0, Refusal(reason=RefusalReason.ORDINAL_TAKEN), three.now)
+        lambda r: r.distro.handle_peer_message(0, Refusal(reason=RefusalReason.ORDINAL_TAKEN), cluster.now)
     )
-    assert replica.distro.readiness(three.now) == (False, ReadinessReason.REPLACED)
-    three.run(1.0)
-    assert replica.distro.readiness(three.now).ready
+    assert replica.distro.readiness(cluster.now) == (False, ReadinessReason.REPLACED)
+    cluster.run(1.0)
+    assert replica.distro.readiness(cluster.now).ready
 
 
 def test_messages_before_the_hello_are_ignored(net):
@@ -270,28 +270,30 @@ def test_messages_before_the_hello_are_ignored(net):
     assert replica.out == []
 
 
-# --- changes ------------------------------------------------------------------------------------------------
+# --- Changes -------------------------------------------------------------------------------------------
 
 
-def test_a_change_reaches_all_peers_in_one_message(three):
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    assert all(8080 in r.shown for r in three.replicas.values())
-    assert len(three.of(LeaseChanges)) == 4  # attached, registered; each to two peers
-    assert not three.of(PullRequest)
+def test_a_change_reaches_all_peers_in_one_message(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    assert all(8080 in r.instances for r in cluster.replicas.values())
+    assert (
+        len(cluster.messages_of_type(LeaseChanges)) == 4
+    )  # One attach and one registration, each sent to two peers.
+    assert not cluster.messages_of_type(PullRequest)
 
 
-def test_a_lost_change_is_pulled_after_the_next_ping(three):
-    three.cut = {(0, 1)}
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.cut = set()
-    assert 8080 not in three.replicas[1].shown
-    three.run(0.5)
-    assert 8080 in three.replicas[1].shown
-    (answer,) = [m for m in three.of(PullPart) if m.writes]
+def test_a_lost_change_is_pulled_after_the_next_ping(cluster):
+    cluster.cut = {(0, 1)}
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.cut = set()
+    assert 8080 not in cluster.replicas[1].instances
+    cluster.run(0.5)
+    assert 8080 in cluster.replicas[1].instances
+    (answer,) = [m for m in cluster.messages_of_type(PullPart) if m.writes]
     assert not answer.whole  # only the missing writes
-    assert three.replicas[1].distro.outbox.event_counts[ClusterEvent.PULLED_CHANGES] >= 1
+    assert cluster.replicas[1].distro.outbox.event_counts[ClusterEvent.PULLED_CHANGES] >= 1
 
 
 def test_a_full_copy_is_pulled_if_the_log_is_too_short(net):
@@ -300,31 +302,32 @@ def test_a_full_copy_is_pulled_if_the_log_is_too_short(net):
     net.run(40.0)
     net.cut = {(0, 1)}
     for port in range(1, 6):
-        net.replicas[0].enter(f"lease{port}", an_entry(port))
-    net.carry()
+        net.replicas[0].register(f"lease{port}", an_entry(port))
+    net.deliver()
     net.cut = set()
     net.run(1.0)
-    assert set(net.replicas[1].shown) == {1, 2, 3, 4, 5}
-    assert any(m.whole and m.writes for m in net.of(PullPart))
+    assert set(net.replicas[1].instances) == {1, 2, 3, 4, 5}
+    assert any(m.whole and m.writes for m in net.messages_of_type(PullPart))
 
 
-def test_pulls_are_sent_one_at_a_time_and_retried_slowly(three):
-    three.cut = {(0, 1)}
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.cut, three.lost = set(), PullPart
-    three.run(10.0)
-    # From one of two peers. Requests are repeated after 2 s, and go to the other peer after three attempts.
-    assert 4 <= len(three.of(PullRequest, sender=1)) <= 10
-    three.lost = ()
-    three.run(2.5)
-    assert 8080 in three.replicas[1].shown
+def test_pulls_are_sent_one_at_a_time_and_retried_slowly(cluster):
+    cluster.cut = {(0, 1)}
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.cut, cluster.dropped_types = set(), PullPart
+    cluster.run(10.0)
+    # A request goes to one peer, is retried every 2 seconds, and moves to the other peer after three
+    # attempts.
+    assert 4 <= len(cluster.messages_of_type(PullRequest, sender=1)) <= 10
+    cluster.dropped_types = ()
+    cluster.run(2.5)
+    assert 8080 in cluster.replicas[1].instances
 
 
-def test_a_different_copy_is_found_and_replaced_within_two_digests(three):
-    three.replicas[0].enter("a", an_entry(weight=1.0))
-    three.carry()
-    stream = three.replicas[1].distro.anti_entropy.streams[0]
+def test_diverged_copy_is_repaired_within_two_digest_rounds(cluster):
+    cluster.replicas[0].register("a", an_entry(weight=1.0))
+    cluster.deliver()
+    stream = cluster.replicas[1].distro.anti_entropy.streams[0]
     copy = stream.copies["a"]
     before = stream.digest
     stream.digest ^= copy.digest
@@ -332,307 +335,307 @@ def test_a_different_copy_is_found_and_replaced_within_two_digests(three):
     copy.put_entry(msgspec.structs.replace(record, entry=an_entry(weight=9.0)))
     stream.digest ^= copy.digest
     assert stream.digest != before
-    three.run(10.0)
+    cluster.run(10.0)
     assert stream.digest == before
-    assert three.replicas[1].distro.outbox.event_counts[ClusterEvent.DIVERGED] == 1
+    assert cluster.replicas[1].distro.outbox.event_counts[ClusterEvent.DIVERGED] == 1
 
 
-def test_different_lists_of_equal_leases_are_reported_and_rebuilt(three):
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.run(6.0)
-    lost = three.replicas[1]
-    lost.do(lambda r: r.catalog.orphans.hide_leases(["a"], origin=0, now=three.now))
-    assert 8080 not in lost.shown
-    three.run(25.0)
-    assert 8080 in lost.shown
+def test_diverged_lists_with_equal_leases_are_reported_and_rebuilt(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.run(6.0)
+    lost = cluster.replicas[1]
+    lost.do(lambda r: r.catalog.orphans.hide_leases(["a"], origin=0, now=cluster.now))
+    assert 8080 not in lost.instances
+    cluster.run(25.0)
+    assert 8080 in lost.instances
     assert (
-        sum(r.distro.outbox.event_counts[ClusterEvent.LISTS_DIVERGED] for r in three.replicas.values()) >= 1
+        sum(r.distro.outbox.event_counts[ClusterEvent.LISTS_DIVERGED] for r in cluster.replicas.values()) >= 1
     )
 
 
 def test_lists_are_not_compared_between_merge_rule_versions(monkeypatch):
-    # Replica 2 is of the first release, which does not send its rules.
-    net = Net()
+    # Replica 2 simulates the first release, which does not send its merge rules version.
+    net = SimulatedNetwork()
     for ordinal in range(3):
         monkeypatch.setattr(distro, "MERGE_RULES_VERSION", 1 if ordinal == 2 else MERGE_RULES_VERSION)
         net.start(ordinal)
-        net.carry()
+        net.deliver()
     net.run(40.0)
-    net.replicas[0].enter("a", an_entry())
+    net.replicas[0].register("a", an_entry())
     net.run(6.0)
     hides = net.replicas[2]
     hides.do(lambda r: r.catalog.orphans.hide_leases(["a"], origin=0, now=net.now))
     net.run(25.0)
-    assert 8080 not in hides.shown
+    assert 8080 not in hides.instances
     assert not any(r.distro.outbox.event_counts[ClusterEvent.LISTS_DIVERGED] for r in net.replicas.values())
 
 
-# --- loss ---------------------------------------------------------------------------------------------------
+# --- Replica loss --------------------------------------------------------------------------------------
 
 
-def test_a_silent_peer_is_lost_after_two_seconds_and_its_leases_are_frozen(three):
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.kill(0)
-    three.run(1.5)
-    assert ClusterEvent.ORPHANED not in three.replicas[1].turns()
-    three.run(1.0)
-    assert ClusterEvent.ORPHANED in three.replicas[1].turns()
-    three.run(40.0)
-    assert three.replicas[1].shown[8080].healthy
+def test_a_silent_peer_is_lost_after_two_seconds_and_its_leases_are_frozen(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(1.5)
+    assert ClusterEvent.ORPHANED not in cluster.replicas[1].event_types()
+    cluster.run(1.0)
+    assert ClusterEvent.ORPHANED in cluster.replicas[1].event_types()
+    cluster.run(40.0)
+    assert cluster.replicas[1].instances[8080].healthy
 
 
-def test_a_majority_hides_orphans_after_60_seconds(three):
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.kill(0)
-    three.run(61.0)
-    assert 8080 in three.replicas[1].shown
-    three.run(2.0)
-    assert all(r.shown == {} for r in three.replicas.values())
+def test_a_quorum_hides_orphans_after_60_seconds(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(61.0)
+    assert 8080 in cluster.replicas[1].instances
+    cluster.run(2.0)
+    assert all(r.instances == {} for r in cluster.replicas.values())
 
 
-def test_entries_of_operators_survive_a_lost_replica(three):
-    """Both may be on one node."""
-    three.replicas[0].enter("a", an_entry(1))
-    three.replicas[0].enter("operator", an_entry(2, owner="u"), kind=LeaseKind.OPERATOR)
-    three.carry()
-    three.kill(0)
-    three.run(75.0)
-    left = list(three.replicas.values())
-    assert [set(r.shown) for r in left] == [{2}, {2}]
-    assert [r.catalog.get_lease("operator").origin for r in left] == [1, 1], "one of them judges its silence"
-    assert silence(left[0], "operator", three.now) is None
-    three.run(515.0)
-    assert silence(left[0], "operator", three.now) == "turns"
-    three.carry()
-    assert all(r.shown[2].healthy and r.shown[2].unconfirmed for r in left)
-    three.run(75.0)
-    assert silence(left[0], "operator", three.now) == "goes"
+def test_entries_of_operators_survive_a_lost_replica(cluster):
+    """A node failure can take down the operator and its replica together."""
+    cluster.replicas[0].register("a", an_entry(1))
+    cluster.replicas[0].register("operator", an_entry(2, owner="u"), kind=LeaseKind.OPERATOR)
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(75.0)
+    left = list(cluster.replicas.values())
+    assert [set(r.instances) for r in left] == [{2}, {2}]
+    assert [r.catalog.get_lease("operator").origin for r in left] == [1, 1], "replica 1 must take over"
+    assert expiry_state(left[0], "operator", cluster.now) is None
+    cluster.run(515.0)
+    assert expiry_state(left[0], "operator", cluster.now) == "turns"
+    cluster.deliver()
+    assert all(r.instances[2].healthy and r.instances[2].unconfirmed for r in left)
+    cluster.run(75.0)
+    assert expiry_state(left[0], "operator", cluster.now) == "goes"
 
 
-def test_an_isolated_replica_keeps_its_catalog_and_redirects_sessions(three):
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.isolate(2)
-    three.run(7.0)
-    assert ClusterEvent.ISOLATED not in three.replicas[2].turns()
-    three.run(2.0)
-    assert ClusterEvent.ISOLATED in three.replicas[2].turns()
-    three.run(600.0)
-    assert 8080 in three.replicas[2].shown
-    assert ClusterEvent.HIDING_HELD_BACK in three.replicas[2].turns()
-    assert all(ClusterEvent.ISOLATED not in three.replicas[o].turns() for o in (0, 1))
+def test_an_isolated_replica_keeps_its_catalog_and_redirects_sessions(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.isolate(2)
+    cluster.run(7.0)
+    assert ClusterEvent.ISOLATED not in cluster.replicas[2].event_types()
+    cluster.run(2.0)
+    assert ClusterEvent.ISOLATED in cluster.replicas[2].event_types()
+    cluster.run(600.0)
+    assert 8080 in cluster.replicas[2].instances
+    assert ClusterEvent.HIDING_HELD_BACK in cluster.replicas[2].event_types()
+    assert all(ClusterEvent.ISOLATED not in cluster.replicas[o].event_types() for o in (0, 1))
 
 
-def test_clients_that_left_an_isolated_replica_stay_healthy_there(three):
-    """The last heartbeats came just before the next ones were due."""
-    alone = three.replicas[2]
-    alone.enter("a", an_entry())
-    three.carry()
-    three.run(4.9)
-    three.isolate(2)
+def test_clients_that_left_an_isolated_replica_stay_healthy_there(cluster):
+    """This is the worst case, in which the partition starts just before the next heartbeat is due."""
+    alone = cluster.replicas[2]
+    alone.register("a", an_entry())
+    cluster.deliver()
+    cluster.run(4.9)
+    cluster.isolate(2)
     for _ in range(60):
-        three.run(1.0)
-        assert silence(alone, "a", three.now) is None
+        cluster.run(1.0)
+        assert expiry_state(alone, "a", cluster.now) is None
 
 
 @pytest.mark.parametrize("dead", [False, True])
-def test_sessions_are_not_redirected_if_all_peers_have_died(three, dead):
-    three.carry()
+def test_sessions_are_not_redirected_if_all_peers_have_died(cluster, dead):
+    cluster.deliver()
     if dead:
-        three.kill(0, seen=True)
-        three.kill(1, seen=True)
+        cluster.kill(0, seen=True)
+        cluster.kill(1, seen=True)
     else:
-        three.isolate(2)
-    three.run(11.0)
-    assert three.replicas[2].distro.membership.may_have_unheard_replicas(three.now) is not dead
+        cluster.isolate(2)
+    cluster.run(11.0)
+    assert cluster.replicas[2].distro.membership.may_have_unheard_replicas(cluster.now) is not dead
 
 
-def test_a_minority_hides_a_small_share_of_orphans(three):
-    three.replicas[0].enter("a", an_entry(1))
-    three.replicas[2].enter("b", *(an_entry(port) for port in range(100, 110)))
+def test_a_minority_hides_a_small_share_of_orphans(cluster):
+    cluster.replicas[0].register("a", an_entry(1))
+    cluster.replicas[2].register("b", *(an_entry(port) for port in range(100, 110)))
     for n in range(9):
-        three.replicas[2].enter(f"c{n}", an_entry(200 + n))
-    three.carry()
-    three.kill(0, seen=True)
-    three.kill(1, seen=True)
-    three.run(65.0)
-    assert 1 not in three.replicas[2].shown
+        cluster.replicas[2].register(f"c{n}", an_entry(200 + n))
+    cluster.deliver()
+    cluster.kill(0, seen=True)
+    cluster.kill(1, seen=True)
+    cluster.run(65.0)
+    assert 1 not in cluster.replicas[2].instances
 
 
-def test_a_minority_hides_no_orphans_of_replicas_that_may_be_alive(three):
-    three.replicas[0].enter("a", an_entry(1))
+def test_a_minority_hides_no_orphans_of_replicas_that_may_be_alive(cluster):
+    cluster.replicas[0].register("a", an_entry(1))
     for n in range(19):
-        three.replicas[2].enter(f"b{n}", an_entry(200 + n))
-    three.carry()
-    three.isolate(2)
-    three.run(600.0)
-    assert 1 in three.replicas[2].shown
+        cluster.replicas[2].register(f"b{n}", an_entry(200 + n))
+    cluster.deliver()
+    cluster.isolate(2)
+    cluster.run(600.0)
+    assert 1 in cluster.replicas[2].instances
 
 
-def silence(replica, lease, now):
-    """Effect of a lease's silence: ``None``, ``"turns"`` or ``"goes"``."""
+def expiry_state(replica, lease, now):
+    """Run expiry for a lease. Return "goes" if it is due for removal, "turns" if it is unhealthy, or None."""
     if replica.do(lambda r: r.catalog.expiry.find_overdue_leases([lease], now)):
         return "goes"
     held = replica.catalog.get_lease(lease).entries.values()
     return "turns" if any(h.silent for h in held) else None
 
 
-def test_redirected_clients_stay_listed_until_the_peers_are_heard_again(three):
-    alone = three.replicas[2]
-    alone.enter("a", an_entry(1))
-    alone.enter("b", an_entry(2))
-    three.carry()
-    three.isolate(2)
-    three.run(13.0)
-    # Sent before it died.
-    alone.do(lambda r: r.catalog.registrations.renew_lease("a", term=1, down=frozenset(), now=three.now))
-    # One client comes back, because there is no other replica; the other may be anywhere.
-    alone.enter("b", an_entry(2))
-    three.run(600.0)
-    assert silence(alone, "a", three.now) is None
-    assert silence(alone, "b", three.now) == "goes"
-    three.cut.clear()
-    three.run(10.0)
-    assert silence(alone, "a", three.now) is None
-    three.run(30.0)
-    assert silence(alone, "a", three.now) == "goes"
+def test_redirected_clients_stay_listed_until_the_partition_heals(cluster):
+    alone = cluster.replicas[2]
+    alone.register("a", an_entry(1))
+    alone.register("b", an_entry(2))
+    cluster.deliver()
+    cluster.isolate(2)
+    cluster.run(13.0)
+    # This heartbeat was already in flight when the session closed.
+    alone.do(lambda r: r.catalog.registrations.renew_lease("a", term=1, down=frozenset(), now=cluster.now))
+    # Client "b" returns because it finds no other replica. Client "a" may have connected elsewhere.
+    alone.register("b", an_entry(2))
+    cluster.run(600.0)
+    assert expiry_state(alone, "a", cluster.now) is None
+    assert expiry_state(alone, "b", cluster.now) == "goes"
+    cluster.cut.clear()
+    cluster.run(10.0)
+    assert expiry_state(alone, "a", cluster.now) is None
+    cluster.run(30.0)
+    assert expiry_state(alone, "a", cluster.now) == "goes"
 
 
 @pytest.mark.parametrize(("dead", "after_20", "after_35"), [(True, "turns", "goes"), (False, None, None)])
-def test_http_clients_get_longer_timeouts_while_a_replica_is_unheard(three, dead, after_20, after_35):
-    here = three.replicas[0]
+def test_http_timeouts_are_extended_while_a_replica_is_unreachable(cluster, dead, after_20, after_35):
+    here = cluster.replicas[0]
     entry = an_entry()
     lease = http_lease_id(entry.ref)
-    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now))
-    three.carry()
+    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=cluster.now))
+    cluster.deliver()
     if dead:
-        three.kill(2, seen=True)
+        cluster.kill(2, seen=True)
     else:
-        three.isolate(2)
-    three.run(20.0)
-    assert silence(here, lease, three.now) == after_20
-    three.run(15.0)
-    assert silence(here, lease, three.now) == after_35
-    three.run(90.0)
-    assert silence(here, lease, three.now) == "goes"
+        cluster.isolate(2)
+    cluster.run(20.0)
+    assert expiry_state(here, lease, cluster.now) == after_20
+    cluster.run(15.0)
+    assert expiry_state(here, lease, cluster.now) == after_35
+    cluster.run(90.0)
+    assert expiry_state(here, lease, cluster.now) == "goes"
 
 
-def test_longer_timeouts_end_after_all_clients_sent_a_heartbeat(three):
-    here = three.replicas[0]
+def test_extended_timeouts_end_once_clients_had_time_to_send_heartbeats(cluster):
+    here = cluster.replicas[0]
     entry = an_entry()
     lease = http_lease_id(entry.ref)
-    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now))
-    three.carry()
-    three.isolate(2)
-    three.run(20.0)
-    three.cut.clear()
-    three.run(10.0)
-    assert silence(here, lease, three.now) is None
-    three.run(10.0)
-    assert silence(here, lease, three.now) == "goes"
+    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=cluster.now))
+    cluster.deliver()
+    cluster.isolate(2)
+    cluster.run(20.0)
+    cluster.cut.clear()
+    cluster.run(10.0)
+    assert expiry_state(here, lease, cluster.now) is None
+    cluster.run(10.0)
+    assert expiry_state(here, lease, cluster.now) == "goes"
 
 
-def test_leases_with_longer_timeouts_are_checked_as_often(three):
-    here = three.replicas[0]
+def test_leases_with_extended_timeouts_are_checked_at_the_normal_interval(cluster):
+    here = cluster.replicas[0]
     entry = an_entry()
     here.do(
         lambda r: r.catalog.http_instances.register_http_instance(
-            http_lease_id(entry.ref), entry, term=0, now=three.now
+            http_lease_id(entry.ref), entry, term=0, now=cluster.now
         )
     )
-    three.carry()
-    three.isolate(2)
-    three.run(16.0)
-    here.catalog.expiry.find_overdue_leases([http_lease_id(entry.ref)], three.now)
+    cluster.deliver()
+    cluster.isolate(2)
+    cluster.run(16.0)
+    here.catalog.expiry.find_overdue_leases([http_lease_id(entry.ref)], cluster.now)
     (again,) = [e for e in here.catalog.take_events() if isinstance(e, LeaseDeadline)]
-    assert again.at <= three.now + 15.0
+    assert again.at <= cluster.now + 15.0
 
 
-def test_a_reconnected_replica_waits_for_all_peers_before_hiding_orphans(three):
-    three.replicas[0].enter("a", an_entry(1))
-    three.carry()
-    three.isolate(2)
-    three.run(100.0)
-    three.cut = {(0, 2), (2, 0), (0, 1), (1, 0)}  # 1 and 2 are a majority now
-    three.run(55.0)
-    assert 1 in three.replicas[2].shown
-    three.run(10.0)
-    assert 1 not in three.replicas[2].shown
+def test_a_reconnected_replica_waits_for_all_peers_before_hiding_orphans(cluster):
+    cluster.replicas[0].register("a", an_entry(1))
+    cluster.deliver()
+    cluster.isolate(2)
+    cluster.run(100.0)
+    cluster.cut = {(0, 2), (2, 0), (0, 1), (1, 0)}  # 1 and 2 are a majority now
+    cluster.run(55.0)
+    assert 1 in cluster.replicas[2].instances
+    cluster.run(10.0)
+    assert 1 not in cluster.replicas[2].instances
 
 
-def test_a_peer_that_announces_its_end_is_lost_at_once(three):
-    three.replicas[0].enter("a", an_entry())
-    three.replicas[0].do(lambda r: r.distro.announce_shutdown())
-    three.carry()
-    assert three.replicas[1].distro.anti_entropy.streams[0].orphaned_at is not None
-    assert three.replicas[0].distro.readiness(three.now) == (False, ReadinessReason.LEAVING)
+def test_peer_that_announces_shutdown_is_marked_lost_immediately(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.replicas[0].do(lambda r: r.distro.announce_shutdown())
+    cluster.deliver()
+    assert cluster.replicas[1].distro.anti_entropy.streams[0].orphaned_at is not None
+    assert cluster.replicas[0].distro.readiness(cluster.now) == (False, ReadinessReason.LEAVING)
 
 
-def test_a_peer_that_only_another_replica_reaches_is_alive(three):
-    three.replicas[0].enter("a", an_entry(1))
-    three.carry()
-    three.cut = {(0, 1), (1, 0)}
-    three.run(60.0)
-    three.replicas[0].enter("b", an_entry(2))
-    three.run(1.5)
-    assert set(three.replicas[1].shown) == {1, 2}
-    assert ClusterEvent.ORPHANED not in three.replicas[1].turns()
+def test_indirectly_reachable_peer_is_considered_alive(cluster):
+    cluster.replicas[0].register("a", an_entry(1))
+    cluster.deliver()
+    cluster.cut = {(0, 1), (1, 0)}
+    cluster.run(60.0)
+    cluster.replicas[0].register("b", an_entry(2))
+    cluster.run(1.5)
+    assert set(cluster.replicas[1].instances) == {1, 2}
+    assert ClusterEvent.ORPHANED not in cluster.replicas[1].event_types()
 
 
 @pytest.mark.parametrize("stays", [True, False], ids=["stays", "goes again"])
-def test_a_client_that_returns_with_a_new_lease_is_listed_everywhere(three, stays):
-    former, present, third = three.replicas.values()
-    former.enter("before", an_entry(1))
-    three.carry()
-    former.do(lambda r: r.catalog.registrations.detach_lease("before", "before", three.now))
-    three.carry()
+def test_a_client_that_returns_with_a_new_lease_is_listed_everywhere(cluster, stays):
+    former, present, third = cluster.replicas.values()
+    former.register("before", an_entry(1))
+    cluster.deliver()
+    former.do(lambda r: r.catalog.registrations.detach_lease("before", "before", cluster.now))
+    cluster.deliver()
     # The third replica gets the end of the lease before the new lease.
-    three.cut.add((1, 2))
-    present.enter("after", an_entry(1))
-    three.carry()
+    cluster.cut.add((1, 2))
+    present.register("after", an_entry(1))
+    cluster.deliver()
     assert former.catalog.get_lease("before") is None
-    assert set(third.shown) == {1}
+    assert set(third.instances) == {1}
     if not stays:
-        present.do(lambda r: r.catalog.registrations.release_lease("after", three.now))
-        three.carry()
-        assert former.shown == {}
-    three.cut.clear()
-    three.run(1.0)
-    assert set(third.shown) == ({1} if stays else set())
+        present.do(lambda r: r.catalog.registrations.release_lease("after", cluster.now))
+        cluster.deliver()
+        assert former.instances == {}
+    cluster.cut.clear()
+    cluster.run(1.0)
+    assert set(third.instances) == ({1} if stays else set())
     assert third.catalog.get_lease("before") is None
 
 
-def test_a_stall_of_this_process_loses_no_peer(three):
-    """The clock leaves out the process's own stalls."""
-    replica = three.replicas[1]
+def test_local_stall_does_not_mark_peers_as_lost(cluster):
+    """The protocol's clock does not advance while the process is stalled."""
+    replica = cluster.replicas[1]
     for _ in range(3):
-        replica.do(lambda r: r.distro.run_timers(three.now))
-    assert replica.distro.membership.linked_ordinals(three.now) == [0, 2]
+        replica.do(lambda r: r.distro.run_timers(cluster.now))
+    assert replica.distro.membership.linked_ordinals(cluster.now) == [0, 2]
 
 
-# --- starting -----------------------------------------------------------------------------------------------
+# --- Starting ------------------------------------------------------------------------------------------
 
 
-def test_bootstrap_continues_as_soon_as_all_are_linked(net):
+def test_bootstrap_proceeds_as_soon_as_all_replicas_are_connected(net):
     for ordinal in range(3):
         net.start(ordinal)
-    net.carry()
+    net.deliver()
     assert [r.distro.readiness(net.now).reason for r in net.replicas.values()].count(
         ReadinessReason.NO_DATA_ANYWHERE
     ) >= 1
     assert [r.distro.rank for r in net.replicas.values()] == [ReplicaRank.PROVISIONAL] * 3
     net.run(1.0)
-    net.replicas[0].enter("lease", an_entry(1))
-    net.carry()
+    net.replicas[0].register("lease", an_entry(1))
+    net.deliver()
     net.kill(2)
     net.run(3.0)
     newcomer = net.start(2, boot="2.2")
-    net.carry()
+    net.deliver()
     assert newcomer.distro.readiness(net.now).reason is ReadinessReason.FROM_PEER
-    assert set(newcomer.shown) == {1}
+    assert set(newcomer.instances) == {1}
 
 
 def test_a_single_replica_is_provisional_until_clients_could_reconnect(net):
@@ -644,7 +647,7 @@ def test_a_single_replica_is_provisional_until_clients_could_reconnect(net):
     assert alone.distro.rank is ReplicaRank.READY
 
 
-def test_the_first_start_waits_for_an_empty_majority(net):
+def test_first_start_waits_for_a_quorum_of_empty_replicas(net):
     first = net.start(0)
     net.run(20.0)
     assert first.distro.readiness(net.now) == (False, ReadinessReason.NO_MAJORITY)
@@ -657,7 +660,7 @@ def test_an_empty_replica_waits_for_a_peers_snapshot(net):
     donor = net.start(0)
     net.start(1)
     net.run(8.0)
-    donor.enter("a", an_entry())
+    donor.register("a", an_entry())
     saved = SavedReplicaState([(0, donor.catalog.leases.full_lease_write("a"))], [])
     net.replicas.clear()
     empty = net.start(1, boot="1.2", bootstrap_wait=1.0)
@@ -666,49 +669,49 @@ def test_an_empty_replica_waits_for_a_peers_snapshot(net):
     assert empty.distro.readiness(net.now) == (False, ReadinessReason.WAITING_FOR_DISK)
     net.run(6.0)
     assert empty.distro.readiness(net.now) == (True, ReadinessReason.FROM_PEER)
-    assert 8080 in empty.shown
+    assert 8080 in empty.instances
 
 
-def test_a_restarted_replica_gets_its_own_leases_from_a_peer(three):
-    three.replicas[0].enter("a", an_entry())
-    three.carry()
-    three.kill(0)
-    three.run(3.0)
-    again = three.start(0, boot="0.2")
-    numbers = {o: three.replicas[o].catalog.get_service(an_entry().service_key).version for o in (1, 2)}
-    three.run(1.0)
-    assert again.distro.readiness(three.now) == (True, ReadinessReason.FROM_PEER)
+def test_a_restarted_replica_gets_its_own_leases_from_a_peer(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(3.0)
+    again = cluster.start(0, boot="0.2")
+    numbers = {o: cluster.replicas[o].catalog.get_service(an_entry().service_key).version for o in (1, 2)}
+    cluster.run(1.0)
+    assert again.distro.readiness(cluster.now) == (True, ReadinessReason.FROM_PEER)
     lease = again.catalog.get_lease("a")
     assert (lease.origin, lease.holder, lease.orphan) == (0, None, False)
-    three.run(2.0)
-    assert all(not three.replicas[o].catalog.get_lease("a").orphan for o in (1, 2))
+    cluster.run(2.0)
+    assert all(not cluster.replicas[o].catalog.get_lease("a").orphan for o in (1, 2))
     assert numbers == {
-        o: three.replicas[o].catalog.get_service(an_entry().service_key).version for o in (1, 2)
+        o: cluster.replicas[o].catalog.get_service(an_entry().service_key).version for o in (1, 2)
     }
 
 
 def test_a_limited_number_of_parts_is_requested_ahead(net):
-    three_with_small_parts(net, 0, leases=30)
-    net.carry()
+    start_cluster_with_small_parts(net, 0, leases=30)
+    net.deliver()
     net.kill(2)
     net.run(3.0)
-    net.carried.clear()
+    net.messages.clear()
     net.start(2, boot="2.2", part_entries=4)
     net.run(1.0)
     ahead, requested = [], 0
-    for _, _, message in net.carried:
+    for _, _, message in net.messages:
         if isinstance(message, PullRequest) and message.origin == 0:
             requested = message.index
         elif isinstance(message, PullPart) and message.origin == 0:
             ahead.append(requested - message.index)
     assert len(ahead) == 15
     assert max(ahead) == MAX_PARTS_AHEAD - 1
-    assert set(net.replicas[2].shown) == set(range(1, 31))
+    assert set(net.replicas[2].instances) == set(range(1, 31))
 
 
 def test_lost_parts_are_requested_again(net):
-    three_with_small_parts(net, 0, leases=30)
-    net.carry()
+    start_cluster_with_small_parts(net, 0, leases=30)
+    net.deliver()
     net.kill(2)
     net.run(3.0)
     again = net.start(2, boot="2.2", part_entries=4)
@@ -716,7 +719,7 @@ def test_lost_parts_are_requested_again(net):
     missed = []
 
     def receive_some(ordinal, message, now):
-        # All messages after the third part.
+        # Drop one full window of parts, starting with the fourth.
         behind = isinstance(message, PullPart) and message.origin == 0 and message.index >= 3
         if behind and len(missed) < MAX_PARTS_AHEAD:
             missed.append(message.index)
@@ -726,14 +729,14 @@ def test_lost_parts_are_requested_again(net):
     again.distro.handle_peer_message = receive_some
     net.run(DistroConfig().pull_retry + 1.0)
     assert missed == [3, 4, 5, 6]
-    assert again.turns().count(ClusterEvent.PULL_RETRIED) == 1
-    assert ClusterEvent.PULL_GIVEN_UP not in again.turns()
-    assert set(again.shown) == set(range(1, 31))
+    assert again.event_types().count(ClusterEvent.PULL_RETRIED) == 1
+    assert ClusterEvent.PULL_GIVEN_UP not in again.event_types()
+    assert set(again.instances) == set(range(1, 31))
 
 
 def test_a_change_that_arrives_before_its_lease_leaves_no_gap(net):
-    three_with_small_parts(net, 1, leases=8)
-    net.carry()
+    start_cluster_with_small_parts(net, 1, leases=8)
+    net.deliver()
     net.kill(2)
     net.run(3.0)
     again = net.start(2, boot="2.2", part_entries=4)
@@ -752,18 +755,18 @@ def test_a_change_that_arrives_before_its_lease_leaves_no_gap(net):
             receive(1, change, now)
         receive(ordinal, message, now)
         if again.distro.rank is ReplicaRank.READY and not at_ready:
-            at_ready.append({port: i.weight for port, i in again.shown.items()})
+            at_ready.append({port: i.weight for port, i in again.instances.items()})
 
     again.distro.handle_peer_message = receive_late
     net.run(1.0)
     (shown,) = at_ready
     assert set(shown) == set(range(1, 9))
-    assert again.shown[6].weight == 7
+    assert again.instances[6].weight == 7
 
 
 def test_digests_of_a_new_catalog_are_computed_in_steps(net):
     replica = net.start(0)
-    replica.enter("a", *[an_entry(service=f"s{n}") for n in range(2 * DIGESTS_PER_TICK + 1)])
+    replica.register("a", *[an_entry(service=f"s{n}") for n in range(2 * DIGESTS_PER_TICK + 1)])
     left = []
     for _ in range(3):
         net.run(0.25)
@@ -772,9 +775,9 @@ def test_digests_of_a_new_catalog_are_computed_in_steps(net):
 
 
 def test_own_leases_are_restored_part_by_part(net):
-    three_with_small_parts(net, 0, leases=9)
-    net.replicas[0].enter("large", *(an_entry(n + 100) for n in range(10)))
-    net.carry()
+    start_cluster_with_small_parts(net, 0, leases=9)
+    net.replicas[0].register("large", *(an_entry(n + 100) for n in range(10)))
+    net.deliver()
     net.kill(0)
     net.run(3.0)
     again = net.start(0, boot="0.2", part_entries=4)
@@ -787,19 +790,19 @@ def test_own_leases_are_restored_part_by_part(net):
 
     again.catalog.restoration.restore_leases = counted
     net.run(1.0)
-    assert set(again.shown) == {*range(1, 10), *range(100, 110)}
-    # A lease that is larger than a part is one step.
+    assert set(again.instances) == {*range(1, 10), *range(100, 110)}
+    # A lease that spans several parts is still restored in one step.
     assert sum(steps) == 19
     assert sorted(steps)[-2:] == [2, 10]
 
 
-def test_leases_of_an_interrupted_copy_end_if_the_complete_one_lacks_them(net):
-    three_with_small_parts(net, 2, leases=9)
-    net.carry()
+def test_leases_from_an_interrupted_copy_end_if_the_full_copy_omits_them(net):
+    start_cluster_with_small_parts(net, 2, leases=9)
+    net.deliver()
     # The end of the first lease reaches only replica 1.
     net.cut = {(0, 1), (1, 0), (0, 2), (2, 0)}
     net.replicas[2].do(lambda r: r.catalog.registrations.release_lease("lease0", net.now))
-    net.carry()
+    net.deliver()
     net.kill(2)
     net.run(3.0)
     net.cut = {(0, 1), (1, 0), (1, 2), (2, 1)}
@@ -812,89 +815,89 @@ def test_leases_of_an_interrupted_copy_end_if_the_complete_one_lacks_them(net):
 
     again.distro.anti_entropy.on_own_leases = take_once
     net.run(0.5)
-    assert 1 in again.shown
+    assert 1 in again.instances
     again.distro.anti_entropy.on_own_leases = take
     net.run(5.0)
     assert again.distro.readiness(net.now) == (True, ReadinessReason.FROM_PEER)
-    assert set(again.shown) == set(range(2, 10))
+    assert set(again.instances) == set(range(2, 10))
 
 
-def test_an_old_snapshot_restores_no_lease_that_a_ready_peer_saw_end(three):
-    replica = three.replicas[0]
-    replica.enter("a", an_entry(1))
-    replica.enter("b", an_entry(2))
-    three.carry()
+def test_old_snapshot_does_not_restore_leases_ended_on_a_ready_peer(cluster):
+    replica = cluster.replicas[0]
+    replica.register("a", an_entry(1))
+    replica.register("b", an_entry(2))
+    cluster.deliver()
     saved = SavedReplicaState([(0, replica.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
-    replica.do(lambda r: r.catalog.registrations.release_lease("a", three.now))
-    three.carry()
-    three.kill(0)
-    three.run(5.0)
-    again = three.start(0, boot="0.2", saved=saved)
-    three.run(2.0)
-    assert set(again.shown) == {2}
-    assert set(three.replicas[1].shown) == {2}
+    replica.do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(5.0)
+    again = cluster.start(0, boot="0.2", saved=saved)
+    cluster.run(2.0)
+    assert set(again.instances) == {2}
+    assert set(cluster.replicas[1].instances) == {2}
 
 
 @pytest.fixture(params=[0.5, 3.0], ids=["before-it-is-lost", "when-it-is-lost"])
-def moved_and_gone(three, request):
-    """The first replica has died. Its client continued at the second and released its lease there."""
-    three.replicas[0].enter("a", an_entry(1))
-    three.replicas[0].enter("b", an_entry(2))
-    three.carry()
-    three.kill(0, seen=True)
-    three.run(request.param)
-    three.replicas[1].enter("a", an_entry(1))
-    three.carry()
-    three.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", three.now))
-    three.carry()
-    return three
+def cluster_with_ended_lease(cluster, request):
+    """A cluster in which replica 0 died, and client "a" moved to replica 1 and released its lease there."""
+    cluster.replicas[0].register("a", an_entry(1))
+    cluster.replicas[0].register("b", an_entry(2))
+    cluster.deliver()
+    cluster.kill(0, seen=True)
+    cluster.run(request.param)
+    cluster.replicas[1].register("a", an_entry(1))
+    cluster.deliver()
+    cluster.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
+    cluster.deliver()
+    return cluster
 
 
-def nobody_comes_back(three, seconds=20.0):
-    """Check all lists at every step."""
+def assert_no_lease_is_revived(cluster, seconds=20.0):
+    """Assert at every tick that no replica lists anything but the surviving instance on port 2."""
     for _ in range(int(seconds * 4)):
-        three.run(0.25)
-        assert all(set(r.shown) <= {2} for r in three.replicas.values()), three.now
-    assert all(set(r.shown) == {2} for r in three.replicas.values())
+        cluster.run(0.25)
+        assert all(set(r.instances) <= {2} for r in cluster.replicas.values()), cluster.now
+    assert all(set(r.instances) == {2} for r in cluster.replicas.values())
 
 
-def test_a_lease_that_ended_elsewhere_stays_ended_while_its_replica_is_lost(moved_and_gone):
-    nobody_comes_back(moved_and_gone)
+def test_a_lease_that_ended_elsewhere_stays_ended_while_its_replica_is_lost(cluster_with_ended_lease):
+    assert_no_lease_is_revived(cluster_with_ended_lease)
 
 
-def test_a_lease_that_ended_elsewhere_stays_ended_when_its_replica_returns(moved_and_gone):
-    moved_and_gone.start(0, boot="0.2")
-    nobody_comes_back(moved_and_gone)
+def test_a_lease_that_ended_elsewhere_stays_ended_when_its_replica_returns(cluster_with_ended_lease):
+    cluster_with_ended_lease.start(0, boot="0.2")
+    assert_no_lease_is_revived(cluster_with_ended_lease)
 
 
-def test_a_lease_that_ended_elsewhere_is_not_restored_from_a_used_snapshot(three):
-    old = three.replicas[0]
-    old.enter("a", an_entry(1))
-    old.enter("b", an_entry(2))
-    three.carry()
+def test_lease_ended_elsewhere_is_removed_after_an_isolated_restore(cluster):
+    old = cluster.replicas[0]
+    old.register("a", an_entry(1))
+    old.register("b", an_entry(2))
+    cluster.deliver()
     saved = SavedReplicaState([(0, old.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
-    three.kill(0, seen=True)
-    three.run(3.0)
-    three.replicas[1].enter("a", an_entry(1))
-    three.carry()
-    three.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", three.now))
-    three.carry()
-    again = three.start(0, boot="0.2", saved=saved)
-    three.isolate(0)
-    three.run(6.0)
-    assert set(again.shown) == {1, 2}
-    three.cut.clear()
-    three.run(1.0)
-    nobody_comes_back(three)
+    cluster.kill(0, seen=True)
+    cluster.run(3.0)
+    cluster.replicas[1].register("a", an_entry(1))
+    cluster.deliver()
+    cluster.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
+    cluster.deliver()
+    again = cluster.start(0, boot="0.2", saved=saved)
+    cluster.isolate(0)
+    cluster.run(6.0)
+    assert set(again.instances) == {1, 2}
+    cluster.cut.clear()
+    cluster.run(1.0)
+    assert_no_lease_is_revived(cluster)
 
 
-def test_ends_known_to_provisional_replicas_count_against_snapshots(net):
+def test_lease_ends_known_to_provisional_replicas_override_snapshots(net):
     old, other, _ = (net.start(ordinal) for ordinal in range(3))
     net.run(8.0)
-    old.enter("a", an_entry(1))
-    old.enter("b", an_entry(2))
-    other.enter("c", an_entry(3))
-    net.carry()
+    old.register("a", an_entry(1))
+    old.register("b", an_entry(2))
+    other.register("c", an_entry(3))
+    net.deliver()
     saved = SavedReplicaState(
         [(0, old.catalog.leases.full_lease_write(i)) for i in ("a", "b")]
         + [(1, old.catalog.leases.full_lease_write("c"))],
@@ -902,126 +905,125 @@ def test_ends_known_to_provisional_replicas_count_against_snapshots(net):
     )
     net.kill(0, seen=True)
     net.run(3.0)
-    other.enter("a", an_entry(1))
-    net.carry()
+    other.register("a", an_entry(1))
+    net.deliver()
     for lease in ("a", "c"):
         other.do(lambda r, i=lease: r.catalog.registrations.release_lease(i, net.now))
-    net.carry()
+    net.deliver()
     again = net.start(0, boot="0.2", saved=saved)
     assert {r.distro.rank for r in net.replicas.values()} == {ReplicaRank.PROVISIONAL, ReplicaRank.SAVED}
     while not again.distro.readiness(net.now).ready:
         net.run(0.25)
-    nobody_comes_back(net, 10.0)
+    assert_no_lease_is_revived(net, 10.0)
 
 
-def test_a_snapshot_used_in_isolation_restores_no_ended_lease_even_briefly(young):
-    old, other, third = young.replicas.values()
-    saved = on_disk(old)
-    young.kill(0, seen=True)
-    young.run(3.0)
-    other.enter("a", an_entry(1))
-    young.carry()
-    other.do(lambda r: r.catalog.registrations.release_lease("a", young.now))
-    young.carry()
-    young.isolate(0)
-    again = young.start(0, boot="0.2", saved=saved)
-    young.run(6.0)
-    assert set(again.shown) == {1, 2}
-    assert {r.distro.rank for r in young.replicas.values()} == {ReplicaRank.PROVISIONAL}
+def test_snapshot_restored_in_isolation_never_revives_a_lease_on_peers(new_cluster):
+    old, other, third = new_cluster.replicas.values()
+    saved = saved_state(old)
+    new_cluster.kill(0, seen=True)
+    new_cluster.run(3.0)
+    other.register("a", an_entry(1))
+    new_cluster.deliver()
+    other.do(lambda r: r.catalog.registrations.release_lease("a", new_cluster.now))
+    new_cluster.deliver()
+    new_cluster.isolate(0)
+    again = new_cluster.start(0, boot="0.2", saved=saved)
+    new_cluster.run(6.0)
+    assert set(again.instances) == {1, 2}
+    assert {r.distro.rank for r in new_cluster.replicas.values()} == {ReplicaRank.PROVISIONAL}
     other.put.clear()
     third.put.clear()
-    young.cut.clear()
-    young.run(10.0)
-    assert [set(r.shown) for r in young.replicas.values()] == [{2}] * 3
+    new_cluster.cut.clear()
+    new_cluster.run(10.0)
+    assert [set(r.instances) for r in new_cluster.replicas.values()] == [{2}] * 3
     assert 1 not in {*other.put, *third.put}
 
 
-def test_a_lease_that_ended_elsewhere_stays_ended_when_a_third_replica_restarts(moved_and_gone):
-    moved_and_gone.kill(2, seen=True)
-    moved_and_gone.run(3.0)
-    moved_and_gone.start(2, boot="2.2")
-    nobody_comes_back(moved_and_gone)
+def test_a_lease_that_ended_elsewhere_stays_ended_when_a_third_replica_restarts(cluster_with_ended_lease):
+    cluster_with_ended_lease.kill(2, seen=True)
+    cluster_with_ended_lease.run(3.0)
+    cluster_with_ended_lease.start(2, boot="2.2")
+    assert_no_lease_is_revived(cluster_with_ended_lease)
 
 
-def test_a_lease_that_ended_elsewhere_stays_ended_after_a_partition(three):
-    three.replicas[0].enter("a", an_entry(1))
-    three.replicas[0].enter("b", an_entry(2))
-    three.carry()
-    three.isolate(0)
-    three.run(20.0)
-    three.replicas[1].enter("a", an_entry(1))
-    three.carry()
-    three.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", three.now))
-    three.run(10.0)
-    three.cut.clear()
-    three.run(0.5)
-    nobody_comes_back(three)
+def test_a_lease_that_ended_elsewhere_stays_ended_after_a_partition(cluster):
+    cluster.replicas[0].register("a", an_entry(1))
+    cluster.replicas[0].register("b", an_entry(2))
+    cluster.deliver()
+    cluster.isolate(0)
+    cluster.run(20.0)
+    cluster.replicas[1].register("a", an_entry(1))
+    cluster.deliver()
+    cluster.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
+    cluster.run(10.0)
+    cluster.cut.clear()
+    cluster.run(0.5)
+    assert_no_lease_is_revived(cluster)
 
 
-def test_a_ready_catalog_overrules_a_used_snapshot(three):
-    replica = three.replicas[0]
-    replica.enter("a", an_entry(1))
-    replica.enter("b", an_entry(2))
-    three.carry()
+def test_catalog_of_a_ready_peer_overrides_a_restored_snapshot(cluster):
+    replica = cluster.replicas[0]
+    replica.register("a", an_entry(1))
+    replica.register("b", an_entry(2))
+    cluster.deliver()
     saved = SavedReplicaState([(0, replica.catalog.leases.full_lease_write(i)) for i in ("a", "b")], [])
-    replica.do(lambda r: r.catalog.registrations.release_lease("a", three.now))
-    three.carry()
-    three.kill(0)
-    three.run(5.0)
-    three.isolate(0)
-    again = three.start(0, boot="0.2", saved=saved)
-    three.cut = {(0, 1), (1, 0), (0, 2), (2, 0)}
-    three.run(6.0)
-    assert again.distro.readiness(three.now) == (True, ReadinessReason.FROM_DISK)
-    assert set(again.shown) == {1, 2}
-    three.cut = set()
-    three.run(2.0)
-    assert set(again.shown) == {2}
-    assert set(three.replicas[1].shown) == {2}
-    assert ClusterEvent.DISK_OVERRULED in again.turns()
+    replica.do(lambda r: r.catalog.registrations.release_lease("a", cluster.now))
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(5.0)
+    cluster.isolate(0)
+    again = cluster.start(0, boot="0.2", saved=saved)
+    cluster.cut = {(0, 1), (1, 0), (0, 2), (2, 0)}
+    cluster.run(6.0)
+    assert again.distro.readiness(cluster.now) == (True, ReadinessReason.FROM_DISK)
+    assert set(again.instances) == {1, 2}
+    cluster.cut = set()
+    cluster.run(2.0)
+    assert set(again.instances) == {2}
+    assert set(cluster.replicas[1].instances) == {2}
+    assert ClusterEvent.DISK_OVERRULED in again.event_types()
 
 
-def test_renewed_leases_are_not_overruled(three):
+def test_leases_registered_after_an_isolated_restore_are_kept(cluster):
     saved = SavedReplicaState([], [])
-    three.kill(0)
-    three.run(3.0)
-    three.cut = {(0, 1), (1, 0), (0, 2), (2, 0)}
-    again = three.start(0, boot="0.2", saved=saved)
-    three.run(6.0)
-    again.enter("new", an_entry(7))
-    three.cut = set()
-    three.run(2.0)
-    assert all(set(r.shown) == {7} for r in three.replicas.values())
+    cluster.kill(0)
+    cluster.run(3.0)
+    cluster.cut = {(0, 1), (1, 0), (0, 2), (2, 0)}
+    again = cluster.start(0, boot="0.2", saved=saved)
+    cluster.run(6.0)
+    again.register("new", an_entry(7))
+    cluster.cut = set()
+    cluster.run(2.0)
+    assert all(set(r.instances) == {7} for r in cluster.replicas.values())
 
 
 def test_two_snapshots_are_merged(net):
     donor = net.start(0)
     net.start(1)
     net.run(8.0)
-    donor.enter("a", an_entry(1))
-    donor.enter("b", an_entry(2))
+    donor.register("a", an_entry(1))
+    donor.register("b", an_entry(2))
     older, newer = donor.catalog.leases.full_lease_write("a"), donor.catalog.leases.full_lease_write("b")
     net.replicas.clear()
     net.start(1, boot="1.2", saved=SavedReplicaState([(0, older), (0, newer)], []))
     net.run(6.0)
     again = net.start(0, boot="0.2", saved=SavedReplicaState([(0, older)], []))
     net.run(7.0)
-    assert set(again.shown) == {1, 2}
-    assert set(net.replicas[1].shown) == {1, 2}
+    assert set(again.instances) == {1, 2}
+    assert set(net.replicas[1].instances) == {1, 2}
 
 
-def on_disk(replica):
+def saved_state(replica):
     """Return the state that a replica would save now."""
     leases = list(replica.catalog.leases.by_id.values())
     writes = [(lease.origin, replica.catalog.leases.full_lease_write(lease.id)) for lease in leases]
     return SavedReplicaState(writes, [], replica.distro.anti_entropy.positions_to_save())
 
 
-def die(net, *disks):
-    """Kill all replicas at once and restart them one after the other, each with its disk.
+def crash_and_restart_all(net, *disks):
+    """Kill all replicas together, then restart them one at a time from the given saved states.
 
-    Returns:
-        All lists that any replica had while it was ready.
+    Return every instance list that a ready replica served afterward.
     """
     net.replicas.clear()
     seen = set()
@@ -1030,90 +1032,90 @@ def die(net, *disks):
         net.run(0.25)
     for _ in range(40):
         net.run(0.25)
-        seen |= {tuple(r.shown) for r in net.replicas.values() if r.distro.readiness(net.now).ready}
+        seen |= {tuple(r.instances) for r in net.replicas.values() if r.distro.readiness(net.now).ready}
     return seen
 
 
 @pytest.fixture
-def young(net):
-    """Three replicas, the first with leases."""
+def new_cluster(net):
+    """A recently started cluster of three provisional replicas, with two leases on replica 0."""
     first, *_ = [net.start(ordinal) for ordinal in range(3)]
     net.run(8.0)
-    first.enter("a", an_entry(1))
-    first.enter("b", an_entry(2))
-    net.carry()
+    first.register("a", an_entry(1))
+    first.register("b", an_entry(2))
+    net.deliver()
     return net
 
 
-def test_newer_copies_of_peers_are_listed_from_the_start(young):
-    first, *others = young.replicas.values()
-    older = on_disk(first)
-    first.enter("c", an_entry(3))
-    young.carry()
-    assert die(young, older, *map(on_disk, others)) == {(1, 2, 3)}
+def test_newer_peer_snapshots_are_applied_before_a_replica_is_ready(new_cluster):
+    first, *others = new_cluster.replicas.values()
+    older = saved_state(first)
+    first.register("c", an_entry(3))
+    new_cluster.deliver()
+    assert crash_and_restart_all(new_cluster, older, *map(saved_state, others)) == {(1, 2, 3)}
 
 
-def test_writes_during_saving_are_kept_although_the_positions_are_equal(young):
-    first, *others = young.replicas.values()
-    older = on_disk(first)
-    first.enter("c", an_entry(3))
-    young.carry()
+def test_writes_during_saving_are_kept_although_the_positions_are_equal(new_cluster):
+    first, *others = new_cluster.replicas.values()
+    older = saved_state(first)
+    first.register("c", an_entry(3))
+    new_cluster.deliver()
     # The positions are saved before the leases.
-    later = [on_disk(other)._replace(positions=older.positions) for other in others]
-    assert die(young, older, *later) == {(1, 2, 3)}
+    later = [saved_state(other)._replace(positions=older.positions) for other in others]
+    assert crash_and_restart_all(new_cluster, older, *later) == {(1, 2, 3)}
 
 
-def test_leases_whose_owner_noted_their_end_stay_ended(young):
-    first, *others = young.replicas.values()
-    older = on_disk(first)
-    first.enter("c", an_entry(3))
-    young.carry()
-    # It was killed after it had journalled the end, before any other replica got it.
+def test_leases_whose_end_was_journaled_stay_ended(new_cluster):
+    first, *others = new_cluster.replicas.values()
+    older = saved_state(first)
+    first.register("c", an_entry(3))
+    new_cluster.deliver()
+    # Replica 0 was killed after it journaled the end of lease "b" but before it replicated it.
     older = older._replace(
         writes=[(0, write) for _, write in older.writes if write.id != "b"],
         apply_removals=lambda write: write if write.id != "b" else None,
     )
-    die(young, older, *map(on_disk, others))
-    assert {tuple(replica.shown) for replica in young.replicas.values()} == {(1, 3)}
+    crash_and_restart_all(new_cluster, older, *map(saved_state, others))
+    assert {tuple(replica.instances) for replica in new_cluster.replicas.values()} == {(1, 3)}
 
 
-def test_older_copies_of_peers_restore_no_ended_lease(young):
-    first, *others = young.replicas.values()
-    older = [on_disk(other) for other in others]
-    first.do(lambda r: r.catalog.registrations.release_lease("b", young.now))
-    die(young, on_disk(first), *older)
-    assert {tuple(replica.shown) for replica in young.replicas.values()} == {(1,)}
+def test_older_peer_snapshots_do_not_restore_an_ended_lease(new_cluster):
+    first, *others = new_cluster.replicas.values()
+    older = [saved_state(other) for other in others]
+    first.do(lambda r: r.catalog.registrations.release_lease("b", new_cluster.now))
+    crash_and_restart_all(new_cluster, saved_state(first), *older)
+    assert {tuple(replica.instances) for replica in new_cluster.replicas.values()} == {(1,)}
 
 
-# --- pods ---------------------------------------------------------------------------------------------------
+# --- Pods ----------------------------------------------------------------------------------------------
 
 
-def test_a_fenced_pod_is_known_to_all_replicas_even_after_an_absence(three):
-    three.replicas[1].enter("zombie", an_entry(owner="u"))
-    three.carry()
-    three.isolate(1)
+def test_pod_fence_reaches_a_replica_after_a_partition(cluster):
+    cluster.replicas[1].register("zombie", an_entry(owner="u"))
+    cluster.deliver()
+    cluster.isolate(1)
     fence = [GonePod(uid="u", ips=["10.0.0.1"])]
-    three.replicas[0].do(lambda r: r.catalog.pod_removal.fence_pods(fence, three.now))
-    three.run(5.0)
-    assert "u" in three.replicas[2].catalog.pods
-    assert 8080 in three.replicas[1].shown
-    three.cut = set()
-    three.run(1.5)
-    assert all("u" in r.catalog.pods and r.shown == {} for r in three.replicas.values())
+    cluster.replicas[0].do(lambda r: r.catalog.pod_removal.fence_pods(fence, cluster.now))
+    cluster.run(5.0)
+    assert "u" in cluster.replicas[2].catalog.pods
+    assert 8080 in cluster.replicas[1].instances
+    cluster.cut = set()
+    cluster.run(1.5)
+    assert all("u" in r.catalog.pods and r.instances == {} for r in cluster.replicas.values())
 
 
-def test_a_restarted_replica_knows_fenced_pods_before_it_is_ready(three):
-    three.replicas[0].do(lambda r: r.catalog.pod_removal.mark_pods_terminating(["u"], three.now))
-    three.carry()
-    three.kill(2)
-    three.run(3.0)
-    again = three.start(2, boot="2.2")
-    three.run(1.0)
-    assert again.distro.readiness(three.now).ready
+def test_a_restarted_replica_knows_fenced_pods_before_it_is_ready(cluster):
+    cluster.replicas[0].do(lambda r: r.catalog.pod_removal.mark_pods_terminating(["u"], cluster.now))
+    cluster.deliver()
+    cluster.kill(2)
+    cluster.run(3.0)
+    again = cluster.start(2, boot="2.2")
+    cluster.run(1.0)
+    assert again.distro.readiness(cluster.now).ready
     assert "u" in again.catalog.pods
 
 
-# --- plain HTTP ---------------------------------------------------------------------------------------------
+# --- Plain HTTP ----------------------------------------------------------------------------------------
 
 
 def owned_by(ordinal, replicas=(0, 1, 2)):
@@ -1124,86 +1126,86 @@ def owned_by(ordinal, replicas=(0, 1, 2)):
     )
 
 
-def test_a_registration_moves_to_its_owner_with_the_next_heartbeat(three):
+def test_a_registration_moves_to_its_owner_with_the_next_heartbeat(cluster):
     entry = owned_by(1)
     lease = http_lease_id(entry.ref)
-    here = three.replicas[0]
-    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now))
+    here = cluster.replicas[0]
+    here.do(lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=cluster.now))
     assert here.catalog.get_lease(lease).origin == 0
-    three.carry()
+    cluster.deliver()
     here.do(
         lambda r: r.distro.heartbeat_forwarder.record_or_forward_heartbeat(
-            lease, entry.ref, term=0, now=three.now
+            lease, entry.ref, term=0, now=cluster.now
         )
     )
-    three.run(1.0)
-    assert {r.catalog.get_lease(lease).origin for r in three.replicas.values()} == {1}
-    assert all(entry.port in r.shown for r in three.replicas.values())
+    cluster.run(1.0)
+    assert {r.catalog.get_lease(lease).origin for r in cluster.replicas.values()} == {1}
+    assert all(entry.port in r.instances for r in cluster.replicas.values())
 
 
-def test_a_heartbeat_for_an_unknown_instance_is_answered_by_its_receiver(three):
+def test_heartbeat_for_an_unknown_instance_is_rejected_locally(cluster):
     entry = owned_by(1)
     with pytest.raises(Problem) as caught:
-        three.replicas[0].do(
+        cluster.replicas[0].do(
             lambda r: r.distro.heartbeat_forwarder.record_or_forward_heartbeat(
-                http_lease_id(entry.ref), entry.ref, term=0, now=three.now
+                http_lease_id(entry.ref), entry.ref, term=0, now=cluster.now
             )
         )
     assert caught.value.code == "unknown_instance"
 
 
-def test_the_next_heartbeat_finds_a_new_owner_if_the_old_one_is_lost(three):
+def test_the_next_heartbeat_finds_a_new_owner_if_the_old_one_is_lost(cluster):
     entry = owned_by(1)
     lease = http_lease_id(entry.ref)
-    three.replicas[1].do(
-        lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now)
+    cluster.replicas[1].do(
+        lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=cluster.now)
     )
-    three.carry()
-    three.kill(1)
-    three.run(3.0)
-    assert three.replicas[0].catalog.get_lease(lease).orphan
+    cluster.deliver()
+    cluster.kill(1)
+    cluster.run(3.0)
+    assert cluster.replicas[0].catalog.get_lease(lease).orphan
     for ordinal in (0, 2):
-        three.replicas[ordinal].do(
+        cluster.replicas[ordinal].do(
             lambda r: r.distro.heartbeat_forwarder.record_or_forward_heartbeat(
-                lease, entry.ref, term=0, now=three.now
+                lease, entry.ref, term=0, now=cluster.now
             )
         )
-        three.run(1.0)
-    heir = membership.choose_lease_owner(lease, (0, 2))
-    assert {r.catalog.get_lease(lease).origin for r in three.replicas.values()} == {heir}
-    assert not three.replicas[0].catalog.get_lease(lease).orphan
+        cluster.run(1.0)
+    new_owner = membership.choose_lease_owner(lease, (0, 2))
+    assert {r.catalog.get_lease(lease).origin for r in cluster.replicas.values()} == {new_owner}
+    assert not cluster.replicas[0].catalog.get_lease(lease).orphan
 
 
-def test_a_heartbeat_takes_another_way_if_the_direct_link_is_down(three):
+def test_heartbeat_is_relayed_if_the_direct_link_is_down(cluster):
     entry = owned_by(1)
     lease = http_lease_id(entry.ref)
-    three.replicas[1].do(
-        lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=three.now)
+    cluster.replicas[1].do(
+        lambda r: r.catalog.http_instances.register_http_instance(lease, entry, term=0, now=cluster.now)
     )
-    three.carry()
-    three.cut = {(0, 1), (1, 0)}
-    three.run(5.0)
-    seen = three.replicas[1].catalog.get_lease(lease).entries[entry.ref].last_heartbeat
-    three.replicas[0].do(
+    cluster.deliver()
+    cluster.cut = {(0, 1), (1, 0)}
+    cluster.run(5.0)
+    seen = cluster.replicas[1].catalog.get_lease(lease).entries[entry.ref].last_heartbeat
+    cluster.replicas[0].do(
         lambda r: r.distro.heartbeat_forwarder.record_or_forward_heartbeat(
-            lease, entry.ref, term=0, now=three.now
+            lease, entry.ref, term=0, now=cluster.now
         )
     )
-    three.run(1.0)
-    assert three.replicas[1].catalog.get_lease(lease).entries[entry.ref].last_heartbeat > seen
-    assert three.replicas[0].catalog.get_lease(lease).origin == 1
+    cluster.run(1.0)
+    assert cluster.replicas[1].catalog.get_lease(lease).entries[entry.ref].last_heartbeat > seen
+    assert cluster.replicas[0].catalog.get_lease(lease).origin == 1
 
 
-def test_simultaneous_registrations_of_one_address_are_both_kept(three):
+def test_simultaneous_registrations_of_one_address_are_both_kept(cluster):
     entries = [an_entry(service="orders"), an_entry(service="users")]
     for ordinal, entry in enumerate(entries):
-        three.replicas[ordinal].do(
+        cluster.replicas[ordinal].do(
             lambda r, e=entry: r.catalog.http_instances.register_http_instance(
-                http_lease_id(e.ref), e, term=0, now=three.now
+                http_lease_id(e.ref), e, term=0, now=cluster.now
             )
         )
-    three.carry()
-    for replica in three.replicas.values():
+    cluster.deliver()
+    for replica in cluster.replicas.values():
         assert {s.key.name for s in replica.catalog.services if s.instances} == {"orders", "users"}
 
 
@@ -1216,7 +1218,7 @@ def test_rendezvous_hashing_moves_only_the_leases_of_a_lost_replica():
     assert all(0.28 < s < 0.39 for s in share)
 
 
-# --- bounds -------------------------------------------------------------------------------------------------
+# --- Bounds --------------------------------------------------------------------------------------------
 
 
 def writes_of(catalog):
@@ -1241,17 +1243,17 @@ def test_the_log_is_limited_by_count_and_by_bytes():
     assert log.writes_after(199, max_records=99, max_bytes=9999) == [write]
 
 
-def test_a_lease_larger_than_a_message_is_split_and_joined(three):
-    source, target = three.replicas[0], three.replicas[1]
-    source.enter("large", *(an_entry(port) for port in range(1, 5001)))
-    three.carry()
-    three.kill(1)
-    three.run(3.0)
-    target = three.start(1, boot="1.2")
-    three.carried.clear()
-    three.run(3.0)
-    assert len(target.shown) == 5000
-    parts = [m for m in three.of(PullPart) if m.origin == 0]
+def test_a_lease_larger_than_a_message_is_split_and_joined(cluster):
+    source, target = cluster.replicas[0], cluster.replicas[1]
+    source.register("large", *(an_entry(port) for port in range(1, 5001)))
+    cluster.deliver()
+    cluster.kill(1)
+    cluster.run(3.0)
+    target = cluster.start(1, boot="1.2")
+    cluster.messages.clear()
+    cluster.run(3.0)
+    assert len(target.instances) == 5000
+    parts = [m for m in cluster.messages_of_type(PullPart) if m.origin == 0]
     assert len(parts) > 2
     assert all(len(w.put) <= 2000 for m in parts for w in m.writes)
     assert max(len(encode_peer_message(m)) for m in parts) < 512 * 1024
@@ -1262,7 +1264,7 @@ def test_a_lease_larger_than_a_message_is_split_and_joined(three):
 
 
 def test_a_full_copy_includes_changes_during_its_transfer():
-    """The content is the same for every order of parts and later writes on one connection."""
+    """The copy must match the source for any interleaving of parts and later writes."""
     rng = random.Random(5)
     for _ in range(200):
         catalog = Catalog(ExpiryTimings())
@@ -1314,7 +1316,7 @@ def test_a_full_copy_includes_changes_during_its_transfer():
         assert {i: c.as_lease_write() for i, c in copy.copies.items()}.keys() == own.copies.keys()
 
 
-def test_an_end_is_remembered_although_another_replica_has_the_lease():
+def test_ended_elsewhere_mark_survives_a_full_sync_until_the_owner_restarts():
     catalog = Catalog(ExpiryTimings())
     catalog.registrations.attach_lease("a", kind=LeaseKind.SESSION, term=0, holder=1, now=0.0)
     catalog.registrations.register_entries("a", [an_entry()], 0.0)
@@ -1323,7 +1325,7 @@ def test_an_end_is_remembered_although_another_replica_has_the_lease():
     for one in writes_of(catalog):
         own.apply_next_write(one)
         copy.apply_next_write(one)
-    # It moved to another replica, and ended there.
+    # The lease moved to another replica and ended there.
     copy.mark_ended_elsewhere(msgspec.structs.replace(own.copies["a"].lease, term=2, ended=True))
     assert not copy.has_current_lease("a")
     for part in make_stream_parts(own, 1, max_records=100, max_bytes=10**6):
@@ -1331,31 +1333,31 @@ def test_an_end_is_remembered_although_another_replica_has_the_lease():
         for one in part.writes:
             copy.add_synced_lease(one, split=False)
         copy.finish_full_sync()
-    assert not copy.has_current_lease("a"), "its owner has not received it yet, and decides then"
+    assert not copy.has_current_lease("a"), "the mark must stay until the owner learns of the end"
     copy.begin_full_sync("in another life", 1)
-    assert copy.has_current_lease("a"), "it began with what others had"
+    assert copy.has_current_lease("a"), "the owner's restart must clear the mark"
 
 
 def test_new_replicas_agree_about_leases_that_ended_elsewhere(net):
     for ordinal in range(3):
         net.start(ordinal, log_writes=1)
     net.run(40.0)
-    net.replicas[0].enter("a", an_entry(1))
-    net.carry()
+    net.replicas[0].register("a", an_entry(1))
+    net.deliver()
     net.isolate(0)
     net.run(5.0)
-    net.replicas[1].enter("a", an_entry(1))
+    net.replicas[1].register("a", an_entry(1))
     net.replicas[1].do(lambda r: r.catalog.registrations.release_lease("a", net.now))
-    # So many writes follow that replica 0 does not get the end.
+    # Push the end of the lease out of the log, so that replica 0 never receives it.
     for port in range(2, 9):
-        net.replicas[1].enter(f"b{port}", an_entry(port))
+        net.replicas[1].register(f"b{port}", an_entry(port))
     net.run(5.0)
-    # The replica that ended it restarts and copies replica 0's leases from 2; 0 returns at the same time.
+    # Replica 1 restarts and copies the leases of replica 0 from replica 2, just as replica 0 rejoins.
     net.kill(1, seen=True)
     net.cut.clear()
     net.start(1, boot="1.2", log_writes=1)
     net.run(5.0)
-    assert [1 in replica.shown for replica in net.replicas.values()] == [True, True, True]
+    assert [1 in replica.instances for replica in net.replicas.values()] == [True, True, True]
 
 
 def test_the_digest_covers_the_content():
@@ -1380,61 +1382,67 @@ def test_the_digest_covers_the_content():
     assert len(copy) == 28
 
 
-def test_an_idle_cluster_sends_little(three):
+def test_idle_cluster_uses_little_bandwidth(cluster):
     for n in range(100):
-        three.replicas[0].enter(f"lease{n}", an_entry(n + 1))
-    three.carry()
-    three.run(6.0)
-    three.carried.clear()
-    three.run(10.0)
-    size = sum(len(encode_peer_message(m)) for _, _, m in three.carried)
-    assert not three.of(LeaseChanges)
-    assert len(three.of(PeerPing)) == 6 * 20
-    assert size / 10.0 / 3 < 2048  # bytes per second and replica, for any size of the catalog
+        cluster.replicas[0].register(f"lease{n}", an_entry(n + 1))
+    cluster.deliver()
+    cluster.run(6.0)
+    cluster.messages.clear()
+    cluster.run(10.0)
+    size = sum(len(encode_peer_message(m)) for _, _, m in cluster.messages)
+    assert not cluster.messages_of_type(LeaseChanges)
+    assert len(cluster.messages_of_type(PeerPing)) == 6 * 20
+    assert size / 10.0 / 3 < 2048  # Bytes per second per replica, regardless of the catalog size.
 
 
-# --- requests through a third replica -----------------------------------------------------------------------
+# --- Requests through a third replica ------------------------------------------------------------------
 
 
 @pytest.fixture(params=[{(0, 2), (2, 0)}, {(0, 2)}, {(2, 0)}], ids=["both ways", "outbound", "inbound"])
-def indirect(three, request):
+def relayed_cluster(cluster, request):
     """Three replicas, of which 0 and 2 are linked only through 1."""
-    three.cut |= request.param
-    three.run(6.0)
-    return three
+    cluster.cut |= request.param
+    cluster.run(6.0)
+    return cluster
 
 
-def test_a_barrier_waits_for_the_subscribers_of_an_indirectly_reachable_replica(indirect):
-    near, far, waiting, done = indirect.replicas[0], indirect.replicas[2], [], []
+def test_a_barrier_waits_for_the_subscribers_of_an_indirectly_reachable_replica(relayed_cluster):
+    near, far, waiting, done = relayed_cluster.replicas[0], relayed_cluster.replicas[2], [], []
     far.distro.barriers.wait_for_subscribers = lambda _, answer, _delay: waiting.append(answer) or (lambda: 0)
-    near.enter("a", an_entry())
-    near.do(lambda r: r.distro.barriers.start_barrier([ORDERS], [], lambda: done.append(True), indirect.now))
-    indirect.run(3.0)
-    assert (list(far.shown), len(waiting), done) == ([8080], 1, [])
+    near.register("a", an_entry())
+    near.do(
+        lambda r: r.distro.barriers.start_barrier(
+            [ORDERS], [], lambda: done.append(True), relayed_cluster.now
+        )
+    )
+    relayed_cluster.run(3.0)
+    assert (list(far.instances), len(waiting), done) == ([8080], 1, [])
     far.do(lambda _: waiting[0]())
-    indirect.carry()
+    relayed_cluster.deliver()
     assert done
 
 
-def test_a_query_reaches_an_indirectly_reachable_replica(indirect):
-    query = indirect.replicas[0].do(
+def test_a_query_reaches_an_indirectly_reachable_replica(relayed_cluster):
+    query = relayed_cluster.replicas[0].do(
         lambda r: r.distro.client_queries.start_query(
-            lambda n: DeliveriesRequest(n=n), on_complete=lambda: None, now=indirect.now
+            lambda n: DeliveriesRequest(n=n), on_complete=lambda: None, now=relayed_cluster.now
         )
     )
-    indirect.carry()
+    relayed_cluster.deliver()
     assert set(query.reports) == {1, 2}
 
 
-def test_a_removal_reaches_an_indirectly_reachable_replica_and_spares_a_later_registration(indirect):
-    near, far = indirect.replicas[0], indirect.replicas[2]
-    far.enter("a", an_entry())
-    indirect.run(2.0)
+def test_relayed_removal_is_applied_but_spares_a_later_registration(relayed_cluster):
+    near, far = relayed_cluster.replicas[0], relayed_cluster.replicas[2]
+    far.register("a", an_entry())
+    relayed_cluster.run(2.0)
     (found,) = near.catalog.registrations.find_registrations(a_ref(), include_operators=True)
     for expected in ([], [8080]):
         near.do(
-            lambda r: r.distro.request_removal(found, origin=2, reason=EventReason.FORCED, now=indirect.now)
+            lambda r: r.distro.request_removal(
+                found, origin=2, reason=EventReason.FORCED, now=relayed_cluster.now
+            )
         )
-        indirect.run(2.0)
-        assert list(near.shown) == list(far.shown) == expected
-        far.enter("a", an_entry())
+        relayed_cluster.run(2.0)
+        assert list(near.instances) == list(far.instances) == expected
+        far.register("a", an_entry())

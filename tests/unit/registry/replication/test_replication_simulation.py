@@ -1,4 +1,4 @@
-"""A few seeds of the simulation of replicas, in every run; tests/simulation has thousands."""
+"""A small sample of replication simulation seeds. ``tests/simulation`` runs thousands."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from simulation.run import many
 
 
 @pytest.mark.thorough
-def test_sixty_seeds_hold():
+def test_invariants_hold_for_sixty_seeds():
     broken = [str(r) for r in many(range(1, 61)) if r.broken]
     assert not broken, "\n".join(broken)
 
 
 @pytest.mark.parametrize("plan", ["rolling", "chaos", "disorder"])
-def test_one_seed_is_one_run(plan):
+def test_simulation_is_deterministic_for_a_seed(plan):
     first, again = simulate(7, plan=plan), simulate(7, plan=plan)
     assert first == again
     assert first.fingerprint != simulate(8, plan=plan).fingerprint
 
 
 @pytest.mark.thorough
-def test_one_seed_is_one_run_in_every_process():
-    """Nothing may depend on the order in which sets of strings are walked through."""
+def test_simulation_is_deterministic_across_processes():
+    """The result must not depend on set iteration order, which varies with PYTHONHASHSEED."""
     program = "from simulation import simulate; print(*(simulate(s).fingerprint for s in range(1, 9)))"
     root = Path(__file__).parents[4]
     path = os.pathsep.join(str(root / p) for p in ("sdk", "common", "registry", "tests/simulation"))
@@ -56,5 +56,5 @@ def test_one_seed_is_one_run_in_every_process():
         ("losing_content", 10),
     ],
 )
-def test_a_core_with_a_broken_rule_is_caught(name, seeds):
+def test_simulation_detects_injected_protocol_bugs(name, seeds):
     assert any(simulate(seed, make=MUTATIONS[name]).broken for seed in range(1, seeds + 1))

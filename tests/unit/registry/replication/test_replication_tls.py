@@ -11,7 +11,7 @@ from tests.support.network.certificates import Authority
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("uvloop",)
 
 
@@ -22,17 +22,17 @@ async def cluster(tmp_path):
 
 
 def certificate(tmp_path, name):
-    """A certificate of its own authority, for a name that no replica has."""
+    """Return TLS settings with a certificate from a new CA, issued for a name that matches no replica."""
     authority = Authority(tmp_path, name)
     certificate_file, key_file = authority.issue("nobody.example.com", into=tmp_path / name)
     return {"tls_certificate_file": certificate_file, "tls_key_file": key_file}
 
 
-def in_clear(replica):
+def plaintext_count(replica):
     return replica.server.connection_monitor.plaintext_counts["session"]
 
 
-async def replicate(*pair):
+async def wait_until_connected(*pair):
     await until(lambda: all(len(r.replication.serving_replicas()) == len(pair) for r in pair))
 
 
@@ -40,12 +40,12 @@ async def test_replicas_with_the_secret_accept_any_certificate(cluster, tmp_path
     pair = [await cluster.start(n, **certificate(tmp_path, f"of-{n}")) for n in range(2)]
     for replica in pair:
         await replica.replication.ready.wait()
-    await replicate(*pair)
-    assert in_clear(pair[0]) == 0
+    await wait_until_connected(*pair)
+    assert plaintext_count(pair[0]) == 0
 
 
 async def test_replicas_switch_to_tls_one_by_one_without_losing_connection(cluster, tmp_path):
-    """As a rolling update does it, there and back, each time from the highest ordinal on."""
+    """Enable and then disable TLS as a rolling update would, restarting the highest ordinal first."""
     pair = await cluster.ready()
     steps = [
         {**certificate(tmp_path, "first"), "tls_required": False},
@@ -58,48 +58,48 @@ async def test_replicas_switch_to_tls_one_by_one_without_losing_connection(clust
             await pair[ordinal].stop()
             pair[ordinal] = await cluster.start(ordinal, **settings)
             await pair[ordinal].replication.ready.wait()
-            await replicate(*pair)
-    assert in_clear(pair[0]) == 0
+            await wait_until_connected(*pair)
+    assert plaintext_count(pair[0]) == 0
 
 
-async def test_plain_connections_are_refused_where_tls_is_required(cluster, tmp_path):
+async def test_plain_connections_are_rejected_where_tls_is_required(cluster, tmp_path):
     lower = await cluster.start(0, **certificate(tmp_path, "it"))
     await cluster.start(1)
-    troubles = cluster.running[1].server._peers._logged_failures
-    await until(lambda: troubles.get(0))
-    assert "400" in troubles[0]
+    failures = cluster.running[1].server._peers._logged_failures
+    await until(lambda: failures.get(0))
+    assert "400" in failures[0]
     assert not lower.replication.serving_replicas() - {0}
 
 
 async def test_a_replica_that_requires_tls_does_not_connect_without_it(cluster, tmp_path):
     await cluster.start(0)
     higher = await cluster.start(1, **certificate(tmp_path, "it"))
-    troubles = higher.server._peers._logged_failures
-    await until(lambda: troubles.get(0))
-    assert "TLS handshake failed and --tls-required is set" in troubles[0]
+    failures = higher.server._peers._logged_failures
+    await until(lambda: failures.get(0))
+    assert "TLS handshake failed and --tls-required is set" in failures[0]
 
 
 @pytest.mark.parametrize("strips", [False, True], ids=["another certificate", "none"])
-async def test_who_stands_between_two_replicas_is_noticed(cluster, tmp_path, strips):
+async def test_man_in_the_middle_between_replicas_is_detected(cluster, tmp_path, strips):
     """A man in the middle terminates TLS with another certificate, and connects to the other replica."""
     lower = await cluster.start(0, **certificate(tmp_path, "it"), tls_required=False)
     spy = certificate(tmp_path, "spy")
-    shows = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    shows.load_cert_chain(spy["tls_certificate_file"], spy["tls_key_file"])
-    takes = ssl._create_unverified_context()
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.load_cert_chain(spy["tls_certificate_file"], spy["tls_key_file"])
+    client_context = ssl._create_unverified_context()
 
-    async def between(reader, writer):
-        there = await asyncio.open_connection("127.0.0.1", lower.server.session_port, ssl=takes)
+    async def intercept(reader, writer):
+        upstream = await asyncio.open_connection("127.0.0.1", lower.server.session_port, ssl=client_context)
 
-        async def carry(source, sink):
+        async def forward(source, sink):
             with contextlib.suppress(ConnectionError):
                 while data := await source.read(65536):
                     sink.write(data)
             sink.close()
 
-        await asyncio.gather(carry(reader, there[1]), carry(there[0], writer))
+        await asyncio.gather(forward(reader, upstream[1]), forward(upstream[0], writer))
 
-    listener = await asyncio.start_server(between, "127.0.0.1", 0, ssl=None if strips else shows)
+    listener = await asyncio.start_server(intercept, "127.0.0.1", 0, ssl=None if strips else server_context)
     port = listener.sockets[0].getsockname()[1]
     async with listener:
         higher = await cluster.start(
@@ -108,7 +108,7 @@ async def test_who_stands_between_two_replicas_is_noticed(cluster, tmp_path, str
             tls_required=False,
             peers=f"0=127.0.0.1:{port},1=127.0.0.1:{cluster.session_ports[1]}",
         )
-        troubles = higher.server._peers._logged_failures
-        await until(lambda: "the connection between them is being intercepted" in troubles.get(0, ""), 30)
+        failures = higher.server._peers._logged_failures
+        await until(lambda: "the connection between them is being intercepted" in failures.get(0, ""), 30)
         assert lower.server._peers.find_peer_connection(1) is None
         await higher.stop()

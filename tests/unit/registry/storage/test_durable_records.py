@@ -28,22 +28,22 @@ def state():
     return SimulatedCatalog()
 
 
-def define(state, port=8080, **fields):
+def add_persistent_instance(state, port=8080, **fields):
     entry = an_entry(port, ephemeral=False, **fields)
     state.apply_records(PersistentInstanceChange(entry.ref, PersistentInstance(entry=entry)))
     return entry
 
 
-def check(state, entry, *, works):
+def report_check_result(state, entry, *, works):
     if state.catalog.get_lease(CHECKER) is None:
         state.attach(CHECKER, kind=LeaseKind.CHECKER)
     state.register(CHECKER, an_entry(entry.port, ephemeral=False, alive=works))
 
 
-# --- overrides ------------------------------------------------------------------------------------------
+# --- Overrides -----------------------------------------------------------------------------------------
 
 
-def test_an_overrides_metadata_is_merged_into_the_instances_own(state):
+def test_override_metadata_is_merged_into_instance_metadata(state):
     state.apply_records(OverrideChange(a_ref(), Override(metadata={"zone": "b", "canary": "yes"})))
     state.enter("a", an_entry(metadata={"zone": "a", "version": "1"}))
     assert state.only().metadata == {"zone": "b", "canary": "yes", "version": "1"}
@@ -64,10 +64,10 @@ def test_an_instance_stays_offline_through_registrations_and_heartbeats(state):
     assert state.shown() == {}
     state.enter("another", an_entry())
     assert not state.only().enabled
-    assert state.only().healthy, "health is never rewritten"
+    assert state.only().healthy, "an override must not affect health"
 
 
-def test_an_override_may_come_before_its_instance(state):
+def test_override_can_be_set_before_its_instance_registers(state):
     state.apply_records(OverrideChange(a_ref(), OFFLINE))
     assert state.shown() == {}
     state.enter("a", an_entry())
@@ -100,7 +100,7 @@ def test_an_override_takes_precedence_over_the_operator(state):
     assert (state.only().enabled, state.only().weight) == (False, 5.0)
 
 
-def test_another_pod_at_the_same_address_is_another_instance(state):
+def test_override_does_not_apply_to_another_pod_at_the_same_address(state):
     state.apply_records(OverrideChange(a_ref(owner="u"), OFFLINE))
     state.enter("a", an_entry(owner="v"))
     assert state.only().enabled
@@ -113,7 +113,7 @@ def test_an_override_applies_to_all_instances_listed_at_its_endpoint(state):
     assert [i.enabled for i in state.shown().values()] == [False, False]
 
 
-def test_an_override_is_notified_once_with_its_reason(state):
+def test_override_emits_one_event_with_its_reason(state):
     state.enter("a", an_entry())
     state.take()
     state.apply_records(OverrideChange(a_ref(), OFFLINE))
@@ -131,16 +131,16 @@ def test_records_are_not_replicated_between_replicas(state):
     state.take()
     state.writes.clear()
     state.apply_records(OverrideChange(a_ref(), OFFLINE))
-    define(state, 81)
+    add_persistent_instance(state, 81)
     assert state.writes == []
     assert list(state.catalog.leases.own_lease_ids()) == ["a"]
 
 
-# --- definitions and verdicts ---------------------------------------------------------------------------
+# --- Persistent instances and health check verdicts ----------------------------------------------------
 
 
 def test_a_persistent_instance_stays_without_heartbeats_until_it_is_deleted(state):
-    entry = define(state)
+    entry = add_persistent_instance(state)
     state.wait(700.0)
     assert (state.only().healthy, state.only().ephemeral) == (True, False)
     state.apply_records(PersistentInstanceChange(entry.ref, None))
@@ -148,21 +148,21 @@ def test_a_persistent_instance_stays_without_heartbeats_until_it_is_deleted(stat
     assert state.catalog.lease_count == 0
 
 
-def test_its_health_is_the_newest_check_result(state):
-    entry = define(state)
-    check(state, entry, works=False)
+def test_newest_check_result_determines_persistent_instance_health(state):
+    entry = add_persistent_instance(state)
+    report_check_result(state, entry, works=False)
     assert not state.only().healthy
     state.attach("checker/1", kind=LeaseKind.CHECKER)
     state.register("checker/1", an_entry(ephemeral=False, alive=True))
     assert state.only().healthy
-    check(state, entry, works=False)
+    report_check_result(state, entry, works=False)
     assert not state.only().healthy
     state.wait(700.0)
-    assert not state.only().healthy, "a checker's lease is never silent"
+    assert not state.only().healthy, "a checker's lease must not expire"
 
 
-def test_a_lost_replicas_check_result_counts_until_there_is_another(state):
-    entry = define(state)
+def test_check_result_of_a_lost_replica_applies_until_it_is_replaced(state):
+    entry = add_persistent_instance(state)
     result = an_entry(ephemeral=False, alive=False)
     write = a_write(result, lease="checker/1", kind=LeaseKind.CHECKER, order=100, attached=False)
     down = [msgspec.structs.replace(record, down=True) for record in write.put]
@@ -170,9 +170,9 @@ def test_a_lost_replicas_check_result_counts_until_there_is_another(state):
     assert not state.only().healthy
     state.do(lambda c, now: c.orphans.mark_replica_lost(1, now))
     assert not state.only().healthy
-    check(state, entry, works=True)
+    report_check_result(state, entry, works=True)
     assert state.only().healthy
-    # It arrives late and has a higher number, but its replica is lost.
+    # A late result from the lost replica is ignored despite its higher order number.
     late = [msgspec.structs.replace(record, down=True, order=10_000) for record in write.put]
     state.apply_write(msgspec.structs.replace(write, n=2, put=late))
     state.do(lambda c, now: c.orphans.mark_replica_lost(1, now))
@@ -180,25 +180,25 @@ def test_a_lost_replicas_check_result_counts_until_there_is_another(state):
 
 
 def test_a_check_result_without_a_record_lists_nothing(state):
-    check(state, an_entry(), works=True)
+    report_check_result(state, an_entry(), works=True)
     assert state.shown() == {}
-    define(state)
+    add_persistent_instance(state)
     assert state.only().healthy
 
 
-def test_without_a_check_result_it_is_as_healthy_as_its_record_says(state):
-    define(state, alive=False)
+def test_record_determines_health_until_there_is_a_check_result(state):
+    add_persistent_instance(state, alive=False)
     assert not state.only().healthy
 
 
 def test_a_changed_record_keeps_its_check_result(state):
-    check(state, define(state), works=False)
-    define(state, weight=3.0)
+    report_check_result(state, add_persistent_instance(state), works=False)
+    add_persistent_instance(state, weight=3.0)
     assert (state.only().weight, state.only().healthy) == (3.0, False)
 
 
 def test_a_persistent_and_an_ephemeral_instance_at_one_endpoint_are_both_listed(state):
-    check(state, define(state), works=False)
+    report_check_result(state, add_persistent_instance(state), works=False)
     state.enter("a", an_entry())
     persistent, client = state.shown().values()
     assert (persistent.key, persistent.ephemeral, persistent.healthy) == (
@@ -213,14 +213,14 @@ def test_a_persistent_and_an_ephemeral_instance_at_one_endpoint_are_both_listed(
 
 
 def test_deregistration_from_all_leases_leaves_persistent_instances(state):
-    define(state)
+    add_persistent_instance(state)
     state.enter("a", an_entry())
     assert state.delete(a_ref())
     assert not state.only().ephemeral
     assert not state.delete(a_ref())
 
 
-# --- services' settings ---------------------------------------------------------------------------------
+# --- Service settings ----------------------------------------------------------------------------------
 
 
 def test_a_service_with_settings_is_kept_without_instances(state):
@@ -280,7 +280,7 @@ def test_settings_apply_to_one_service_only(state):
     assert state.catalog.durable_records.protect_threshold(key_of("invoices")) is None
 
 
-def test_the_types_of_a_records_fields_are_determined_only_once(monkeypatch):
+def test_record_field_types_are_inspected_only_once(monkeypatch):
     inspected = []
     type_info = msgspec.inspect.type_info
     monkeypatch.setattr(

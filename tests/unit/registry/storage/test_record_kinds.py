@@ -1,4 +1,4 @@
-"""A new kind of record needs one declaration: stores, exports and imports then support it."""
+"""Tests that declaring a record kind is enough for stores, exports and imports to support it."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def open_service(store):
         await service.close()
 
 
-async def test_it_is_stored_changed_deleted_and_read_again_after_a_restart(make_store):
+async def test_new_record_kind_can_be_written_updated_deleted_and_reloaded(make_store):
     changes = []
     async with open_service(make_store()) as (service, notes):
         service.listeners.append(changes.extend)
@@ -95,7 +95,7 @@ async def test_it_is_stored_changed_deleted_and_read_again_after_a_restart(make_
         assert notes == {"a": Note("one!", pinned=True)}
 
 
-def test_it_is_exported_and_imported(monkeypatch):
+def test_new_record_kind_can_be_exported_and_imported(monkeypatch):
     monkeypatch.setattr(record_validation, "RECORD_CODEC", CODEC)
     records = {"note/a": b'{"text":"one"}'}
     lines = b"".join(encode_export(records))

@@ -1,4 +1,4 @@
-"""Several registries with their durable records in one etcd, and without it."""
+"""Tests for registries that share durable records through etcd, including when etcd is unavailable."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LOGIN = "/nacos/v1/auth/users/login"
 
 @pytest.fixture
 async def etcd():
-    """An etcd, and how to serve it."""
+    """A fake etcd that starts listening when the test calls its ``serve()`` method."""
     etcd = ScriptedEtcd()
     etcd.port = free_port()
     etcd.url = f"http://127.0.0.1:{etcd.port}"
@@ -49,7 +49,7 @@ async def etcd():
 
 @pytest.fixture
 def replica(start, etcd, tmp_path):
-    """Start a registry with a directory of its own and that etcd."""
+    """Provide a function that starts a registry with its own data directory and the shared etcd."""
 
     async def replica(name, **settings):
         defaults = {"etcd_endpoints": (etcd.url,), "etcd_timeout": 0.5, "etcd_look_interval": 0.1}
@@ -58,7 +58,7 @@ def replica(start, etcd, tmp_path):
     return replica
 
 
-async def test_all_replicas_apply_a_record_that_one_has_written(etcd, replica):
+async def test_record_written_by_one_replica_is_applied_by_all(etcd, replica):
     await etcd.serve()
     one, two = await replica("a"), await replica("b")
     status, body, _ = await one.request("POST", INSTANCES, json=PERSISTENT)
@@ -78,7 +78,7 @@ async def test_all_replicas_apply_a_record_that_one_has_written(etcd, replica):
     )
 
 
-async def test_a_change_through_nacos_keeps_what_another_replica_wrote(etcd, replica):
+async def test_nacos_update_preserves_a_concurrent_write_by_another_replica(etcd, replica):
     await etcd.serve()
     registry = await replica("a", etcd_timeout=2.0, etcd_look_interval=5.0)
     assert (await registry.request("PUT", "/services/orders/settings", json={}))[0] == 200
@@ -98,7 +98,7 @@ async def test_a_change_through_nacos_keeps_what_another_replica_wrote(etcd, rep
     assert (written.protect_threshold, written.balancing) == (0.5, settings.balancing)
 
 
-async def test_a_login_at_one_replica_is_valid_at_all(etcd, replica, tmp_path):
+async def test_login_token_is_valid_on_every_replica(etcd, replica, tmp_path):
     await etcd.serve()
     password = tmp_path / "password"
     password.write_text("correct horse")
@@ -112,7 +112,7 @@ async def test_a_login_at_one_replica_is_valid_at_all(etcd, replica, tmp_path):
     assert len(one.server.auth_records.users) == 1
 
 
-async def test_without_etcd_and_a_copy_only_instances_with_heartbeats_are_known(etcd, replica, tmp_path):
+async def test_only_ephemeral_instances_work_without_etcd_or_a_local_copy(etcd, replica, tmp_path):
     password = tmp_path / "password"
     password.write_text("correct horse")
     registry = await replica(
@@ -136,7 +136,7 @@ async def test_without_etcd_and_a_copy_only_instances_with_heartbeats_are_known(
     with pytest.raises(Problem, match="not loaded yet"):
         registry.server.logins.verify_token("some.old.token")
     assert 'rollbook_store_state{state="unknown"} 1.0' in await registry.text("/metrics")
-    # The initial sync has timed out, but a missing record still means nothing.
+    # The initial sync stays incomplete past its timeout, because the records have not been loaded.
     await until(lambda: registry.core.now() - registry.core._started > 0.5)
     assert not registry.core.subscriptions.initial_sync_complete
     etcd.commit({b"/rollbook/namespace/dev": b'{"title":"d"}'})
@@ -160,10 +160,10 @@ async def test_a_restart_without_etcd_shows_the_last_known_records(etcd, replica
     assert (await second.problem("POST", INSTANCES, json=PERSISTENT))["code"] == "store_unavailable"
 
 
-# --- which store ------------------------------------------------------------------------------------------
+# --- Store selection -----------------------------------------------------------------------------------
 
 
-async def test_several_replicas_without_etcd_refuse_records_with_the_reason(tmp_path):
+async def test_multiple_replicas_without_etcd_reject_record_writes(tmp_path):
     settings = RegistrySettings(data_dir=tmp_path, auth="none")
     assert isinstance(make_store(settings, lambda _: None), SqliteStore)
     store = make_store(settings, lambda _: None, replicas=3)
@@ -176,7 +176,7 @@ async def test_several_replicas_without_etcd_refuse_records_with_the_reason(tmp_
     await store.write_batch([KeyChange("a", None)])
 
 
-async def test_several_replicas_do_not_ignore_the_records_of_a_single_one(tmp_path):
+async def test_multiple_replicas_do_not_start_with_unmigrated_sqlite_records(tmp_path):
     settings = RegistrySettings(data_dir=tmp_path, auth="none")
     alone = make_store(settings, lambda _: None)
     await alone.open_store(lambda changes: None)
@@ -200,7 +200,7 @@ async def test_several_replicas_do_not_ignore_the_records_of_a_single_one(tmp_pa
         ({"etcd_endpoints": ("http://localhost:2379",), "store_timeout": 1.0}, "--etcd-timeout"),
     ],
 )
-def test_a_contradictory_setting_is_named(given, flag):
+def test_error_for_invalid_etcd_settings_names_the_flag(given, flag):
     with pytest.raises(Problem) as caught:
         RegistrySettings(auth="none", **given)
     assert caught.value.field == flag

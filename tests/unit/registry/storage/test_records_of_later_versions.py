@@ -1,4 +1,4 @@
-"""A change by this version keeps the fields of a later one."""
+"""Tests that updating a record preserves unknown fields written by a newer version."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OVERRIDDEN = "override/public/DEFAULT_GROUP/orders/10.0.0.1:8080:DEFAULT"
 
 @pytest.fixture(params=["sqlite", "etcd"])
 async def registry(request, start):
-    """A registry that keeps its records in a file, or in an etcd."""
+    """A registry that stores its records in SQLite or etcd."""
     if request.param == "sqlite":
         yield await start()
         return

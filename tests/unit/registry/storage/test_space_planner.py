@@ -122,7 +122,7 @@ def test_a_degraded_cluster_is_defragmented_only_during_an_alarm():
     assert cluster.run(10) == ["m1", "m2", "Disarm"]
 
 
-def test_a_replica_lets_those_with_lower_ordinals_act_first():
+def test_replicas_with_lower_ordinals_act_first():
     cluster = Cluster(live=100, dead=1948, alarm=True, ordinal=2)
     assert cluster.run(2 * STANDBY_DELAY) == ["Compact"]
     cluster.sizes[1] = 101  # another replica is making progress

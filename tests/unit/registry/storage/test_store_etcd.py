@@ -1,4 +1,4 @@
-"""The etcd store with members that fail: no commit is lost, repeated or out of order."""
+"""Tests that the etcd store never loses, repeats or reorders a commit, even when members fail."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def etcd():
 
 @pytest.fixture
 async def serve(etcd):
-    """Serve the same history at several addresses; returns a URL and a function that stops it."""
+    """Provide a function that starts a member of the fake etcd and returns its URL and a stop function."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def serve(name: str = "m", port: int = 0):
@@ -75,7 +75,7 @@ async def open_store(tmp_path):
 
 
 @pytest.fixture
-async def one(etcd, serve, open_store):
+async def store_and_sink(etcd, serve, open_store):
     """A store with one endpoint, and its sink."""
     url, _ = await serve()
     opened = await open_store(url)
@@ -83,7 +83,7 @@ async def one(etcd, serve, open_store):
     return opened
 
 
-async def refusal(awaitable, code="store_unavailable"):
+async def expect_error(awaitable, code="store_unavailable"):
     with pytest.raises(Problem) as caught:
         await awaitable
     assert caught.value.code == code, caught.value.detail
@@ -94,27 +94,27 @@ def put(**values):
     return {f"/rollbook/{key}".encode(): value for key, value in values.items()}
 
 
-# --- confirming reads ----------------------------------------------------------------------------------
+# --- Confirming reads ----------------------------------------------------------------------------------
 
 
-async def test_confirmed_records_have_all_earlier_commits_of_other_replicas(etcd, one):
-    store, memory = one
+async def test_confirmed_read_includes_all_earlier_commits(etcd, store_and_sink):
+    store, memory = store_and_sink
     for n in range(20):
         etcd.commit(put(a=b"%d" % n))
         if n % 3 == 0:
-            etcd.commit({b"/other/key": b"%d" % n})  # another user's, which the watch doesn't report
+            etcd.commit({b"/other/key": b"%d" % n})  # Outside the prefix, so the watch omits it.
         await store.confirm_current()
         assert memory["a"] == b"%d" % n
 
 
-async def test_one_question_to_etcd_confirms_all_waiting_reads(etcd, one):
-    store, _ = one
+async def test_one_etcd_request_confirms_all_waiting_reads(etcd, store_and_sink):
+    store, _ = store_and_sink
     etcd.asked.clear()
     await asyncio.gather(*(store.confirm_current() for _ in range(100)))
     assert len(etcd.asked) <= 3  # a periodic check of the watch may be among them
 
 
-async def test_a_read_is_not_confirmed_by_a_question_sent_before_it():
+async def test_read_is_not_confirmed_by_an_earlier_request():
     answers = []
 
     async def confirm():
@@ -134,22 +134,22 @@ async def test_a_read_is_not_confirmed_by_a_question_sent_before_it():
         await asyncio.sleep(0)
     assert not second.done()
     serving.cancel()
-    await refusal(second)
-    await refusal(confirmer.confirm_read())
+    await expect_error(second)
+    await expect_error(confirmer.confirm_read())
 
 
-async def test_reads_are_confirmed_after_an_election_and_refused_in_an_outage(etcd, serve, open_store):
+async def test_reads_are_confirmed_after_an_election_and_rejected_in_an_outage(etcd, serve, open_store):
     url, stop = await serve()
     store, _ = await open_store(url)
     await etcd.watched()
     etcd.faults[RANGE] = [(503, 14, "etcdserver: no leader")] * 2
     await store.confirm_current()
     await stop()
-    assert "nothing was read" in await refusal(store.confirm_current())
+    assert "nothing was read" in await expect_error(store.confirm_current())
 
 
-async def test_reads_are_not_confirmed_by_an_etcd_that_was_set_back(etcd, one):
-    store, memory = one
+async def test_confirming_a_read_reloads_records_after_an_etcd_restore(etcd, store_and_sink):
+    store, memory = store_and_sink
     etcd.commit(put(a=b"1", b=b"1"))
     await store.confirm_current()
     etcd.history, etcd.revision = [Revised(2, b"/rollbook/a", b"old")], 2
@@ -159,7 +159,7 @@ async def test_reads_are_not_confirmed_by_an_etcd_that_was_set_back(etcd, one):
     assert memory == {"a": b"new"}
 
 
-# --- loading and following -----------------------------------------------------------------------------
+# --- Loading and watching ------------------------------------------------------------------------------
 
 
 async def test_records_of_one_revision_are_loaded_in_pages(etcd, serve, open_store, monkeypatch):
@@ -177,13 +177,13 @@ async def test_large_records_are_loaded_in_smaller_pages(etcd, serve, open_store
     large = {f"k{n}": bytes([n]) * 500_000 for n in range(12)}
     etcd.commit(put(**{f"a{n}": b"v" for n in range(600)}, **large))
     url, _ = await serve()
-    etcd.faults[RANGE] = [None, None, "hang"]  # the second page, which has all large ones, takes too long
+    etcd.faults[RANGE] = [None, None, "hang"]  # Time out on the page with the large records.
     _, memory = await open_store(url, answer_timeout=2.0)
     assert {key: value for key, value in memory.items() if key in large} == large
     assert len(memory) == 612
 
 
-async def test_a_change_between_two_pages_comes_once_through_the_watch(etcd, serve, open_store, monkeypatch):
+async def test_change_between_two_pages_is_delivered_once_by_the_watch(etcd, serve, open_store, monkeypatch):
     monkeypatch.setattr(watcher, "LOAD_PAGE_SIZE", 2)
     etcd.commit(put(a=b"1", b=b"1", c=b"1", d=b"1"))
     answer = etcd._range
@@ -205,8 +205,8 @@ async def test_a_change_between_two_pages_comes_once_through_the_watch(etcd, ser
     assert memory.calls[1:] == [{"a": b"2", "d": None}]
 
 
-async def test_the_sink_gets_writes_in_commit_order_before_they_are_acknowledged(etcd, one):
-    store, memory = one
+async def test_the_sink_gets_writes_in_commit_order_before_they_are_acknowledged(etcd, store_and_sink):
+    store, memory = store_and_sink
 
     async def write(n):
         await store.write_batch([KeyChange("last", str(n).encode()), KeyChange(str(n), b"x")])
@@ -221,21 +221,21 @@ async def test_the_sink_gets_writes_in_commit_order_before_they_are_acknowledged
     assert await store.read_value("nothing") is None
 
 
-async def test_the_sink_gets_each_commit_of_another_replica(etcd, one):
-    _, memory = one
+async def test_the_sink_gets_each_commit_of_another_replica(etcd, store_and_sink):
+    _, memory = store_and_sink
     etcd.commit(put(a=b"1", b=b"1"))
     etcd.commit(put(a=b"2", b=None))
     await memory.until(lambda: memory == {"a": b"2"})
     assert memory.calls == [{"a": b"1", "b": b"1"}, {"a": b"2", "b": None}]
 
 
-async def test_a_failed_expectation_changes_nothing_and_names_the_key(etcd, one):
-    store, memory = one
+async def test_a_failed_expectation_changes_nothing_and_names_the_key(etcd, store_and_sink):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"")], expect={"a": None})
     assert (
-        await refusal(store.write_batch([KeyChange("a", b"2")], expect={"a": None}), "conflict")
+        await expect_error(store.write_batch([KeyChange("a", b"2")], expect={"a": None}), "conflict")
     ).startswith("a ")
-    detail = await refusal(
+    detail = await expect_error(
         store.write_batch([KeyChange("b", b"2")], expect={"a": b"", "c": b"9"}), "conflict"
     )
     assert detail.startswith("c ")
@@ -246,8 +246,8 @@ async def test_a_failed_expectation_changes_nothing_and_names_the_key(etcd, one)
 
 
 @pytest.mark.parametrize("value", [b"2", None])
-async def test_the_sink_has_every_value_that_was_read(etcd, one, value):
-    store, memory = one
+async def test_the_sink_has_every_value_that_was_read(etcd, store_and_sink, value):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1"), KeyChange("b", b"1")])
     etcd.deaf = True
     etcd.commit(put(a=value))
@@ -261,8 +261,8 @@ async def test_the_sink_has_every_value_that_was_read(etcd, one, value):
     assert memory.get("a") == value
 
 
-async def test_deleting_a_missing_key_is_acknowledged_without_a_revision(etcd, one):
-    store, memory = one
+async def test_deleting_a_missing_key_is_acknowledged_without_a_revision(etcd, store_and_sink):
+    store, memory = store_and_sink
     etcd.commit({b"/other": b"x"})
     before = etcd.revision
     await store.write_batch([KeyChange("nothing", None)])
@@ -270,9 +270,7 @@ async def test_deleting_a_missing_key_is_acknowledged_without_a_revision(etcd, o
     assert memory == {}
 
 
-async def test_a_foreign_deletion_of_the_key_reaches_the_sink_before_the_acknowledgement(
-    etcd, serve, open_store
-):
+async def test_concurrent_deletion_reaches_the_sink_before_the_write_returns(etcd, serve, open_store):
     etcd.commit(put(a=b"1"))
     url, _ = await serve()
     store, memory = await open_store(url)
@@ -287,8 +285,8 @@ async def test_a_foreign_deletion_of_the_key_reaches_the_sink_before_the_acknowl
     assert memory == {}
 
 
-async def test_a_commit_reaches_the_sink_before_a_slow_watch_and_only_once(etcd, one):
-    store, memory = one
+async def test_a_commit_reaches_the_sink_before_a_slow_watch_and_only_once(etcd, store_and_sink):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1")])
     etcd.deaf = True
     await store.write_batch([KeyChange("a", b"2"), KeyChange("b", b"1")])
@@ -299,8 +297,8 @@ async def test_a_commit_reaches_the_sink_before_a_slow_watch_and_only_once(etcd,
     assert memory.calls == [{"a": b"1"}, {"a": b"2", "b": b"1"}, {"c": b"1"}]
 
 
-async def test_earlier_foreign_commits_reach_the_sink_first(etcd, one):
-    store, memory = one
+async def test_earlier_commits_by_other_replicas_reach_the_sink_first(etcd, store_and_sink):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1")])
     etcd.deaf = True
     etcd.commit(put(a=b"2"))
@@ -313,24 +311,24 @@ async def test_earlier_foreign_commits_reach_the_sink_first(etcd, one):
     assert memory.calls == [{"a": b"1"}, {"a": b"2"}, {"a": b"3"}]
 
 
-# --- writes that are committed together -------------------------------------------------------------------
+# --- Group commit --------------------------------------------------------------------------------------
 
 
-def commits(etcd) -> int:
+def count_commits(etcd) -> int:
     return [path for _, path in etcd.asked].count(TXN)
 
 
-async def test_waiting_writes_are_committed_together(etcd, one):
-    store, memory = one
+async def test_waiting_writes_are_committed_together(etcd, store_and_sink):
+    store, memory = store_and_sink
     await asyncio.gather(*(store.write_batch([KeyChange(f"k{n}", b"v")]) for n in range(300)))
     assert len(memory) == 300
-    assert commits(etcd) < 30
+    assert count_commits(etcd) < 30
 
 
-async def test_writes_committed_together_succeed_or_fail_separately(etcd, one):
-    store, memory = one
+async def test_writes_committed_together_succeed_or_fail_separately(etcd, store_and_sink):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange(f"k{n}", b"1") for n in range(0, 20, 2)])
-    before = commits(etcd)
+    before = count_commits(etcd)
     results = await asyncio.gather(
         *(
             store.write_batch([KeyChange(f"k{n}", b"2"), KeyChange(f"l{n}", b"2")], expect={f"k{n}": b"1"})
@@ -338,7 +336,7 @@ async def test_writes_committed_together_succeed_or_fail_separately(etcd, one):
         ),
         return_exceptions=True,
     )
-    assert commits(etcd) - before < 4
+    assert count_commits(etcd) - before < 4
     for n, result in enumerate(results):
         if n % 2:
             assert (result.code, result.detail.split()[0]) == ("conflict", f"k{n}")
@@ -348,9 +346,9 @@ async def test_writes_committed_together_succeed_or_fail_separately(etcd, one):
             assert (memory[f"k{n}"], memory[f"l{n}"]) == (b"2", b"2")
 
 
-async def test_each_write_sees_the_results_of_earlier_ones(etcd, one):
-    store, memory = one
-    # Each alone would be accepted, but none after another one.
+async def test_each_write_sees_the_results_of_earlier_ones(etcd, store_and_sink):
+    store, memory = store_and_sink
+    # Each write would succeed alone, but it invalidates the preconditions of the rest of its group.
     results = await asyncio.gather(
         *(store.write_batch([KeyChange("ab"[n % 2], b"1")], expect={"ba"[n % 2]: None}) for n in range(2)),
         *(store.write_batch([KeyChange("c", str(n).encode())], expect={"c": None}) for n in range(20)),
@@ -361,11 +359,11 @@ async def test_each_write_sees_the_results_of_earlier_ones(etcd, one):
     assert set(memory) in ({"a", "c"}, {"b", "c"})
 
 
-async def test_one_refused_write_does_not_fail_the_others(etcd, one):
-    store, memory = one
+async def test_one_rejected_write_does_not_fail_the_others(etcd, store_and_sink):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1")])
     full = (507, 8, "etcdserver: mvcc: database space exceeded")
-    # First both together, then each alone: a full etcd accepts the deletion.
+    # The combined commit fails, so each write is retried alone. A full etcd still accepts the deletion.
     etcd.faults[TXN] = [full, full]
     results = await asyncio.gather(
         store.write_batch([KeyChange("b", b"1")]),
@@ -374,36 +372,36 @@ async def test_one_refused_write_does_not_fail_the_others(etcd, one):
     )
     assert [getattr(result, "code", None) for result in results] == ["store_unavailable", None]
     assert memory == {}
-    assert commits(etcd) == 4
+    assert count_commits(etcd) == 4
 
 
-async def test_a_lost_response_makes_all_writes_of_the_commit_uncertain(etcd, one):
-    store, memory = one
+async def test_a_lost_response_makes_all_writes_of_the_commit_uncertain(etcd, store_and_sink):
+    store, memory = store_and_sink
     etcd.faults[TXN] = ["lose"]
     results = await asyncio.gather(
         *(store.write_batch([KeyChange(f"k{n}", b"1")]) for n in range(5)), return_exceptions=True
     )
     assert all("may have been committed" in result.detail for result in results)
     await memory.until(lambda: len(memory) == 5)
-    assert commits(etcd) == 1
+    assert count_commits(etcd) == 1
 
 
-async def test_a_commit_without_a_response_does_not_delay_others(etcd, one):
-    store, memory = one
+async def test_a_commit_without_a_response_does_not_delay_others(etcd, store_and_sink):
+    store, memory = store_and_sink
     etcd.faults[TXN] = ["hang"]
     hanging = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
     async with asyncio.timeout(2):
-        while not commits(etcd):
+        while not count_commits(etcd):
             await asyncio.sleep(0.01)
         await store.write_batch([KeyChange("b", b"1")])
     assert not hanging.done()
     assert memory == {"b": b"1"}
     etcd.release()
-    await refusal(hanging)
+    await expect_error(hanging)
 
 
-async def test_a_write_cancelled_before_it_was_sent_is_not_committed(etcd, one):
-    store, memory = one
+async def test_a_write_canceled_before_it_was_sent_is_not_committed(etcd, store_and_sink):
+    store, memory = store_and_sink
     writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"1")])) for n in range(3)]
     await asyncio.sleep(0)
     writes[1].cancel()
@@ -412,8 +410,8 @@ async def test_a_write_cancelled_before_it_was_sent_is_not_committed(etcd, one):
     assert {revised.key for revised in etcd.history} == {b"/rollbook/k0", b"/rollbook/k2"}
 
 
-async def test_a_write_cancelled_during_an_election_is_not_committed(etcd, one, monkeypatch):
-    store, memory = one
+async def test_a_write_canceled_during_an_election_is_not_committed(etcd, store_and_sink, monkeypatch):
+    store, memory = store_and_sink
     refused = asyncio.Event()
     monkeypatch.setattr(store._client.endpoints, "mark_endpoint_failed", lambda url: refused.set())
     etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")]
@@ -426,21 +424,21 @@ async def test_a_write_cancelled_during_an_election_is_not_committed(etcd, one, 
     assert {revised.key for revised in etcd.history} == {b"/rollbook/k0", b"/rollbook/k2"}
 
 
-async def test_closing_completes_accepted_writes(etcd, one):
-    store, memory = one
+async def test_closing_completes_accepted_writes(etcd, store_and_sink):
+    store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1")])
     etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")]
     writing = asyncio.create_task(store.write_batch([KeyChange("b", b"1")]))
     async with asyncio.timeout(10):
-        while commits(etcd) < 2:
+        while count_commits(etcd) < 2:
             await asyncio.sleep(0.01)
         await store.close()
         await writing
     assert memory == {"a": b"1", "b": b"1"}
 
 
-async def test_a_response_older_than_the_last_commit_is_no_reset_of_etcd(etcd, one, monkeypatch):
-    store, memory = one
+async def test_stale_response_is_not_mistaken_for_an_etcd_reset(etcd, store_and_sink, monkeypatch):
+    store, memory = store_and_sink
     ask, late = store._client.request_member, asyncio.Event()
 
     async def at(*args):
@@ -453,15 +451,15 @@ async def test_a_response_older_than_the_last_commit_is_no_reset_of_etcd(etcd, o
     monkeypatch.setattr(store._client, "request_member", at)
     async with asyncio.timeout(10):
         await late.wait()
-        looks = len(etcd.asked)
-        while len(etcd.asked) < looks + 4:
+        request_count = len(etcd.asked)
+        while len(etcd.asked) < request_count + 4:
             await asyncio.sleep(0.02)
     assert memory.calls == [{"a": b"1"}]
     assert [path for _, path in etcd.asked].count(WATCH) == 1
 
 
-async def test_a_commit_that_the_watch_reports_in_parts_comes_once_and_whole(etcd, one):
-    store, memory = one
+async def test_own_commit_fragmented_by_the_watch_is_delivered_once_in_full(etcd, store_and_sink):
+    store, memory = store_and_sink
     etcd.deaf = True
     body = [KeyChange("a", b"1"), KeyChange("b", b"1")]
     begun = [{"kv": {"key": text(b"/rollbook/a"), "value": text(b"1"), "mod_revision": "2"}}]
@@ -477,11 +475,11 @@ async def test_a_commit_that_the_watch_reports_in_parts_comes_once_and_whole(etc
     assert memory.calls == [{"a": b"1", "b": b"1"}]
 
 
-# --- streams that break ---------------------------------------------------------------------------------
+# --- Watch failures ------------------------------------------------------------------------------------
 
 
-async def test_an_interrupted_watch_continues_without_loss_or_repetition(etcd, one):
-    _, memory = one
+async def test_an_interrupted_watch_continues_without_loss_or_repetition(etcd, store_and_sink):
+    _, memory = store_and_sink
     for n in range(30):
         etcd.commit(put(n=str(n).encode()))
         if n % 3 == 0:
@@ -495,8 +493,8 @@ async def test_an_interrupted_watch_continues_without_loss_or_repetition(etcd, o
     ]
 
 
-async def test_repeated_watch_events_are_ignored(etcd, one):
-    _, memory = one
+async def test_repeated_watch_events_are_ignored(etcd, store_and_sink):
+    _, memory = store_and_sink
     etcd.commit(put(a=b"1"))
     await memory.until(lambda: memory == {"a": b"1"})
     etcd.watches[0]._next = 1
@@ -505,8 +503,8 @@ async def test_repeated_watch_events_are_ignored(etcd, one):
     assert memory.calls == [{"a": b"1"}, {"a": b"2"}]
 
 
-async def test_a_fragmented_commit_reaches_the_sink_when_it_is_complete(etcd, one):
-    _, memory = one
+async def test_a_fragmented_commit_reaches_the_sink_when_it_is_complete(etcd, store_and_sink):
+    _, memory = store_and_sink
     etcd.deaf = True
     etcd.commit(put(a=b"1"))
     etcd.commit(put(b=b"1", c=b"1"))
@@ -519,9 +517,7 @@ async def test_a_fragmented_commit_reaches_the_sink_when_it_is_complete(etcd, on
     assert memory.calls == [{"a": b"1"}, {"b": b"1", "c": b"1"}]
 
 
-async def test_after_a_compaction_everything_is_reloaded_and_differences_reach_the_sink(
-    etcd, serve, open_store
-):
+async def test_compaction_triggers_a_reload_that_delivers_only_differences(etcd, serve, open_store):
     etcd.commit(put(a=b"1", b=b"1", c=b"1"))
     url, _ = await serve()
     store, memory = await open_store(url)
@@ -532,7 +528,6 @@ async def test_after_a_compaction_everything_is_reloaded_and_differences_reach_t
     etcd.cut_watches()
     etcd.deaf = False
     await memory.until(lambda: memory == {"a": b"2", "c": b"1", "d": b"1"})
-    # Only the differences.
     assert memory.calls[1:] == [{"a": b"2", "d": b"1", "b": None}]
     await store.write_batch([KeyChange("e", b"1")])
     assert memory["e"] == b"1"
@@ -561,9 +556,9 @@ async def test_a_write_is_not_acknowledged_in_the_middle_of_a_reload(etcd, serve
     assert known == [dict.fromkeys("abcd", b"1")] * 2
 
 
-async def test_a_watch_that_misses_changes_is_replaced(etcd, one, monkeypatch):
+async def test_a_watch_that_misses_changes_is_replaced(etcd, store_and_sink, monkeypatch):
     monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.05)
-    store, memory = one
+    store, memory = store_and_sink
     etcd.deaf = True
     etcd.commit(put(a=b"1"))
     async with asyncio.timeout(5):
@@ -585,9 +580,9 @@ async def test_an_unreported_deletion_is_noticed_and_causes_a_reload(etcd, serve
     await memory.until(lambda: memory == {"b": b"1"})
 
 
-async def test_changes_by_other_users_of_etcd_do_not_make_a_watch_suspicious(etcd, one, monkeypatch):
+async def test_changes_outside_the_prefix_do_not_restart_the_watch(etcd, store_and_sink, monkeypatch):
     monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.02)
-    store, _ = one
+    store, _ = store_and_sink
     watch = etcd.watches[0]
     for _ in range(10):
         etcd.commit({b"/others": b"x"})
@@ -599,7 +594,7 @@ async def test_changes_by_other_users_of_etcd_do_not_make_a_watch_suspicious(etc
 
 
 @pytest.mark.parametrize("how", ["another", "set_back"])
-async def test_another_or_reset_etcd_is_reloaded(etcd, serve, open_store, how):
+async def test_records_are_reloaded_when_etcd_is_replaced_or_rolled_back(etcd, serve, open_store, how):
     etcd.commit(put(a=b"1", b=b"1"))
     etcd.commit(put(a=b"2"))
     url, _ = await serve()
@@ -621,7 +616,7 @@ def test_an_endless_line_is_rejected_before_it_fills_the_memory():
         list(lines.feed(b"x" * 101))
 
 
-# --- writes whose answer is lost ------------------------------------------------------------------------
+# --- Lost responses ------------------------------------------------------------------------------------
 
 
 async def test_a_write_without_a_response_is_neither_acknowledged_nor_repeated(etcd, serve, open_store):
@@ -629,12 +624,12 @@ async def test_a_write_without_a_response_is_neither_acknowledged_nor_repeated(e
     urls = [(await serve(name))[0] for name in ("m1", "m2")]
     store, memory = await open_store(*urls, count_outcome=counted.append)
     etcd.faults[TXN] = ["lose"]
-    assert "may have been committed" in await refusal(store.write_batch([KeyChange("a", b"1")]))
+    assert "may have been committed" in await expect_error(store.write_batch([KeyChange("a", b"1")]))
     assert [path for _, path in etcd.asked].count(TXN) == 1
     # It was committed, so the watch reports it.
     await memory.until(lambda: memory == {"a": b"1"})
     etcd.faults[TXN] = ["cut"]
-    await refusal(store.write_batch([KeyChange("a", b"2")]))
+    await expect_error(store.write_batch([KeyChange("a", b"2")]))
     assert counted == [StoreOutcome.UNCERTAIN, StoreOutcome.UNCERTAIN]
     assert etcd.at()[b"/rollbook/a"].value == b"1"
     await store.write_batch([KeyChange("a", b"3")])
@@ -651,22 +646,22 @@ async def test_a_write_without_a_response_is_neither_acknowledged_nor_repeated(e
         (7, "etcdserver: permission denied", StoreOutcome.REFUSED),
     ],
 )
-async def test_an_error_says_whether_the_write_may_be_committed(
+async def test_error_reports_whether_the_write_may_have_been_committed(
     etcd, serve, open_store, code, message, outcome
 ):
     counted = []
     url, _ = await serve()
     store, _ = await open_store(url, count_outcome=counted.append)
     etcd.faults[TXN] = [(503, code, message)]
-    detail = await refusal(store.write_batch([KeyChange("a", b"1")]))
+    detail = await expect_error(store.write_batch([KeyChange("a", b"1")]))
     assert message in detail
     assert counted == [outcome]
     assert ("nothing was written" in detail) == (outcome is not StoreOutcome.UNCERTAIN)
     await store.write_batch([KeyChange("a", b"2")])
 
 
-async def test_a_write_waits_during_an_election(etcd, one):
-    store, memory = one
+async def test_a_write_waits_during_an_election(etcd, store_and_sink):
+    store, memory = store_and_sink
     etcd.faults[TXN] = [(503, 14, "etcdserver: no leader")] * 3
     await store.write_batch([KeyChange("a", b"1")])
     assert memory == {"a": b"1"}
@@ -676,17 +671,17 @@ async def test_a_write_without_a_response_times_out(etcd, serve, open_store):
     url, _ = await serve()
     store, _ = await open_store(url, timeout=0.5)
     etcd.faults[TXN] = ["hang"]
-    detail = await refusal(store.write_batch([KeyChange("a", b"1")]))
+    detail = await expect_error(store.write_batch([KeyChange("a", b"1")]))
     assert "timeout" in detail
     assert "may have been committed" in detail
 
 
-async def test_a_write_that_is_too_large_for_etcd_is_refused(etcd, one):
-    store, _ = one
+async def test_a_write_that_is_too_large_for_etcd_is_rejected(etcd, store_and_sink):
+    store, _ = store_and_sink
     etcd.faults[TXN] = [(400, 3, "etcdserver: request is too large")]
-    await refusal(store.write_batch([KeyChange("a", b"1")]), "too_large")
-    await refusal(store.write_batch([KeyChange(str(n), b"") for n in range(129)]), "too_large")
-    await refusal(store.write_batch([KeyChange("\ud800", b"1")]), "bad_value")
+    await expect_error(store.write_batch([KeyChange("a", b"1")]), "too_large")
+    await expect_error(store.write_batch([KeyChange(str(n), b"") for n in range(129)]), "too_large")
+    await expect_error(store.write_batch([KeyChange("\ud800", b"1")]), "bad_value")
 
 
 async def test_an_unreachable_endpoint_is_skipped(etcd, serve, open_store):
@@ -697,7 +692,7 @@ async def test_an_unreachable_endpoint_is_skipped(etcd, serve, open_store):
     assert memory == {"a": b"4"}
 
 
-async def test_the_other_members_continue_when_one_stops(etcd, serve, open_store):
+async def test_store_fails_over_when_a_member_stops(etcd, serve, open_store):
     members = [await serve(name) for name in ("m1", "m2")]
     store, memory = await open_store(*(url for url, _ in members))
     await store.write_batch([KeyChange("a", b"0")])
@@ -708,7 +703,7 @@ async def test_the_other_members_continue_when_one_stops(etcd, serve, open_store
     await memory.until(lambda: memory == {"a": b"1", "b": b"1"})
 
 
-async def test_the_watch_leaves_a_member_that_hangs(etcd, serve, open_store):
+async def test_watch_fails_over_when_a_member_hangs(etcd, serve, open_store):
     urls = [(await serve(name))[0] for name in ("m1", "m2")]
     _, memory = await open_store(*urls)
     etcd.deaf = True
@@ -721,16 +716,16 @@ async def test_the_watch_leaves_a_member_that_hangs(etcd, serve, open_store):
     await memory.until(lambda: memory == {"a": b"1"})
 
 
-# --- starting, and being away ----------------------------------------------------------------------------
+# --- Startup and outages -------------------------------------------------------------------------------
 
 
-async def test_a_start_without_etcd_is_limited_in_time_and_knows_no_records(etcd, serve, open_store):
+async def test_startup_without_etcd_times_out_and_loads_records_later(etcd, serve, open_store):
     port = free_port()
     store, memory = await open_store(f"http://127.0.0.1:{port}", start_wait=0.3)
     assert store.state is StoreState.UNKNOWN
     assert memory.calls == []
-    assert "nothing was written" in await refusal(store.write_batch([KeyChange("a", b"1")]))
-    await refusal(store.read_value("a"))
+    assert "nothing was written" in await expect_error(store.write_batch([KeyChange("a", b"1")]))
+    await expect_error(store.read_value("a"))
     etcd.commit(put(a=b"1"))
     await serve("m", port)
     async with asyncio.timeout(5):
@@ -739,7 +734,7 @@ async def test_a_start_without_etcd_is_limited_in_time_and_knows_no_records(etcd
     await store.write_batch([KeyChange("b", b"1")])
 
 
-async def test_a_start_without_etcd_uses_the_copy_and_gets_the_difference_later(etcd, serve, open_store):
+async def test_startup_without_etcd_uses_the_local_copy_and_catches_up_later(etcd, serve, open_store):
     etcd.commit(put(a=b"1", b=b"1"))
     port = free_port()
     url, stop = await serve("m", port)
@@ -757,7 +752,7 @@ async def test_a_start_without_etcd_uses_the_copy_and_gets_the_difference_later(
     assert memory.calls[-1] == {"d": b"1", "a": None}
 
 
-async def test_a_damaged_copy_is_renamed_and_one_of_another_prefix_ignored(etcd, serve, open_store, tmp_path):
+async def test_local_copy_is_not_used_if_damaged_or_for_another_prefix(etcd, serve, open_store, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data/etcd-copy.db").write_bytes(b"this is no database at all" * 100)
     etcd.commit(put(a=b"1"))
@@ -786,11 +781,11 @@ def quick_retries(monkeypatch):
 
 
 @pytest.mark.usefixtures("quick_retries")
-async def test_a_full_etcd_is_reported_until_it_accepts_writes_again(etcd, one):
-    store, memory = one
+async def test_a_full_etcd_is_reported_until_it_accepts_writes_again(etcd, store_and_sink):
+    store, memory = store_and_sink
     revision = etcd.revision
     etcd.faults[TXN] = [(429, 8, "etcdserver: mvcc: database space exceeded")] * 100_000
-    await refusal(store.write_batch([KeyChange("a", b"1")]))
+    await expect_error(store.write_batch([KeyChange("a", b"1")]))
     await until(lambda: len(etcd.faults[TXN]) < 99_998)
     assert await store.read_value("a") is None
     assert store.failure is StoreOutcome.DISK_FULL
@@ -923,8 +918,8 @@ async def test_a_page_that_runs_into_large_records_is_abandoned(etcd, serve, ope
     assert sum(size > 40_000 for size in sizes) == 1
 
 
-async def test_pages_come_from_one_revision_until_etcd_compacts_it(etcd, one):
-    store, _ = one
+async def test_pages_come_from_one_revision_until_etcd_compacts_it(etcd, store_and_sink):
+    store, _ = store_and_sink
     records = [KeyChange(f"k{n:02}", b"old") for n in range(20)]
     await store.write_batch(records)
     found = []
@@ -936,13 +931,15 @@ async def test_pages_come_from_one_revision_until_etcd_compacts_it(etcd, one):
     await anext(pages)
     etcd.commit(put(z=None))
     etcd.compact()
-    assert "compacted" in await refusal(anext(pages))
+    assert "compacted" in await expect_error(anext(pages))
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-async def test_a_scan_for_changes_covers_all_records_in_sections(etcd, one, monkeypatch, is_changed):
+async def test_a_scan_for_changes_covers_all_records_in_sections(
+    etcd, store_and_sink, monkeypatch, is_changed
+):
     monkeypatch.setattr(synced_records, "SECTION_BYTES", 1000)
-    store, _ = one
+    store, _ = store_and_sink
     await store.write_batch([KeyChange(f"k{n:02}", b"v" * 100) for n in range(100)])
     etcd.deaf = True
     answer, counts = etcd._range, []
@@ -960,7 +957,7 @@ async def test_a_scan_for_changes_covers_all_records_in_sections(etcd, one, monk
     assert sum(counts) >= 100
 
 
-async def test_records_left_in_a_single_replicas_file_stop_the_start(etcd, serve, open_store, tmp_path):
+async def test_unmigrated_sqlite_records_prevent_startup(etcd, serve, open_store, tmp_path):
     (tmp_path / "data").mkdir()
     left = SqliteStore(tmp_path / "data/rulings.db")
     await left.open_store(RecordSink())
@@ -974,7 +971,7 @@ async def test_records_left_in_a_single_replicas_file_stop_the_start(etcd, serve
     assert memory == {"a": b"1"}
 
 
-async def test_without_etcd_records_can_still_be_read_and_writes_fail_at_once(etcd, serve, open_store):
+async def test_etcd_outage_keeps_records_readable_and_fails_writes_fast(etcd, serve, open_store):
     port = free_port()
     url, stop = await serve("m", port)
     store, memory = await open_store(url)
@@ -984,7 +981,7 @@ async def test_without_etcd_records_can_still_be_read_and_writes_fail_at_once(et
         while store.state is StoreState.CURRENT:
             await asyncio.sleep(0.02)
     assert store.state is StoreState.LAST_KNOWN
-    assert "unreachable" in await refusal(store.write_batch([KeyChange("a", b"2")]))
+    assert "unreachable" in await expect_error(store.write_batch([KeyChange("a", b"2")]))
     assert memory == {"a": b"1"}
     await serve("m", port)
     async with asyncio.timeout(5):
@@ -994,7 +991,7 @@ async def test_without_etcd_records_can_still_be_read_and_writes_fail_at_once(et
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_after_an_outage_the_state_is_current_only_with_all_commits(etcd, serve, open_store, compacted):
+async def test_store_becomes_current_after_an_outage_only_when_caught_up(etcd, serve, open_store, compacted):
     url, shut = await serve()
     store, memory = await open_store(url)
     await store.write_batch([KeyChange("a", b"1")])
@@ -1011,28 +1008,28 @@ async def test_after_an_outage_the_state_is_current_only_with_all_commits(etcd, 
     assert memory == {"a": b"2"}
 
 
-async def test_closing_completes_accepted_writes_and_refuses_later_ones(etcd, one):
-    store, memory = one
+async def test_closing_completes_accepted_writes_and_rejects_later_ones(etcd, store_and_sink):
+    store, memory = store_and_sink
     writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"v")])) for n in range(20)]
     await asyncio.sleep(0)
     await store.close()
     await asyncio.gather(*writes)
     assert len(memory) == 20
-    assert "closed" in await refusal(store.write_batch([KeyChange("z", b"")]))
+    assert "closed" in await expect_error(store.write_batch([KeyChange("z", b"")]))
     await store.close()
 
 
-async def test_too_many_waiting_writes_are_refused_at_once(etcd, one, monkeypatch):
+async def test_too_many_waiting_writes_are_rejected_immediately(etcd, store_and_sink, monkeypatch):
     monkeypatch.setattr(module, "MAX_WAITING_REQUESTS", 3)
-    store, _ = one
+    store, _ = store_and_sink
     results = await asyncio.gather(
         *(store.write_batch([KeyChange(f"k{n}", b"v")]) for n in range(5)), return_exceptions=True
     )
     assert [str(r)[:30] for r in results if r is not None] == ["nothing was written (overloade"] * 2
 
 
-async def test_a_failing_sink_loses_neither_this_write_nor_the_next(etcd, one):
-    store, _ = one
+async def test_sink_exception_does_not_fail_writes(etcd, store_and_sink):
+    store, _ = store_and_sink
 
     def sink(changes):
         batches.append(changes)
@@ -1045,7 +1042,7 @@ async def test_a_failing_sink_loses_neither_this_write_nor_the_next(etcd, one):
     assert len(batches) == 2
 
 
-# --- logins ----------------------------------------------------------------------------------------------
+# --- Authentication ------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -1055,7 +1052,7 @@ def login(tmp_path):
     return lambda url: EtcdAccess(endpoints=(url,), user="rollbook", password_file=path)
 
 
-async def test_it_logs_in_again_when_the_token_expires(etcd, serve, open_store, login, tmp_path):
+async def test_store_logs_in_again_when_its_token_expires(etcd, serve, open_store, login, tmp_path):
     etcd.password = "secret"
     url, _ = await serve()
     store, memory = await open_store(url, access=login(url))
@@ -1072,7 +1069,7 @@ async def test_it_logs_in_again_when_the_token_expires(etcd, serve, open_store, 
     assert [path for _, path in etcd.asked].count(LOGIN) == 3
 
 
-async def test_a_wrong_password_stops_the_start_and_names_the_settings(etcd, serve, open_store, login):
+async def test_wrong_password_prevents_startup_and_names_the_flag(etcd, serve, open_store, login):
     etcd.password = "right"
     url, _ = await serve()
     with pytest.raises(StoreOpenError, match="--etcd-password-file"):
@@ -1090,7 +1087,7 @@ async def test_a_password_works_with_and_without_its_files_byte_order_mark(
     await store.write_batch([KeyChange("a", b"1")])
 
 
-async def test_a_password_file_in_a_code_page_is_refused_with_the_cause(serve, open_store, login, tmp_path):
+async def test_a_password_file_in_a_code_page_is_rejected_with_the_cause(serve, open_store, login, tmp_path):
     (tmp_path / "password").write_bytes(b"s\xe9cret")
     url, _ = await serve()
     with pytest.raises(StoreOpenError, match=r"--etcd-password-file.*code page"):

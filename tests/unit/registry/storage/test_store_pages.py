@@ -78,7 +78,7 @@ async def test_a_snapshot_expires_instead_of_growing_or_blocking_writes(store, m
     assert [record.value async for page in store.read_pages() for record in page] == [b"new"] * 3
 
 
-async def test_neither_side_holds_all_records(store):
+async def test_paged_read_does_not_load_all_records_into_memory(store):
     for number in range(40):
         await store.write_batch([KeyChange(f"key{number}", bytes(MIB))])
     tracemalloc.start()
@@ -109,7 +109,7 @@ async def test_a_write_on_a_lost_connection_is_reported_as_not_acknowledged(data
     assert caught.value.detail.startswith("not acknowledged")
 
 
-async def test_a_registry_with_the_first_protocol_version_is_named_as_the_cause(database):
+async def test_socket_protocol_version_mismatch_is_reported(database):
     def send_all_records(_, writer):
         message = msgspec.msgpack.encode({})
         writer.write(len(message).to_bytes(8, "big") + message)

@@ -38,8 +38,8 @@ from rollbook_registry.storage.sqlite import store as module
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
 
-class Memory(dict):
-    """A sink."""
+class RecordingSink(dict):
+    """A sink that applies changes to a dictionary and records them in order."""
 
     def __init__(self) -> None:
         self.changes: list[KeyChange] = []
@@ -66,7 +66,7 @@ async def open_store(path):
     async def open_store(**options):
         store = SqliteStore(path, **options)
         opened.append(store)
-        memory = Memory()
+        memory = RecordingSink()
         await store.open_store(memory)
         return store, memory
 
@@ -75,7 +75,7 @@ async def open_store(path):
         await store.close()
 
 
-async def refusal(awaitable, code):
+async def expect_error(awaitable, code):
     with pytest.raises(Problem) as caught:
         await awaitable
     assert caught.value.code == code, caught.value.detail
@@ -94,17 +94,17 @@ async def test_acknowledged_writes_survive_a_restart(open_store):
     assert await again.read_value("a") is None
 
 
-async def test_older_writes_do_not_depend_on_the_log(open_store, path, tmp_path, monkeypatch):
+async def test_checkpointed_writes_survive_a_corrupt_wal(open_store, path, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "CHECKPOINT_DELAY", 0.01)
     store, memory = await open_store()
     await store.write_batch([KeyChange("a", b"1"), KeyChange("b", b"2")])
     log = path.with_name(path.name + "-wal")
     await until(lambda: not log.stat().st_size)
-    # As after a SIGKILL, with an unreadable log.
+    # Simulate a SIGKILL that leaves the write-ahead log unreadable.
     left = tmp_path / "left.db"
     shutil.copy(path, left)
     left.with_name(left.name + "-wal").write_bytes(os.urandom(5000))
-    found = Memory()
+    found = RecordingSink()
     again = SqliteStore(left)
     await again.open_store(found)
     await again.close()
@@ -114,7 +114,7 @@ async def test_older_writes_do_not_depend_on_the_log(open_store, path, tmp_path,
     assert await store.read_value("a") is None
 
 
-async def test_more_records_than_a_chunk_are_all_loaded(open_store, monkeypatch):
+async def test_records_spanning_several_chunks_are_all_loaded(open_store, monkeypatch):
     monkeypatch.setattr(module, "LOAD_CHUNK_SIZE", 10)
     store, memory = await open_store()
     await store.write_batch([KeyChange(f"k{n}", b"v") for n in range(25)])
@@ -148,7 +148,7 @@ async def test_waiting_writes_are_committed_together(open_store):
     assert await store.read_all_values() == memory == dict.fromkeys(keys[1::2], b"2")
 
 
-async def test_writes_that_come_one_after_the_other_share_a_commit(open_store):
+async def test_writes_in_consecutive_loop_iterations_share_a_commit(open_store):
     store, _ = await open_store()
 
     async def write_after(iterations):
@@ -164,11 +164,11 @@ async def test_a_failed_expectation_changes_nothing(open_store):
     counted = []
     store, memory = await open_store(count_outcome=counted.append)
     await store.write_batch([KeyChange("a", b"1")], expect={"a": None})
-    detail = await refusal(
+    detail = await expect_error(
         store.write_batch([KeyChange("a", b"2"), KeyChange("b", b"2")], expect={"a": None}), "conflict"
     )
     assert detail.startswith("a ")
-    await refusal(store.write_batch([KeyChange("b", b"2")], expect={"a": b"1", "c": b"9"}), "conflict")
+    await expect_error(store.write_batch([KeyChange("b", b"2")], expect={"a": b"1", "c": b"9"}), "conflict")
     assert memory == {"a": b"1"}
     await store.write_batch([KeyChange("a", None)], expect={"a": b"1", "c": None})
     assert memory == {}
@@ -190,19 +190,19 @@ async def test_one_of_two_writes_with_the_same_expectation_succeeds(open_store):
     assert {r.code for r in results if r is not None} == {"conflict"}
 
 
-async def test_a_batch_that_is_too_large_or_repeats_a_key_names_the_limit(open_store):
+async def test_oversized_or_invalid_batch_is_rejected(open_store):
     store, memory = await open_store()
     many = [KeyChange(str(n), b"") for n in range(MAX_CHANGES + 1)]
-    assert str(MAX_CHANGES) in await refusal(store.write_batch(many), "too_large")
-    assert str(MAX_BATCH_BYTES) in await refusal(
+    assert str(MAX_CHANGES) in await expect_error(store.write_batch(many), "too_large")
+    assert str(MAX_BATCH_BYTES) in await expect_error(
         store.write_batch([KeyChange("a", b"x" * MAX_BATCH_BYTES)]), "too_large"
     )
-    await refusal(store.write_batch([KeyChange("a", b"1"), KeyChange("a", b"2")]), "bad_value")
-    await refusal(store.write_batch([KeyChange("\ud800", b"1")]), "bad_value")
+    await expect_error(store.write_batch([KeyChange("a", b"1"), KeyChange("a", b"2")]), "bad_value")
+    await expect_error(store.write_batch([KeyChange("\ud800", b"1")]), "bad_value")
     assert memory == {}
 
 
-async def test_a_failing_sink_loses_neither_this_write_nor_the_next(open_store):
+async def test_sink_exception_does_not_lose_writes(open_store):
     store, memory = await open_store()
     batches = []
 
@@ -220,18 +220,18 @@ async def test_a_failing_sink_loses_neither_this_write_nor_the_next(open_store):
     assert memory == {}
 
 
-async def test_closing_completes_accepted_writes_and_refuses_later_ones(open_store):
+async def test_closing_completes_accepted_writes_and_rejects_later_ones(open_store):
     store, memory = await open_store()
     writes = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"v")])) for n in range(50)]
     await asyncio.sleep(0)
     await store.close()
     await asyncio.gather(*writes)
     assert len(memory) == 50
-    assert "closed" in await refusal(store.write_batch([KeyChange("z", b"")]), "store_unavailable")
+    assert "closed" in await expect_error(store.write_batch([KeyChange("z", b"")]), "store_unavailable")
     await store.close()
 
 
-async def test_a_cancellation_together_with_the_result_is_not_lost(open_store):
+async def test_cancellation_that_races_with_the_result_is_not_lost(open_store):
     store, _ = await open_store()
     writing = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
     await asyncio.sleep(0)
@@ -242,10 +242,10 @@ async def test_a_cancellation_together_with_the_result_is_not_lost(open_store):
 
 
 async def test_nothing_is_written_before_everything_is_loaded(open_store, path, monkeypatch):
-    await filled(path)
+    await populate_database(path)
     monkeypatch.setattr(module, "LOAD_CHUNK_SIZE", 10)
     store = SqliteStore(path)
-    memory = Memory()
+    memory = RecordingSink()
     early = []
 
     def sink(changes):
@@ -265,7 +265,7 @@ async def test_every_commit_is_flushed(open_store):
     connection = store._database._connection
     seen = {}
 
-    def look(jobs):
+    def record_pragmas(jobs):
         seen.update(
             {
                 name: sqlite_database._run_pragma(connection, name)
@@ -274,15 +274,15 @@ async def test_every_commit_is_flushed(open_store):
         )
         return work(jobs)
 
-    work, store._database.run_jobs = store._database.run_jobs, look
+    work, store._database.run_jobs = store._database.run_jobs, record_pragmas
     await store.write_batch([KeyChange("a", b"")])
     assert seen == {"synchronous": 2, "journal_mode": "wal", "locking_mode": "exclusive"}
 
 
-# --- killed --------------------------------------------------------------------------------------------
+# --- Killing a real process ----------------------------------------------------------------------------
 
 
-async def test_a_killed_process_loses_no_acknowledged_write_and_commits_no_half_batch(tmp_path, open_store):
+async def test_kill_loses_no_acknowledged_write_and_leaves_no_partial_batch(tmp_path, open_store):
     batches: list[tuple[int, int, int]] = []
     lives(tmp_path, write_batches, count=30, seed=random.randrange(10**6), after=batches.extend)
     assert len(batches) > 300
@@ -290,10 +290,10 @@ async def test_a_killed_process_loses_no_acknowledged_write_and_commits_no_half_
     check_batches(records, batches)
 
 
-# --- a disk that fails ---------------------------------------------------------------------------------
+# --- Disk failures -------------------------------------------------------------------------------------
 
 
-async def test_a_full_disk_refuses_whole_writes_until_there_is_room(tmp_path, open_store):
+async def test_a_full_disk_rejects_whole_writes_until_there_is_room(tmp_path, open_store):
     outcomes, memory = apart(write_on_a_small_disk, tmp_path)
     assert outcomes[0] == "committed"
     assert outcomes[149] == "store_unavailable"
@@ -303,8 +303,8 @@ async def test_a_full_disk_refuses_whole_writes_until_there_is_room(tmp_path, op
     assert set(records) == {f"{part}{n}" for n, o in enumerate(outcomes) if o == "committed" for part in "kl"}
 
 
-def in_the_thread(store, function):
-    """Change the connection before the next jobs, in its own thread."""
+def run_on_database_thread(store, function):
+    """Call ``function`` with the connection on the database thread before the next jobs run."""
     work = store._database.run_jobs
 
     entered = threading.Event()
@@ -323,7 +323,7 @@ async def test_one_write_that_does_not_fit_does_not_fail_the_others(open_store):
     counted = []
     store, memory = await open_store(count_outcome=counted.append)
     await store.write_batch([KeyChange("a", b"1")])
-    in_the_thread(
+    run_on_database_thread(
         store,
         lambda c: c.execute(f"PRAGMA max_page_count = {sqlite_database._run_pragma(c, 'page_count') + 2}"),
     )
@@ -340,21 +340,21 @@ async def test_one_write_that_does_not_fit_does_not_fail_the_others(open_store):
     assert await store.read_value("large") is None
 
 
-class Failing(sqlite3.Connection):
+class FailingConnection(sqlite3.Connection):
     """A connection whose disk fails on request."""
 
     failing = False
 
     def execute(self, sql, *arguments):
-        if Failing.failing and sql in {"COMMIT", "ROLLBACK"}:
+        if FailingConnection.failing and sql in {"COMMIT", "ROLLBACK"}:
             raise sqlite3.OperationalError("disk I/O error")
         return super().execute(sql, *arguments)
 
 
-async def test_a_failing_disk_is_logged_once_and_the_store_recovers_with_it(open_store, monkeypatch):
+async def test_disk_failure_is_logged_once_and_the_store_recovers(open_store, monkeypatch):
     connect = sqlite3.connect
-    monkeypatch.setattr(sqlite3, "connect", lambda *a, **k: connect(*a, **k, factory=Failing))
-    monkeypatch.setattr(Failing, "failing", False)
+    monkeypatch.setattr(sqlite3, "connect", lambda *a, **k: connect(*a, **k, factory=FailingConnection))
+    monkeypatch.setattr(FailingConnection, "failing", False)
     lines = []
     monkeypatch.setattr(
         failure_recovery.log,
@@ -364,14 +364,14 @@ async def test_a_failing_disk_is_logged_once_and_the_store_recovers_with_it(open
     )
     store, memory = await open_store()
     await store.write_batch([KeyChange("a", b"1")])
-    Failing.failing = True
+    FailingConnection.failing = True
     for n in range(3):
-        detail = await refusal(store.write_batch([KeyChange(f"k{n}", b"")]), "store_unavailable")
+        detail = await expect_error(store.write_batch([KeyChange(f"k{n}", b"")]), "store_unavailable")
         assert "disk I/O error" in detail
         assert "rollbook.db" in detail
     assert lines == [("store_unavailable", "io_error")]
     assert memory == {"a": b"1"}
-    Failing.failing = False
+    FailingConnection.failing = False
     await store.write_batch([KeyChange("b", b"1")])
     await store.close()
     _, reloaded = await open_store()
@@ -403,7 +403,7 @@ async def test_memory_compaction_does_not_keep_a_closed_connection_locked(open_s
     store, memory = await open_store()
     compaction = MemoryCompaction([], lambda: 0, delay=0.0)
     faults["INSERT"] = "before"
-    assert "nothing was written" in await refusal(
+    assert "nothing was written" in await expect_error(
         store.write_batch([KeyChange("a", b"1")]), "store_unavailable"
     )
     faults.clear()
@@ -417,7 +417,7 @@ async def test_a_failed_commit_is_resolved_from_the_file(open_store, faults, whe
     store, memory = await open_store()
     await store.write_batch([KeyChange("a", b"1")])
     faults["COMMIT"] = when
-    detail = await refusal(
+    detail = await expect_error(
         store.write_batch([KeyChange("a", None), KeyChange("b", b"2")]), "store_unavailable"
     )
     faults.clear()
@@ -432,8 +432,8 @@ async def test_a_failed_commit_is_resolved_from_the_file(open_store, faults, whe
 async def test_a_failed_reopen_is_retried_without_client_requests(open_store, faults, statement):
     store, memory = await open_store()
     faults.update({"COMMIT": "after", statement: "before"})
-    await refusal(store.write_batch([KeyChange("a", b"1")]), "store_unavailable")
-    detail = await refusal(store.write_batch([KeyChange("b", b"2")]), "store_unavailable")
+    await expect_error(store.write_batch([KeyChange("a", b"1")]), "store_unavailable")
+    detail = await expect_error(store.write_batch([KeyChange("b", b"2")]), "store_unavailable")
     assert detail.startswith("nothing was written (io_error)")
     assert (store.failure, memory) == (StoreOutcome.IO_ERROR, {})
     faults.clear()
@@ -446,7 +446,7 @@ async def test_reads_succeed_while_writes_fail_and_do_not_clear_the_failure(open
     await store.write_batch([KeyChange("a", b"1")])
     faults.update({"COMMIT": "before", "PRAGMA user_version =": "before"})
     _, value = await asyncio.gather(
-        refusal(store.write_batch([KeyChange("a", b"2")]), "store_unavailable"), store.read_value("a")
+        expect_error(store.write_batch([KeyChange("a", b"2")]), "store_unavailable"), store.read_value("a")
     )
     assert (value, store.failure) == (b"1", StoreOutcome.IO_ERROR)
 
@@ -473,7 +473,7 @@ async def test_the_failure_lasts_until_the_failed_write_would_fit(open_store, fa
     with monkeypatch.context() as patch:
         patch.setattr(sqlite_database, "_write_scratch_file", write_to_a_full_disk)
         faults["INSERT"] = "before"
-        await refusal(store.write_batch([KeyChange("a", bytes(100_000))]), "store_unavailable")
+        await expect_error(store.write_batch([KeyChange("a", bytes(100_000))]), "store_unavailable")
         faults.clear()
         await until(lambda: store.failure is StoreOutcome.DISK_FULL)
         await store.write_batch([KeyChange("small", b"1")])
@@ -486,17 +486,19 @@ async def test_a_removed_file_is_noticed_and_used_again_when_it_is_back(open_sto
     await store.write_batch([KeyChange("a", b"1")])
     moved = path.with_name("moved")
     path.rename(moved)
-    assert "restore the file" in await refusal(store.write_batch([KeyChange("b", b"1")]), "store_unavailable")
-    await refusal(store.read_value("a"), "store_unavailable")
-    assert not path.exists(), "an empty one in its place would be a lie"
+    assert "restore the file" in await expect_error(
+        store.write_batch([KeyChange("b", b"1")]), "store_unavailable"
+    )
+    await expect_error(store.read_value("a"), "store_unavailable")
+    assert not path.exists(), "the store must not create an empty replacement"
     moved.rename(path)
     await store.write_batch([KeyChange("b", b"1")])
     assert await store.read_value("a") == b"1"
     assert set(memory) == {"a", "b"}
 
 
-async def test_another_file_in_its_place_is_refused(open_store, path, tmp_path):
-    (tmp_path / "older copy").write_bytes(await filled(path))
+async def test_writes_are_rejected_if_the_database_file_is_replaced(open_store, path, tmp_path):
+    (tmp_path / "older copy").write_bytes(await populate_database(path))
     store, _ = await open_store()
     await store.write_batch([KeyChange("key399", b"changed since")])
     await store.close()
@@ -505,7 +507,7 @@ async def test_another_file_in_its_place_is_refused(open_store, path, tmp_path):
     (tmp_path / "older copy").replace(path)
     before = dict(memory)
     for _ in range(2):
-        await refusal(store.write_batch([KeyChange("b", b"1")]), "store_unavailable")
+        await expect_error(store.write_batch([KeyChange("b", b"1")]), "store_unavailable")
     assert memory == before
 
 
@@ -513,13 +515,13 @@ async def test_a_hanging_disk_delays_writers_only_until_the_timeout(open_store):
     counted = []
     store, memory = await open_store(timeout=0.05, count_outcome=counted.append)
     release = threading.Event()
-    entered = in_the_thread(store, lambda _: release.wait(10))
+    entered = run_on_database_thread(store, lambda _: release.wait(10))
     first = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
     assert await asyncio.to_thread(entered.wait, 5)
     second = asyncio.create_task(store.write_batch([KeyChange("b", b"1")]))
-    assert "may still be committed" in await refusal(first, "store_unavailable")
+    assert "may still be committed" in await expect_error(first, "store_unavailable")
     # Waiting writes were withdrawn, and will never be committed.
-    assert "may still be committed" not in await refusal(second, "store_unavailable")
+    assert "may still be committed" not in await expect_error(second, "store_unavailable")
     assert counted == [StoreOutcome.TIMEOUT, StoreOutcome.TIMEOUT]
     assert store.failure is StoreOutcome.TIMEOUT
     store._timeout = 10.0
@@ -529,25 +531,25 @@ async def test_a_hanging_disk_delays_writers_only_until_the_timeout(open_store):
     assert memory == {"a": b"1"}
 
 
-async def test_too_many_waiting_writes_are_refused_at_once(open_store, monkeypatch):
+async def test_too_many_waiting_writes_are_rejected_immediately(open_store, monkeypatch):
     monkeypatch.setattr(module, "MAX_WAITING_JOBS", 3)
     store, memory = await open_store()
     release = threading.Event()
-    entered = in_the_thread(store, lambda _: release.wait(10))
+    entered = run_on_database_thread(store, lambda _: release.wait(10))
     first = asyncio.create_task(store.write_batch([KeyChange("a", b"1")]))
     assert await asyncio.to_thread(entered.wait, 5)
     waiting = [asyncio.create_task(store.write_batch([KeyChange(f"k{n}", b"")])) for n in range(3)]
     await asyncio.sleep(0)
-    assert "overloaded" in await refusal(store.write_batch([KeyChange("z", b"")]), "store_unavailable")
+    assert "overloaded" in await expect_error(store.write_batch([KeyChange("z", b"")]), "store_unavailable")
     release.set()
     await asyncio.gather(first, *waiting)
     assert len(memory) == 4
 
 
-# --- opening -------------------------------------------------------------------------------------------
+# --- Opening -------------------------------------------------------------------------------------------
 
 
-async def refused(path):
+async def expect_open_error(path):
     store = SqliteStore(path)
     with pytest.raises(StoreOpenError) as caught:
         await store.open_store(lambda changes: None)
@@ -556,9 +558,9 @@ async def refused(path):
     return caught.value
 
 
-async def test_a_second_registry_on_the_same_file_learns_which_setting_to_change(open_store, path):
+async def test_error_for_a_locked_database_names_the_flag(open_store, path):
     await open_store()
-    error = await refused(path)
+    error = await expect_open_error(path)
     assert error.outcome is StoreOutcome.LOCKED
     assert "--data-dir" in str(error)
 
@@ -572,7 +574,7 @@ async def test_only_the_owner_can_read_the_file(open_store, tmp_path):
     }
 
 
-def test_a_directory_belongs_to_one_registry(tmp_path):
+def test_data_directory_lock_is_exclusive(tmp_path):
     with lock_directory(tmp_path):
         with pytest.raises(StoreOpenError, match=rf"process {os.getpid()}.*--data-dir") as caught:
             lock_directory(tmp_path).__enter__()
@@ -581,7 +583,7 @@ def test_a_directory_belongs_to_one_registry(tmp_path):
         pass
 
 
-async def filled(path):
+async def populate_database(path):
     store = SqliteStore(path)
     await store.open_store(lambda changes: None)
     for n in range(0, 400, 100):
@@ -595,30 +597,30 @@ async def filled(path):
     [b"", b"not a database at all", lambda whole: whole[: len(whole) // 2]],
     ids=["empty", "text", "half"],
 )
-async def test_a_damaged_file_stops_the_start_and_is_not_changed(path, damage):
-    whole = await filled(path)
+async def test_damaged_file_prevents_startup_and_is_not_modified(path, damage):
+    whole = await populate_database(path)
     bad = damage(whole) if callable(damage) else damage
     path.write_bytes(bad)
-    error = await refused(path)
+    error = await expect_open_error(path)
     assert error.outcome is StoreOutcome.DAMAGED
     assert "restore" in str(error)
     assert path.read_bytes() == bad
 
 
-async def test_a_flipped_bit_is_found_or_harmless(path):
-    whole = await filled(path)
-    expected = Memory()
+async def test_flipped_bit_is_detected_or_harmless(path):
+    whole = await populate_database(path)
+    expected = RecordingSink()
     store = SqliteStore(path)
     await store.open_store(expected)
     await store.close()
-    chance = random.Random(7)
+    rng = random.Random(7)
     found = 0
     for _ in range(60):
-        place = chance.randrange(len(whole))
+        place = rng.randrange(len(whole))
         bad = bytearray(whole)
-        bad[place] ^= 1 << chance.randrange(8)
+        bad[place] ^= 1 << rng.randrange(8)
         path.write_bytes(bad)
-        memory = Memory()
+        memory = RecordingSink()
         store = SqliteStore(path)
         try:
             await store.open_store(memory)
@@ -631,11 +633,11 @@ async def test_a_flipped_bit_is_found_or_harmless(path):
 
 
 async def test_a_file_of_a_newer_version_is_not_changed(path):
-    await filled(path)
+    await populate_database(path)
     connection = sqlite3.connect(path)
     connection.execute("PRAGMA user_version = 7")
     connection.close()
-    error = await refused(path)
+    error = await expect_open_error(path)
     assert error.outcome is StoreOutcome.NEWER
     assert "schema 7" in str(error)
 
@@ -644,34 +646,34 @@ async def test_a_foreign_database_is_not_changed(path):
     connection = sqlite3.connect(path)
     connection.execute("CREATE TABLE mine (x)")
     connection.close()
-    assert (await refused(path)).outcome is StoreOutcome.DAMAGED
+    assert (await expect_open_error(path)).outcome is StoreOutcome.DAMAGED
 
 
-async def test_a_log_without_its_file_stops_the_start(path):
+async def test_wal_without_a_database_file_prevents_startup(path):
     Path(f"{path}-wal").write_bytes(b"what was promised last")
-    assert "-wal" in str(await refused(path))
+    assert "-wal" in str(await expect_open_error(path))
     assert not path.exists()
 
 
-async def test_an_unusable_directory_is_named(tmp_path):
+async def test_error_for_an_unusable_directory_names_the_flag(tmp_path):
     (tmp_path / "file").write_bytes(b"")
-    error = await refused(tmp_path / "file" / "rollbook.db")
+    error = await expect_open_error(tmp_path / "file" / "rollbook.db")
     assert "--data-dir" in str(error)
 
 
 async def test_a_path_that_is_too_long_for_sqlite_is_explained(tmp_path):
     directory = tmp_path.joinpath(*["d" * 200] * 3)
     directory.mkdir(parents=True)
-    assert "choose a shorter --data-dir" in str(await refused(directory / "rollbook.db"))
+    assert "choose a shorter --data-dir" in str(await expect_open_error(directory / "rollbook.db"))
 
 
-async def test_the_file_that_cannot_be_opened_is_named(path):
-    await filled(path)
+async def test_error_names_the_file_that_cannot_be_opened(path):
+    await populate_database(path)
     Path(f"{path}-wal").mkdir()
-    assert f"{path}-wal is a directory" in str(await refused(path))
+    assert f"{path}-wal is a directory" in str(await expect_open_error(path))
 
 
-async def test_a_start_that_was_killed_half_way_is_repeated(path, open_store):
+async def test_interrupted_database_creation_is_retried(path, open_store):
     Path(f"{path}.new").write_bytes(b"half a file")
     store, _ = await open_store()
     await store.write_batch([KeyChange("a", b"1")])

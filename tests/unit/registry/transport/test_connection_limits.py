@@ -20,8 +20,8 @@ HTTP, SESSION, GRPC = HttpPortKind
 
 
 @pytest.fixture
-def make():
-    def make(**limits):
+def make_limiter():
+    def make_limiter(**limits):
         return ConnectionLimiter(
             ConnectionLimits(
                 **{"max_connections": 6, "reserved_for_sessions": 4, "max_per_address": 0, "max_refused": 2}
@@ -29,122 +29,122 @@ def make():
             )
         )
 
-    return make
+    return make_limiter
 
 
-def enter(limiter, who, port_kind=HTTP, *, address="a", now=0.0):
-    return limiter.admit_connection(who, port_kind=port_kind, address=address, now=now)
+def admit(limiter, connection, port_kind=HTTP, *, address="a", now=0.0):
+    return limiter.admit_connection(connection, port_kind=port_kind, address=address, now=now)
 
 
-def due(limiter, now):
-    return [(who, why.value) for who, why in limiter.pop_timed_out_connections(now)]
+def pop_timed_out(limiter, now):
+    return [(connection, why.value) for connection, why in limiter.pop_timed_out_connections(now)]
 
 
-def test_http_connections_leave_room_for_sessions(make):
-    limiter = make()
-    assert [enter(limiter, n) for n in range(2)] == [(True, None)] * 2
-    assert enter(limiter, 2) == (True, ConnectionRefusal.HTTP_FULL)
-    assert [enter(limiter, n, SESSION) for n in range(10, 14)] == [(True, None)] * 4
-    assert enter(limiter, 14, SESSION) == (True, ConnectionRefusal.REGISTRY_FULL)
+def test_http_connections_cannot_use_slots_reserved_for_sessions(make_limiter):
+    limiter = make_limiter()
+    assert [admit(limiter, n) for n in range(2)] == [(True, None)] * 2
+    assert admit(limiter, 2) == (True, ConnectionRefusal.HTTP_FULL)
+    assert [admit(limiter, n, SESSION) for n in range(10, 14)] == [(True, None)] * 4
+    assert admit(limiter, 14, SESSION) == (True, ConnectionRefusal.REGISTRY_FULL)
     assert (limiter.counts, limiter.refused_count) == ({HTTP: 2, SESSION: 4, GRPC: 0}, 2)
 
 
-def test_sessions_may_use_the_room_of_http(make):
-    limiter = make()
-    assert [enter(limiter, n, SESSION) for n in range(6)] == [(True, None)] * 6
-    assert enter(limiter, 6) == (True, ConnectionRefusal.REGISTRY_FULL)
+def test_sessions_can_use_unreserved_slots(make_limiter):
+    limiter = make_limiter()
+    assert [admit(limiter, n, SESSION) for n in range(6)] == [(True, None)] * 6
+    assert admit(limiter, 6) == (True, ConnectionRefusal.REGISTRY_FULL)
 
 
-def test_grpc_connections_have_a_limit_of_their_own(make):
-    limiter = make(max_connections=1, max_grpc_connections=1)
-    assert enter(limiter, 0, SESSION) == enter(limiter, 1, GRPC) == (True, None)
-    assert enter(limiter, 2, GRPC) == (True, ConnectionRefusal.GRPC_FULL)
+def test_grpc_connections_have_a_limit_of_their_own(make_limiter):
+    limiter = make_limiter(max_connections=1, max_grpc_connections=1)
+    assert admit(limiter, 0, SESSION) == admit(limiter, 1, GRPC) == (True, None)
+    assert admit(limiter, 2, GRPC) == (True, ConnectionRefusal.GRPC_FULL)
 
 
-def test_session_on_the_http_port_makes_room_for_http(make):
-    limiter = make()
-    enter(limiter, 1)
-    enter(limiter, 2)
+def test_upgrade_to_a_session_frees_an_http_slot(make_limiter):
+    limiter = make_limiter()
+    admit(limiter, 1)
+    admit(limiter, 2)
     limiter.count_as_session(1)
     limiter.count_as_session(1)
     assert limiter.counts == {HTTP: 1, SESSION: 1, GRPC: 0}
-    assert enter(limiter, 3) == (True, None)
+    assert admit(limiter, 3) == (True, None)
     limiter.remove_connection(1)
     assert limiter.counts == {HTTP: 2, SESSION: 0, GRPC: 0}
 
 
-def test_closed_connection_makes_room(make):
-    limiter = make()
+def test_closed_connection_frees_its_slot(make_limiter):
+    limiter = make_limiter()
     for n in range(2):
-        enter(limiter, n)
-    assert enter(limiter, 2)[1] is ConnectionRefusal.HTTP_FULL
+        admit(limiter, n)
+    assert admit(limiter, 2)[1] is ConnectionRefusal.HTTP_FULL
     limiter.remove_connection(0)
-    assert enter(limiter, 3) == (True, None)
+    assert admit(limiter, 3) == (True, None)
 
 
-def test_refused_connections_are_limited(make):
-    limiter = make()
-    enter(limiter, 0)
-    enter(limiter, 1)
-    assert [enter(limiter, n) for n in (2, 3, 4)] == [
+def test_rejected_connections_are_limited(make_limiter):
+    limiter = make_limiter()
+    admit(limiter, 0)
+    admit(limiter, 1)
+    assert [admit(limiter, n) for n in (2, 3, 4)] == [
         (True, ConnectionRefusal.HTTP_FULL), (True, ConnectionRefusal.HTTP_FULL),
         (False, ConnectionRefusal.HTTP_FULL),
     ]  # fmt: skip
     assert len(limiter) == 4
     limiter.remove_connection(2)
-    assert enter(limiter, 5) == (True, ConnectionRefusal.HTTP_FULL)
+    assert admit(limiter, 5) == (True, ConnectionRefusal.HTTP_FULL)
 
 
-def test_addresses_have_separate_limits(make):
-    limiter = make(max_per_address=1)
-    assert enter(limiter, 1, address="a") == (True, None)
-    assert enter(limiter, 2, address="a") == (True, ConnectionRefusal.ADDRESS_FULL)
-    assert enter(limiter, 3, address="b") == (True, None)
+def test_addresses_have_separate_limits(make_limiter):
+    limiter = make_limiter(max_per_address=1)
+    assert admit(limiter, 1, address="a") == (True, None)
+    assert admit(limiter, 2, address="a") == (True, ConnectionRefusal.ADDRESS_FULL)
+    assert admit(limiter, 3, address="b") == (True, None)
     limiter.remove_connection(1)
     limiter.remove_connection(2)
-    assert enter(limiter, 4, SESSION, address="a") == (True, None)
+    assert admit(limiter, 4, SESSION, address="a") == (True, None)
 
 
-def test_missing_and_incomplete_requests_time_out(make):
-    limiter = make(request_timeout=10.0)
-    enter(limiter, "silent", now=0.0)
-    enter(limiter, "slow", now=0.0)
+def test_missing_and_incomplete_requests_time_out(make_limiter):
+    limiter = make_limiter(request_timeout=10.0)
+    admit(limiter, "silent", now=0.0)
+    admit(limiter, "slow", now=0.0)
     limiter.note_request_started("slow", 9.0)
-    enter(limiter, "quick", SESSION, now=0.0)
+    admit(limiter, "quick", SESSION, now=0.0)
     limiter.note_request_started("quick", 1.0)
     limiter.note_request_received("quick")
-    enter(limiter, "at once", now=0.0)
+    admit(limiter, "at once", now=0.0)
     limiter.note_request_received("at once")
-    assert due(limiter, 9.9) == []
-    assert due(limiter, 10.0) == [("silent", "never_asked")]
-    assert due(limiter, 18.9) == []
-    assert due(limiter, 19.0) == [("slow", "slow_head")]
-    assert due(limiter, 1000.0) == []
+    assert pop_timed_out(limiter, 9.9) == []
+    assert pop_timed_out(limiter, 10.0) == [("silent", "never_asked")]
+    assert pop_timed_out(limiter, 18.9) == []
+    assert pop_timed_out(limiter, 19.0) == [("slow", "slow_head")]
+    assert pop_timed_out(limiter, 1000.0) == []
 
 
-def test_unread_responses_time_out(make):
-    limiter = make(write_timeout=30.0)
-    for who, at in (("a", 0.0), ("b", 1.0)):
-        enter(limiter, who)
-        limiter.note_request_started(who, 0.0)
-        limiter.note_request_received(who)
-        limiter.note_writing_blocked(who, at)
+def test_unread_responses_time_out(make_limiter):
+    limiter = make_limiter(write_timeout=30.0)
+    for connection, at in (("a", 0.0), ("b", 1.0)):
+        admit(limiter, connection)
+        limiter.note_request_started(connection, 0.0)
+        limiter.note_request_received(connection)
+        limiter.note_writing_blocked(connection, at)
     limiter.note_writing_resumed("a")
     limiter.note_writing_blocked("a", 20.0)
-    assert due(limiter, 31.0) == [("b", "not_reading")]
+    assert pop_timed_out(limiter, 31.0) == [("b", "not_reading")]
     limiter.note_writing_resumed("a")
-    assert due(limiter, 100.0) == []
+    assert pop_timed_out(limiter, 100.0) == []
 
 
-def test_refused_connections_time_out_early(make):
-    limiter = make(refused_timeout=1.0)
-    enter(limiter, 0)
-    enter(limiter, 1)
-    enter(limiter, 2, now=5.0)
-    enter(limiter, 3, now=5.0)
+def test_rejected_connections_time_out_early(make_limiter):
+    limiter = make_limiter(refused_timeout=1.0)
+    admit(limiter, 0)
+    admit(limiter, 1)
+    admit(limiter, 2, now=5.0)
+    admit(limiter, 3, now=5.0)
     limiter.note_request_started(3, 5.5)
     limiter.note_request_received(3)
-    assert due(limiter, 6.0) == [(2, ConnectionCloseReason.REFUSED.value)]
+    assert pop_timed_out(limiter, 6.0) == [(2, ConnectionCloseReason.REFUSED.value)]
 
 
 @given(
@@ -161,42 +161,42 @@ def test_counts_match_the_open_connections(steps):
     limiter = ConnectionLimiter(
         ConnectionLimits(max_connections=5, reserved_for_sessions=3, max_per_address=2, max_refused=1)
     )
-    inside, outside = {}, set()
+    admitted, rejected = {}, set()
     handlers = {
         "began": limiter.note_request_started,
-        "completed": lambda who, _: limiter.note_request_received(who),
+        "completed": lambda connection, _: limiter.note_request_received(connection),
         "unread": limiter.note_writing_blocked,
-        "took": lambda who, _: limiter.note_writing_resumed(who),
+        "took": lambda connection, _: limiter.note_writing_resumed(connection),
     }
-    for now, (step, who, port_kind) in enumerate(steps):
-        there = who in inside or who in outside
-        if step == "admit" and not there:
+    for now, (step, connection, port_kind) in enumerate(steps):
+        is_open = connection in admitted or connection in rejected
+        if step == "admit" and not is_open:
             stays, refusal = limiter.admit_connection(
-                who, port_kind=port_kind, address=str(who % 3), now=float(now)
+                connection, port_kind=port_kind, address=str(connection % 3), now=float(now)
             )
             assert stays or refusal
             if refusal is None:
-                inside[who] = port_kind
+                admitted[connection] = port_kind
             elif stays:
-                outside.add(who)
-        elif step in handlers and there:
-            handlers[step](who, float(now))
-        elif step == "session" and there:
-            limiter.count_as_session(who)
-            inside.update({who: SESSION} if inside.get(who) is HTTP else {})
+                rejected.add(connection)
+        elif step in handlers and is_open:
+            handlers[step](connection, float(now))
+        elif step == "session" and is_open:
+            limiter.count_as_session(connection)
+            admitted.update({connection: SESSION} if admitted.get(connection) is HTTP else {})
         elif step == "leave":
-            limiter.remove_connection(who)
-            inside.pop(who, None)
-            outside.discard(who)
+            limiter.remove_connection(connection)
+            admitted.pop(connection, None)
+            rejected.discard(connection)
         elif step == "due":
-            assert {w for w, _ in limiter.pop_timed_out_connections(float(now))} <= inside.keys() | outside
-        counted = collections.Counter(inside.values())
+            assert {w for w, _ in limiter.pop_timed_out_connections(float(now))} <= admitted.keys() | rejected
+        counted = collections.Counter(admitted.values())
         assert limiter.counts == {kind: counted[kind] for kind in HttpPortKind}
-        assert limiter.refused_count == len(outside) <= 1
+        assert limiter.refused_count == len(rejected) <= 1
         assert counted[HTTP] + counted[SESSION] <= 5
         assert counted[HTTP] <= 2
-    for who in range(10):
-        limiter.remove_connection(who)
+    for connection in range(10):
+        limiter.remove_connection(connection)
     assert (len(limiter), limiter.refused_count, sum(limiter.counts.values())) == (0, 0, 0)
     assert list(limiter.pop_timed_out_connections(1e9)) == []
     assert limiter._by_address == {}

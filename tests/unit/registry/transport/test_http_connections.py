@@ -1,6 +1,6 @@
-"""Too many connections, malformed requests, and limits on what one client can use.
+"""Tests for connection limits, malformed requests and per-client resource limits.
 
-Tests that take time (slow and vanished clients) are in tests/robustness.
+Long-running tests of slow and unresponsive clients are in ``tests/robustness``.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport import connection_monitor
 from rollbook_registry.transport.http_connection import RegistryHttpConnection
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
 
-# --- slow and silent ------------------------------------------------------------------------------------
+# --- Slow and incomplete requests ----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("begun", [b"G", GET[:-2], b"GET / HTTP/1.1\r\nHost: x\r\nX-A: "])
@@ -80,7 +80,7 @@ async def test_query_need_not_be_percent_encoded(start, connect):
 
 
 async def test_trailer_does_not_become_a_header_of_the_next_request(start, connect):
-    """aiohttp's parser makes it one, so nothing is read behind a request in chunks, sent at once or not."""
+    """aiohttp's parser leaks trailers into the next request, so a chunked request closes its connection."""
     registry = await start(request_timeout=5.0)
     body = b'{"ip":"10.0.0.1","port":8080}'
     ask = (
@@ -98,10 +98,10 @@ async def test_trailer_does_not_become_a_header_of_the_next_request(start, conne
         assert await raw.closed() == b""
 
 
-# --- too many -------------------------------------------------------------------------------------------
+# --- Connection limits ---------------------------------------------------------------------------------
 
 
-async def test_full_registry_answers_probes_and_accepts_sessions(start, connect):
+async def test_full_registry_serves_probes_and_accepts_sessions(start, connect):
     registry = await start(max_connections=5, max_sessions=3)
     held = [await connect(registry.server.http_port) for _ in range(2)]
     await until(lambda: registry.server.connection_monitor.limiter.counts["http"] == 2)
@@ -123,7 +123,7 @@ async def test_full_registry_answers_probes_and_accepts_sessions(start, connect)
     problem, _ = await late.problem()
     assert problem["code"] == "registry_full"
     assert "limit of 5 connections (--max-connections)" in problem["detail"]
-    # Who leaves makes room.
+    # Closing a connection frees its slot.
     held[0].writer.close()
     await until(lambda: registry.server.connection_monitor.limiter.counts["http"] == 1)
     assert (await registry.request("GET", "/services"))[0] == 200
@@ -160,7 +160,7 @@ async def test_connections_beyond_all_limits_are_reset(start, connect):
     await connect(registry.server.http_port)
     await until(lambda: len(registry.server.connection_monitor.limiter) == 1)
     for _ in range(spare + 20):
-        with contextlib.suppress(ConnectionError):  # with TLS it is noticed at once
+        with contextlib.suppress(ConnectionError):  # With TLS, the reset fails the handshake.
             await connect(registry.server.http_port)
     await until(
         lambda: counted(registry, "rollbook_connections_refused_total", reason="http_full") == spare + 20
@@ -178,7 +178,7 @@ async def test_session_on_the_http_port_counts_as_session(registry):
 
 
 def test_descriptor_limit_is_raised_as_far_as_allowed(monkeypatch):
-    import resource  # noqa: PLC0415  # not to be had on every platform
+    import resource  # noqa: PLC0415  # not available on every platform
 
     limits, requested = [1024, 4096], []
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limits))
@@ -194,14 +194,14 @@ def test_descriptor_limit_is_raised_as_far_as_allowed(monkeypatch):
     assert raise_descriptor_limit(10_000) == 16
 
 
-async def test_few_descriptors_leave_some_for_store_and_checks(start, monkeypatch):
+async def test_low_descriptor_limit_reduces_the_connection_limits(start, monkeypatch):
     monkeypatch.setattr(connection_monitor, "raise_descriptor_limit", lambda _: 16)
     limits = (await start()).server.connection_monitor.limiter.limits
     assert (limits.max_connections, limits.max_refused) == (16, 16)
     assert 0 < limits.reserved_for_sessions < 16
 
 
-# --- what is no HTTP, or too much of it -----------------------------------------------------------------
+# --- Malformed and oversized requests ------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -239,9 +239,9 @@ async def test_malformed_request_gets_a_problem_and_is_not_logged(
         ("/nothing", 404, b"/nothing"),
     ],
 )
-async def test_compressed_body_is_refused(registry, connect, caplog, path, status, message):
+async def test_compressed_body_is_rejected(registry, connect, caplog, path, status, message):
     raw = await connect(registry.server.http_port)
-    # Compressed bodies are refused: one could expand to a thousand times its size.
+    # A compressed body could expand to a thousand times its size.
     await raw.say(
         f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-www-form-urlencoded\r\n"
         "Content-Encoding: gzip\r\nContent-Length: 5\r\n\r\nabcde".encode()
@@ -249,7 +249,7 @@ async def test_compressed_body_is_refused(registry, connect, caplog, path, statu
     answer = await raw.answer()
     assert answer[0] == status
     assert message in answer[1]
-    await raw.say(GET)  # the connection is as good as before
+    await raw.say(GET)  # The connection is still usable.
     assert (await raw.answer())[0] == 200
     assert caplog.records == []
 
@@ -263,14 +263,14 @@ async def test_target_without_a_path_is_not_found(registry, connect, caplog, tar
     assert caplog.records == []
 
 
-async def test_too_large_body_is_refused(registry, connect):
+async def test_too_large_body_is_rejected(registry, connect):
     status, body, _ = await registry.request(
         "POST", "/services/orders/instances", data=b" " * (1024 * 1024 + 1)
     )
     assert (status, body["code"]) == (413, "too_large")
 
 
-# --- half-open ones -------------------------------------------------------------------------------------
+# --- Half-open connections -----------------------------------------------------------------------------
 
 
 async def test_tcp_keepalive_is_enabled(start, connect):
@@ -291,11 +291,11 @@ async def test_tcp_keepalive_is_enabled(start, connect):
         await until(lambda: len(registry.server.connection_monitor.limiter) == 0)
 
 
-# --- what aiohttp must go on doing ----------------------------------------------------------------------
+# --- Assumptions about aiohttp -------------------------------------------------------------------------
 
 
-async def test_aiohttp_serves_requests_that_are_not_simple(registry, connect):
-    """What ``aiohttp_internals.py`` relies on; if this fails after an upgrade of aiohttp, look there."""
+async def test_requests_outside_the_fast_path_are_handed_to_aiohttp(registry, connect):
+    """If this test fails after an aiohttp upgrade, review the assumptions in ``aiohttp_internals.py``."""
     raw = await connect(registry.server.http_port)
     await raw.say(GET[:10])
     (connection,) = await until(lambda: list(registry.server.connection_monitor.limiter))
@@ -308,13 +308,13 @@ async def test_aiohttp_serves_requests_that_are_not_simple(registry, connect):
     assert connection not in heads
     assert connection._is_idle
     assert not connection._writing_paused
-    # A session's frames go by the same callback, and are no requests.
+    # Session frames pass through the same callback but must not be tracked as requests.
     await (await registry.speaker()).ask(protocol.Ping())
     assert len(registry.server.connection_monitor.limiter) == 2
     assert not heads
 
 
-# --- what a session may make grow -----------------------------------------------------------------------
+# --- Per-client resource limits ------------------------------------------------------------------------
 
 
 async def test_barriers_are_limited_and_validated(start):

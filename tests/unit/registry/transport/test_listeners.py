@@ -8,7 +8,7 @@ from rollbook_registry.transport import sockets
 
 
 @pytest.mark.parametrize(("host", "serves_both"), [("::", True), ("::1", False), ("127.0.0.1", False)])
-async def test_only_the_unspecified_address_of_ipv6_stands_for_ipv4_too(monkeypatch, host, serves_both):
+async def test_only_the_ipv6_wildcard_address_is_dual_stack(monkeypatch, host, serves_both):
     options = []
 
     def create_loopback_server(address, **given):

@@ -21,7 +21,7 @@ from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop discards exceptions of signal handlers
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("asyncio", "uvloop")
 
 
@@ -30,12 +30,12 @@ def tls(tmp_path):
     return Authority(tmp_path)
 
 
-class Mounted:
-    """A Secret as mounted by the kubelet: links into a directory that is replaced as a whole."""
+class MountedSecret:
+    """A Secret volume as the kubelet mounts it, with symlinks into a directory that is swapped atomically."""
 
     def __init__(self, directory, authority):
         self._directory, self._authority = directory, authority
-        self._lives = 0
+        self._generation = 0
         directory.mkdir()
         self.certificate_file, self.key_file = directory / "tls.crt", directory / "tls.key"
         self.renew()
@@ -43,10 +43,10 @@ class Mounted:
             file.symlink_to(f"..data/{file.name}")
 
     def renew(self, **options):
-        self._lives += 1
-        life = self._directory / f"..life-{self._lives}"
-        self._authority.issue(into=life, **options)
-        self.point_to(life.name)
+        self._generation += 1
+        version_dir = self._directory / f"..life-{self._generation}"
+        self._authority.issue(into=version_dir, **options)
+        self.point_to(version_dir.name)
 
     def point_to(self, name):
         beside = self._directory / "..data_tmp"
@@ -60,15 +60,15 @@ class Mounted:
 
 @pytest.fixture
 def mounted(tmp_path, tls):
-    return Mounted(tmp_path / "secret", tls)
+    return MountedSecret(tmp_path / "secret", tls)
 
 
-def seen(raw):
+def peer_certificate(raw):
     """The certificate that a client received."""
     return raw.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
 
 
-# --- unusable files ---------------------------------------------------------------------------------------
+# --- Unusable files ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def seen(raw):
     ],
     ids=["no certificate", "no PEM", "no key", "no PEM as key", "another key", "UTF-16", "UTF-16 as key"],
 )
-def test_an_unusable_file_is_named_with_its_setting(tls, change, field, message):
+def test_error_for_an_unusable_file_names_the_file_and_flag(tls, change, field, message):
     files = tls.issue()
     change(*files)
     with pytest.raises(Problem) as caught:
@@ -99,14 +99,14 @@ def other_key(key_file):
 
 
 @pytest.mark.parametrize("given", ["tls_certificate_file", "tls_key_file"])
-def test_certificate_and_key_are_given_together(tmp_path, given):
+def test_certificate_and_key_must_be_set_together(tmp_path, given):
     with pytest.raises(Problem) as caught:
         RegistrySettings(**{given: tmp_path / "x"})
     assert caught.value.field.startswith("--tls-")
     assert caught.value.field != f"--{given.replace('_', '-')}"
 
 
-# --- certificates -----------------------------------------------------------------------------------------
+# --- Certificates --------------------------------------------------------------------------------------
 
 
 async def test_a_new_certificate_is_used_for_new_connections(start, connect, mounted):
@@ -115,8 +115,8 @@ async def test_a_new_certificate_is_used_for_new_connections(start, connect, mou
     speaker = await registry.speaker()
     mounted.renew()
     after = await connect(registry.server.http_port)
-    assert seen(before) != seen(after)
-    assert seen(after) == ssl.PEM_cert_to_DER_cert(mounted.certificate_file.read_text())
+    assert peer_certificate(before) != peer_certificate(after)
+    assert peer_certificate(after) == ssl.PEM_cert_to_DER_cert(mounted.certificate_file.read_text())
     for raw in (before, after):
         await raw.say(GET)
         assert (await raw.answer())[0] == 200
@@ -132,12 +132,12 @@ async def test_an_unusable_new_certificate_is_logged_once_and_ignored(
     (tmp_path / "secret" / "..broken" / "tls.crt").write_text("hello")
     mounted.point_to("..broken")
     for _ in range(3):
-        assert seen(await connect(registry.server.session_port)) == seen(before)
+        assert peer_certificate(await connect(registry.server.session_port)) == peer_certificate(before)
     logged = [line for line in capsys.readouterr().out.splitlines() if "certificate_unusable" in line]
     assert len(logged) == 1
     assert "tls.crt (no certificate found)" in logged[0]
     mounted.renew()
-    assert seen(await connect(registry.server.http_port)) != seen(before)
+    assert peer_certificate(await connect(registry.server.http_port)) != peer_certificate(before)
 
 
 def test_a_certificate_that_expires_in_use_is_logged_once(tls, monkeypatch, capsys):
@@ -161,7 +161,7 @@ async def test_accepted_protocol_versions(start, connect, tls):
     (connection,) = registry.server.connection_monitor.limiter
     assert (
         await until(lambda: get_served_fingerprint(connection.transport))
-        == hashlib.sha256(seen(raw)).digest()
+        == hashlib.sha256(peer_certificate(raw)).digest()
     )
     old = tls.trusted()
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_1
@@ -170,17 +170,17 @@ async def test_accepted_protocol_versions(start, connect, tls):
         await connect(registry.server.http_port, ssl=old)
 
 
-async def test_the_expiry_of_the_certificate_is_a_metric(start, tls):
+async def test_certificate_expiry_is_exported_as_a_metric(start, tls):
     registry = await start()
     ends = tls.certificate.not_valid_after_utc.timestamp() - 20 * 86400
     assert abs(counted(registry, "rollbook_certificate_expiry_timestamp_seconds") - ends) < 60
 
 
-# --- slow handshakes --------------------------------------------------------------------------------------
+# --- Slow handshakes -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("begun", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"])
-async def test_an_unfinished_handshake_counts_as_a_connection_and_ends(start, connect, begun):
+async def test_unfinished_handshake_counts_as_a_connection_and_times_out(start, connect, begun):
     registry = await start(request_timeout=0.4)
     limiter = registry.server.connection_monitor.limiter
     for port, kind in ((registry.server.http_port, "http"), (registry.server.session_port, "session")):
@@ -192,7 +192,7 @@ async def test_an_unfinished_handshake_counts_as_a_connection_and_ends(start, co
     assert len(limiter) == 0
 
 
-async def test_refused_connections_get_no_certificate(start, connect):
+async def test_rejected_connections_get_no_certificate(start, connect):
     registry = await start(max_connections=2, max_sessions=1)
     held = [await connect(registry.server.http_port, ssl=None)]
     limiter = registry.server.connection_monitor.limiter
@@ -206,7 +206,7 @@ async def test_refused_connections_get_no_certificate(start, connect):
     await (await registry.speaker()).ask(protocol.Ping(), protocol.Pong)
 
 
-async def test_a_client_that_rejects_the_certificate_leaves_nothing_behind(start, connect):
+async def test_client_that_rejects_the_certificate_does_not_leak_a_connection(start, connect):
     registry = await start()
     for port in (registry.server.http_port, registry.server.session_port):
         with pytest.raises(ssl.SSLCertVerificationError):
@@ -224,7 +224,7 @@ async def test_a_stopping_registry_does_not_wait_for_handshakes(start, connect, 
         assert await raw.closed() == b""
 
 
-# --- connections without TLS ------------------------------------------------------------------------------
+# --- Connections without TLS ---------------------------------------------------------------------------
 
 
 async def test_clients_without_tls_get_an_explanation(start, connect):
@@ -240,7 +240,7 @@ async def test_clients_without_tls_get_an_explanation(start, connect):
     assert counted(registry, "rollbook_refusals_total", code="tls_required") == 6
 
 
-async def test_connections_with_and_without_tls_are_served_and_counted_during_a_migration(start, connect):
+async def test_optional_tls_serves_and_counts_plaintext_connections(start, connect):
     registry = await start(tls_required=False)
     port = registry.server.http_port
     plain, secure = await connect(port, ssl=None), await connect(port)
@@ -251,15 +251,15 @@ async def test_connections_with_and_without_tls_are_served_and_counted_during_a_
     await session.say(b"GET /session HTTP/1.1\r\nHost: x\r\n\r\n")
     assert (await session.problem())[0]["code"] == "bad_value"
 
-    def in_clear(port):
+    def plaintext_count(port):
         return counted(registry, "rollbook_connections_in_clear", port=port)
 
-    assert (in_clear("http"), in_clear("session"), in_clear("grpc")) == (1, 1, 0)
+    assert (plaintext_count("http"), plaintext_count("session"), plaintext_count("grpc")) == (1, 1, 0)
     plain.writer.close()
-    await until(lambda: in_clear("http") == 0)
+    await until(lambda: plaintext_count("http") == 0)
 
 
-async def test_a_port_in_use_is_named(start, tls, tmp_path):
+async def test_error_for_a_port_in_use_names_the_port_and_flag(start, tls, tmp_path):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -1,4 +1,4 @@
-"""The server's side of WebSockets."""
+"""Tests for the server-side WebSocket implementation."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ class Listener:
     def __init__(self):
         self.messages = []
         self.events = []
-        self.react = lambda _: None
+        self.on_message = lambda _: None
 
     def message_received(self, message):
         assert "ended" not in self.events
         self.messages.append(message)
-        self.react(message)
+        self.on_message(message)
 
     def pause_sending(self):
         self.events.append("block")
@@ -51,7 +51,7 @@ class Listener:
 
 
 class WebSocketHarness:
-    """A WebSocket between a transport and a listener that a test looks at."""
+    """A WebSocket connected to a fake transport and a recording listener."""
 
     def __init__(self, read_already=b"", max_message=1000):
         self.transport, self.listener = Transport(), Listener()
@@ -60,7 +60,7 @@ class WebSocketHarness:
         self.socket.start(self.listener, max_message)
         assert self.transport.protocol is self.socket
 
-    def comes(self, *data):
+    def feed(self, *data):
         for piece in data:
             assert self.transport.reading, "nothing is read while reading is paused"
             self.socket.data_received(piece)
@@ -71,7 +71,7 @@ async def harness():
     return WebSocketHarness()
 
 
-# --- messages -------------------------------------------------------------------------------------------
+# --- Messages ------------------------------------------------------------------------------------------
 
 
 async def test_messages_are_received_however_data_is_split(harness):
@@ -80,9 +80,9 @@ async def test_messages_are_received_however_data_is_split(harness):
         + said(TEXT_OPCODE, "zw\u00f6lf".encode())
         + said(BINARY_OPCODE, b"x" * 300)
     )
-    harness.comes(*(data[n : n + 1] for n in range(len(data))))
+    harness.feed(*(data[n : n + 1] for n in range(len(data))))
     assert harness.listener.messages == [b"one", "zw\u00f6lf", b"x" * 300]
-    harness.comes(data)
+    harness.feed(data)
     assert len(harness.listener.messages) == 6
 
 
@@ -91,10 +91,10 @@ async def test_data_with_the_handshake_is_received():
 
 
 async def test_fragments_are_joined_around_a_ping(harness):
-    harness.comes(said(TEXT_OPCODE, b"a", final=False), said(PING, b"?"), said(CONTINUATION, b"b"))
+    harness.feed(said(TEXT_OPCODE, b"a", final=False), said(PING, b"?"), said(CONTINUATION, b"b"))
     assert harness.listener.messages == ["ab"]
     assert harness.transport.written == encode_websocket_frame(PONG, b"?")
-    harness.comes(said(PONG, b"unasked"))
+    harness.feed(said(PONG, b"unasked"))
     assert harness.listener.events == []
 
 
@@ -118,9 +118,9 @@ def test_frame_headers_at_the_length_limits(size):
     assert len(data) - size == (2 if size < 126 else 4 if size < 65_536 else 10)
 
 
-# --- what is no message ---------------------------------------------------------------------------------
+# --- Invalid frames ------------------------------------------------------------------------------------
 
-WRONG = [
+INVALID_FRAMES = [
     (said(TEXT_OPCODE, b"\xff\xfe"), 1007),
     (said(BINARY_OPCODE, b"x" * 1000), 1009),
     (said(BINARY_OPCODE, b"x" * 999, final=False) + said(CONTINUATION, b"x"), 1009),
@@ -134,16 +134,16 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("wrong", "code"), WRONG)
+@pytest.mark.parametrize(("wrong", "code"), INVALID_FRAMES)
 async def test_invalid_frames_close_with_their_code(harness, wrong, code):
-    harness.comes(
+    harness.feed(
         said(BINARY_OPCODE, b"before") + wrong + said(BINARY_OPCODE, b"behind"), said(BINARY_OPCODE, b"after")
     )
     assert harness.listener.messages == [b"before"]
     assert harness.listener.events == ["ended"]
     reason = b"a message must be smaller than 1000 bytes" if code == 1009 else b""
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", code) + reason)
-    # It is read on for a while, or the client would be reset before it hears why.
+    # The server keeps reading for a while; otherwise a TCP reset could discard the close frame.
     assert not harness.transport.closed
 
 
@@ -151,20 +151,20 @@ async def test_failing_listener_closes_its_connection(harness):
     def fail(_):
         raise ValueError("a bug")
 
-    harness.listener.react = fail
+    harness.listener.on_message = fail
     with structlog.testing.capture_logs() as logged:
-        harness.comes(said(BINARY_OPCODE, b"one") + said(BINARY_OPCODE, b"two"))
+        harness.feed(said(BINARY_OPCODE, b"one") + said(BINARY_OPCODE, b"two"))
     assert harness.listener.messages == [b"one"]
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 1011))
     assert [(e["event"], str(e["exc_info"])) for e in logged] == [("session_failed", "a bug")]
 
 
-# --- the end --------------------------------------------------------------------------------------------
+# --- Closing -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("payload", [b"", struct.pack("!H", 1000), struct.pack("!H", 4000) + b"bye"])
 async def test_close_frame_is_answered(harness, payload):
-    harness.comes(said(CLOSE, payload))
+    harness.feed(said(CLOSE, payload))
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 1000))
     assert harness.transport.closed
     assert harness.listener.events == ["ended"]
@@ -174,19 +174,19 @@ async def test_messages_after_close_are_dropped(harness):
     harness.socket.close(4002, "idle")
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 4002) + b"idle")
     assert harness.listener.events == ["ended"]
-    harness.comes(said(BINARY_OPCODE, b"late"), said(PING, b"late"))
+    harness.feed(said(BINARY_OPCODE, b"late"), said(PING, b"late"))
     harness.socket.write_frame(b"late")
     harness.socket.close(1001)
     assert not harness.transport.closed
     assert harness.listener.messages == []
-    harness.comes(said(CLOSE, struct.pack("!H", 4002)))
+    harness.feed(said(CLOSE, struct.pack("!H", 4002)))
     assert harness.transport.closed
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 4002) + b"idle")
 
 
-async def test_close_in_a_message_drops_the_rest(harness):
-    harness.listener.react = lambda _: harness.socket.close(1001)
-    harness.comes(said(BINARY_OPCODE, b"one") + said(BINARY_OPCODE, b"two"))
+async def test_closing_from_a_message_handler_drops_later_messages(harness):
+    harness.listener.on_message = lambda _: harness.socket.close(1001)
+    harness.feed(said(BINARY_OPCODE, b"one") + said(BINARY_OPCODE, b"two"))
     assert harness.listener.messages == [b"one"]
 
 
@@ -197,7 +197,7 @@ async def test_unanswered_close_times_out(monkeypatch):
     await until(lambda: harness.transport.closed)
 
 
-async def test_long_reason_is_cut_between_characters(harness):
+async def test_long_close_reason_is_truncated_at_a_character_boundary(harness):
     harness.socket.close(4003, "\u00e9" * 100)
     payload = harness.transport.written[2:]
     assert len(payload) <= 125
@@ -205,49 +205,49 @@ async def test_long_reason_is_cut_between_characters(harness):
 
 
 async def test_lost_connection_is_reported_once(harness):
-    parted = harness.socket.wait_until_closed()
-    assert not parted.done()
+    closed = harness.socket.wait_until_closed()
+    assert not closed.done()
     harness.socket.connection_lost(None)
     assert harness.listener.events == ["ended"]
     assert harness.connection.told == ["connection_lost"]
-    assert parted.done()
+    assert closed.done()
     harness.socket.write_frame(b"late")
     harness.socket.close(1000)
     harness.socket.data_received(said(BINARY_OPCODE, b"late"))
     assert (harness.transport.written, harness.listener.messages) == (b"", [])
 
 
-async def test_listener_failing_at_the_end_keeps_no_connection(harness):
+async def test_listener_error_on_close_does_not_leak_the_connection(harness):
     def fail():
         raise ValueError("a bug")
 
     harness.listener.websocket_closed = fail
-    parted = harness.socket.wait_until_closed()
+    closed = harness.socket.wait_until_closed()
     with pytest.raises(ValueError, match="a bug"):
         harness.socket.connection_lost(None)
     assert harness.connection.told == ["connection_lost"]
-    assert parted.done()
+    assert closed.done()
 
 
-# --- too much -------------------------------------------------------------------------------------------
+# --- Flow control --------------------------------------------------------------------------------------
 
 
 async def test_large_data_is_parsed_in_slices(harness):
     each = said(BINARY_OPCODE, b"x" * 10)
     count = 5 * PARSE_SLICE_BYTES // len(each)
-    harness.comes(each * count)
+    harness.feed(each * count)
     turns, seen = 0, 0
     while len(harness.listener.messages) < count:
         received = len(harness.listener.messages)
         assert 0 < received - seen <= PARSE_SLICE_BYTES // len(each) + 1
-        assert not harness.transport.reading, "no more is read before this has been dealt with"
+        assert not harness.transport.reading, "reading must pause until the buffer is parsed"
         seen = received
         turns += 1
         assert turns < 10
         await asyncio.sleep(0)
     assert turns >= 4
     assert harness.transport.reading
-    harness.comes(each)
+    harness.feed(each)
     assert len(harness.listener.messages) == count + 1
 
 
@@ -258,7 +258,7 @@ async def test_data_with_the_handshake_is_parsed_in_slices():
     turns = 0
     while (received := len(harness.listener.messages)) < count:
         assert received <= (turns + 1) * (PARSE_SLICE_BYTES // len(each) + 1)
-        assert not harness.transport.reading, "no more is read before this has been dealt with"
+        assert not harness.transport.reading, "reading must pause until the buffer is parsed"
         turns += 1
         assert turns < 10
         await asyncio.sleep(0)
@@ -270,7 +270,7 @@ async def test_reading_can_be_paused_during_the_handshake(harness):
     transport, listener = Transport(), Listener()
     connection = Connection(said(BINARY_OPCODE, b"early"), transport)
     socket = ServerWebSocket(connection, transport, "x")
-    listener.react = lambda _: socket.pause_messages()
+    listener.on_message = lambda _: socket.pause_messages()
     socket.start(listener, 1000)
     assert listener.messages == [b"early"]
     assert not transport.reading
@@ -279,16 +279,16 @@ async def test_reading_can_be_paused_during_the_handshake(harness):
 
 
 async def test_paused_connection_is_not_read(harness):
-    harness.listener.react = lambda _: harness.socket.pause_messages()
+    harness.listener.on_message = lambda _: harness.socket.pause_messages()
     each = said(BINARY_OPCODE, b"x" * 10)
-    harness.comes(each * (2 * PARSE_SLICE_BYTES // len(each)))
+    harness.feed(each * (2 * PARSE_SLICE_BYTES // len(each)))
     received = len(harness.listener.messages)
     assert received <= PARSE_SLICE_BYTES // len(each)
     assert not harness.transport.reading
     for _ in range(5):
         await asyncio.sleep(0)
     assert len(harness.listener.messages) == received
-    harness.listener.react = lambda _: None
+    harness.listener.on_message = lambda _: None
     harness.socket.resume_messages()
     await until(lambda: harness.transport.reading)
     assert len(harness.listener.messages) == 2 * PARSE_SLICE_BYTES // len(each)
@@ -297,24 +297,24 @@ async def test_paused_connection_is_not_read(harness):
 async def test_paused_connection_can_be_closed(harness):
     harness.socket.pause_messages()
     harness.socket.close(1001)
-    harness.comes(said(CLOSE, b""))
+    harness.feed(said(CLOSE, b""))
     assert harness.transport.closed
 
 
 async def test_blocked_client_gets_the_last_pong(harness):
     harness.socket.pause_writing()
-    harness.comes(said(PING, b"1"), said(PING, b"2"))
+    harness.feed(said(PING, b"1"), said(PING, b"2"))
     assert harness.transport.written == b""
     harness.socket.resume_writing()
     assert harness.transport.written == encode_websocket_frame(PONG, b"2")
     assert harness.listener.events == ["block", "unblock"]
-    # The guard counts how long it takes.
+    # The HTTP connection is notified too, so that the write timeout applies.
     assert harness.connection.told == ["pause_writing", "resume_writing"]
 
 
 async def test_pong_that_blocks_again_does_not_resume_sending(harness):
     harness.socket.pause_writing()
-    harness.comes(said(PING, b"1"))
+    harness.feed(said(PING, b"1"))
     write = harness.transport.write
 
     def full(data):
@@ -332,7 +332,7 @@ async def test_nothing_is_written_to_a_closing_connection(harness):
     assert harness.transport.written == b""
 
 
-# --- over a real connection -----------------------------------------------------------------------------
+# --- Over a real connection ----------------------------------------------------------------------------
 
 
 async def read_frame(raw):
@@ -342,7 +342,7 @@ async def read_frame(raw):
     return first & 0xF, await asyncio.wait_for(raw.reader.readexactly(size), 10)
 
 
-async def test_frames_behind_the_handshake_are_answered_in_order(registry, connect):
+async def test_frames_pipelined_with_the_handshake_are_handled_in_order(registry, connect):
     raw = await connect(registry.server.session_port)
     await raw.say(UPGRADE + ping(1) + ping(2))
     head = await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), 10)
@@ -361,23 +361,23 @@ async def test_frames_behind_the_handshake_are_answered_in_order(registry, conne
 
 
 async def test_session_has_no_task(registry, connect):
-    def handling():
+    def handler_tasks():
         names = (task.get_coro().__qualname__ for task in asyncio.all_tasks())
         return [name for name in names if name.startswith(("RequestHandler", "Sessions.session", "Upgrade"))]
 
-    # One that is no session has a task, and it is found.
+    # As a control, verify that the handler task of an ordinary HTTP connection is found.
     plain = await connect(registry.server.session_port)
     await plain.say(b"GET /elsewhere HTTP/1.1\r\nHost: x\r\n\r\n")
     await plain.answer()
-    assert len(handling()) == 1
+    assert len(handler_tasks()) == 1
     for _ in range(5):
         raw = await connect(registry.server.session_port)
         await raw.say(UPGRADE + ping(1))
         await asyncio.wait_for(raw.reader.readuntil(b"\r\n\r\n"), 10)
         await read_frame(raw)
-    await until(lambda: len(handling()) == 1)
+    await until(lambda: len(handler_tasks()) == 1)
     assert len(registry.server.sessions) == 5
-    # Nor does anything end it because aiohttp has no more to do with it.
+    # The session stays open after the aiohttp handler has finished.
     await raw.say(ping(2))
     assert (
         protocol.FrameCodec(protocol.JSON_SUBPROTOCOL).decode_registry_frame((await read_frame(raw))[1]).n
@@ -386,7 +386,7 @@ async def test_session_has_no_task(registry, connect):
 
 
 @pytest.mark.parametrize("behind_the_handshake", [False, True])
-async def test_thousands_of_frames_at_once_are_answered(registry, connect, behind_the_handshake):
+async def test_burst_of_thousands_of_frames_is_handled_in_order(registry, connect, behind_the_handshake):
     raw = await connect(registry.server.session_port)
     count = 5000
     frames_ = b"".join(ping(n) for n in range(count))

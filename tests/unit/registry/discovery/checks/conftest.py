@@ -1,4 +1,4 @@
-"""What has sockets is tested on both loops: the registry runs on uvloop where that is to be had."""
+"""Run the probe tests on both asyncio and uvloop, because the registry uses uvloop when it is installed."""
 
 from __future__ import annotations
 

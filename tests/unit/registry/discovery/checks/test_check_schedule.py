@@ -1,4 +1,4 @@
-"""The schedule of health checks."""
+"""Tests for health check scheduling."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ from rollbook_registry.discovery.checks.core import schedule as module
 from rollbook_registry.discovery.checks.core.schedule import CheckSchedule, DueCheck
 
 
-def schedule(*chances, first_rate=1000.0):
-    """A schedule that repeats these random numbers."""
-    rng = itertools.cycle(chances or (0.0,))
+def make_schedule(*random_values, first_rate=1000.0):
+    """Return a schedule whose random number generator cycles through the given values."""
+    rng = itertools.cycle(random_values or (0.0,))
     return CheckSchedule(rng=lambda: next(rng), first_rate=first_rate)
 
 
-def took(plan, now, limit=1000):
+def take_due_keys(plan, now, limit=1000):
     return [due.key for due in plan.take_due_checks(now=now, limit=limit)]
 
 
-def test_the_first_check_is_due_at_once():
-    plan = schedule()
+def test_first_check_is_due_immediately():
+    plan = make_schedule()
     assert plan.next_due_at() is None
     plan.schedule_check("a", 5.0, now=7.0)
     assert plan.next_due_at() == 7.0
     assert plan.take_due_checks(now=7.0, limit=1) == [DueCheck("a", 7.0)]
-    assert plan.next_due_at() is None, "it comes again only when it is done"
+    assert plan.next_due_at() is None, "a running check must not be due again"
 
 
-def test_first_checks_are_limited_per_second_and_in_order():
-    plan = schedule(first_rate=10.0)
+def test_first_checks_are_rate_limited_and_run_in_order():
+    plan = make_schedule(first_rate=10.0)
     for n in range(30):
         plan.schedule_check(n, 60.0, now=0.0)
-    begun = [took(plan, tick / 10 + 0.001) for tick in range(30)]
+    begun = [take_due_keys(plan, tick / 10 + 0.001) for tick in range(30)]
     assert begun == [[n] for n in range(30)]
     # A later key is not delayed.
     plan.schedule_check("late", 60.0, now=50.0)
-    assert took(plan, 50.0) == ["late"]
+    assert take_due_keys(plan, 50.0) == ["late"]
 
 
 def test_the_phase_is_random_and_within_the_interval():
-    plan = schedule(0.0, 0.75)
+    plan = make_schedule(0.0, 0.75)
     for key in "ab":
         plan.schedule_check(key, 4.0, now=0.0)
-    assert took(plan, 0.1) == ["a", "b"]
+    assert take_due_keys(plan, 0.1) == ["a", "b"]
     for key in "ab":
         plan.reschedule_check(key, now=0.1)
     assert plan.take_due_checks(now=1.0, limit=9) == []
@@ -61,54 +61,54 @@ def test_instances_registered_together_are_not_checked_together():
     plan = CheckSchedule(rng=rng.random, first_rate=1e9)
     for n in range(1000):
         plan.schedule_check(n, 10.0, now=0.0)
-    for key in took(plan, 0.001, limit=10_000):
+    for key in take_due_keys(plan, 0.001, limit=10_000):
         plan.reschedule_check(key, now=0.001)
-    tenths = [len(took(plan, 0.001 + tick / 10, limit=10_000)) for tick in range(1, 101)]
+    tenths = [len(take_due_keys(plan, 0.001 + tick / 10, limit=10_000)) for tick in range(1, 101)]
     assert sum(tenths) == 1000
-    assert max(tenths) < 30, "ten in each tenth of a second would be even"
+    assert max(tenths) < 30, "checks should be spread evenly, about 10 per 100 ms"
 
 
 def test_slow_checks_do_not_shift_the_phase():
-    plan = schedule(0.0)
+    plan = make_schedule(0.0)
     plan.schedule_check("a", 5.0, now=0.0)
-    took(plan, 0.0)
+    take_due_keys(plan, 0.0)
     assert plan.reschedule_check("a", now=1.0) == 0
-    beats = []
+    due_times = []
     for late in (0.0, 0.3, 4.9, 0.1):
         [due] = plan.take_due_checks(now=plan.next_due_at() + late, limit=1)
-        beats.append(due.due_at)
+        due_times.append(due.due_at)
         assert plan.reschedule_check("a", now=due.due_at + late + 0.05) == 0
-    assert beats == [6.0, 11.0, 16.0, 21.0]
+    assert due_times == [6.0, 11.0, 16.0, 21.0]
 
 
-def test_missed_checks_are_counted_and_not_made_up_for():
-    plan = schedule(0.0)
+def test_missed_checks_are_counted_and_skipped():
+    plan = make_schedule(0.0)
     plan.schedule_check("a", 5.0, now=0.0)
-    took(plan, 0.0)
+    take_due_keys(plan, 0.0)
     plan.reschedule_check("a", now=0.0)
-    assert took(plan, 17.0) == ["a"]
+    assert take_due_keys(plan, 17.0) == ["a"]
     assert plan.reschedule_check("a", now=17.5) == 2
     assert plan.next_due_at() == 20.0
 
 
 def test_the_longest_waiting_keys_come_first_up_to_the_limit():
-    plan = schedule(0.9, 0.1, 0.5)
+    plan = make_schedule(0.9, 0.1, 0.5)
     for key in "abc":
         plan.schedule_check(key, 10.0, now=0.0)
-    for key in took(plan, 1.0):
+    for key in take_due_keys(plan, 1.0):
         plan.reschedule_check(key, now=1.0)
     assert plan.take_due_checks(now=100.0, limit=0) == []
-    assert took(plan, 100.0, limit=2) == ["a", "c"]
-    assert took(plan, 100.0, limit=2) == ["b"]
+    assert take_due_keys(plan, 100.0, limit=2) == ["a", "c"]
+    assert take_due_keys(plan, 100.0, limit=2) == ["b"]
 
 
 def test_removed_keys_are_never_due_even_during_a_check():
-    plan = schedule()
+    plan = make_schedule()
     for key in "ab":
         plan.schedule_check(key, 5.0, now=0.0)
     plan.unschedule_check("a")
     plan.unschedule_check("unknown")
-    assert took(plan, 1.0) == ["b"]
+    assert take_due_keys(plan, 1.0) == ["b"]
     plan.unschedule_check("b")
     with pytest.raises(KeyError):
         plan.reschedule_check("b", now=1.0)
@@ -116,71 +116,71 @@ def test_removed_keys_are_never_due_even_during_a_check():
     assert len(plan) == 0
 
 
-def test_a_shorter_interval_applies_at_once_and_a_longer_one_later():
-    plan = schedule(0.0)
+def test_shorter_interval_applies_immediately_and_longer_after_next_check():
+    plan = make_schedule(0.0)
     plan.schedule_check("a", 100.0, now=0.0)
-    took(plan, 0.0)
+    take_due_keys(plan, 0.0)
     plan.reschedule_check("a", now=0.0)
     assert plan.next_due_at() == 100.0
     plan.change_interval("a", 2.0, now=10.0)
     assert plan.next_due_at() == 12.0
     plan.change_interval("a", 50.0, now=11.0)
-    assert took(plan, 12.0) == ["a"]
+    assert take_due_keys(plan, 12.0) == ["a"]
     plan.change_interval("a", 8.0, now=12.5)
     plan.reschedule_check("a", now=13.0)
     assert plan.next_due_at() == 20.0
 
 
 def test_a_key_waiting_for_its_first_check_keeps_its_place():
-    """Otherwise an instance that changes again and again would delay the first checks of all others."""
-    plan = schedule(first_rate=1.0)
+    """Otherwise, a frequently updated instance would delay the first check of every other instance."""
+    plan = make_schedule(first_rate=1.0)
     for key in "ab":
         plan.schedule_check(key, 5.0, now=0.0)
     for _ in range(50):
         plan.schedule_check("b", 5.0, now=0.0)
     plan.schedule_check("c", 5.0, now=0.0)
-    assert [took(plan, float(now)) for now in range(3)] == [["a"], ["b"], ["c"]]
+    assert [take_due_keys(plan, float(now)) for now in range(3)] == [["a"], ["b"], ["c"]]
 
 
-def test_a_key_scheduled_again_later_is_due_at_once():
-    plan = schedule()
+def test_key_scheduled_again_after_its_first_check_is_due_immediately():
+    plan = make_schedule()
     plan.schedule_check("a", 60.0, now=0.0)
-    took(plan, 0.0)
+    take_due_keys(plan, 0.0)
     plan.reschedule_check("a", now=0.0)
     plan.schedule_check("a", 60.0, now=3.0)
-    assert took(plan, 3.0) == ["a"]
-    assert took(plan, 60.0) == [], "the rhythm that it had is forgotten"
+    assert take_due_keys(plan, 3.0) == ["a"]
+    assert take_due_keys(plan, 60.0) == [], "the previous due time must be discarded"
 
 
 def test_the_cost_depends_on_the_number_of_due_keys(monkeypatch):
-    plan = schedule(*(n / 1000 for n in range(1000)))
+    plan = make_schedule(*(n / 1000 for n in range(1000)))
     for n in range(5000):
         plan.schedule_check(n, 3600.0, now=0.0)
-    for key in took(plan, 10.0, limit=10_000):
+    for key in take_due_keys(plan, 10.0, limit=10_000):
         plan.reschedule_check(key, now=10.0)
     pops = []
     monkeypatch.setattr(
         module.heapq, "heappop", lambda heap, pop=module.heapq.heappop: pops.append(1) or pop(heap)
     )
-    assert took(plan, 10.0) == []
+    assert take_due_keys(plan, 10.0) == []
     assert not pops
-    # With the greatest random number, 0.999, five are due 3.6 s later.
-    assert len(took(plan, 14.0)) == 5 == len(pops)
+    # The five keys that drew the largest random number, 0.999, are due after 3.6 seconds.
+    assert len(take_due_keys(plan, 14.0)) == 5 == len(pops)
 
 
 def test_outdated_heap_items_do_not_accumulate():
-    plan = schedule()
+    plan = make_schedule()
     for n in range(10):
         plan.schedule_check(n, 60.0, now=0.0)
-    for key in took(plan, 10.0):
+    for key in take_due_keys(plan, 10.0):
         plan.reschedule_check(key, now=10.0)
     for n in range(2000):
         plan.change_interval(n % 10, 50.0 - n / 50, now=10.0)
     assert len(plan._heap) <= 2 * len(plan) + 64
 
 
-class Rhythms(RuleBasedStateMachine):
-    """Compared with a dictionary of due times: no key is early, missing or due twice."""
+class CheckScheduleMachine(RuleBasedStateMachine):
+    """Compare the schedule with a simple model to verify that no check is early, lost or duplicated."""
 
     keys = st.sampled_from("abcd")
     intervals = st.sampled_from([0.5, 1.0, 3.0, 7.0])
@@ -195,7 +195,7 @@ class Rhythms(RuleBasedStateMachine):
         self.earliest: dict[str, float] = {}
         self.taken: set[str] = set()
         self.fresh: set[str] = set()
-        self.rush = 0
+        self.first_check_count = 0
 
     @rule(key=keys, interval=intervals)
     def begin(self, key, interval):
@@ -203,12 +203,12 @@ class Rhythms(RuleBasedStateMachine):
         self.plan.schedule_check(key, interval, now=self.now)
         self.interval[key] = interval
         if not waits:
-            self.rush += 1
+            self.first_check_count += 1
             self.taken.discard(key)
             self.fresh.add(key)
             self.earliest[key] = self.now
             # At worst it comes after all other first checks.
-            self.latest[key] = self.now + self.rush / 4.0
+            self.latest[key] = self.now + self.first_check_count / 4.0
 
     @rule(key=keys)
     def end(self, key):
@@ -220,7 +220,7 @@ class Rhythms(RuleBasedStateMachine):
 
     @precondition(lambda self: self.interval)
     @rule(data=st.data(), interval=intervals)
-    def pace(self, data, interval):
+    def change_interval(self, data, interval):
         key = data.draw(st.sampled_from(sorted(self.interval)))
         self.plan.change_interval(key, interval, now=self.now)
         self.interval[key] = interval
@@ -256,7 +256,7 @@ class Rhythms(RuleBasedStateMachine):
         self.now += step
 
     @invariant()
-    def the_next_is_known(self):
+    def next_due_time_matches_model(self):
         waiting = self.interval.keys() - self.taken
         at = self.plan.next_due_at()
         assert (at is None) == (not waiting)
@@ -265,5 +265,5 @@ class Rhythms(RuleBasedStateMachine):
         assert len(self.plan) == len(self.interval)
 
 
-TestRhythms = Rhythms.TestCase
-TestRhythms.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestCheckScheduleMachine = CheckScheduleMachine.TestCase
+TestCheckScheduleMachine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

@@ -1,4 +1,4 @@
-"""Accepted settings of health checks, in records and flags."""
+"""Tests for the validation of health check settings in records and command-line flags."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from rollbook_registry.app.settings import RegistrySettings
         {"interval": 3600, "timeout": 0.001, "failures": 100, "successes": 100, "port": 65535},
     ],
 )
-def test_a_sensible_check_is_taken_as_it_is(fields):
+def test_valid_check_is_returned_unchanged(fields):
     check = Check(**fields)
     assert validate_health_check(check) is check
 
@@ -60,14 +60,14 @@ def test_a_sensible_check_is_taken_as_it_is(fields):
         ({"port": 65536}, "checks[2].port"),
     ],
 )
-def test_an_invalid_check_is_refused_with_the_accepted_form(fields, field):
+def test_invalid_check_is_rejected_with_the_accepted_values(fields, field):
     with pytest.raises(Problem) as refused:
         validate_health_check(Check(**fields), "checks[2]")
     assert (refused.value.code, refused.value.field) == ("bad_value", field)
     assert refused.value.accepted
 
 
-def test_the_default_check_is_what_the_settings_say_and_is_sensible():
+def test_default_check_is_valid_and_reflects_the_settings():
     settings = RegistrySettings()
     assert settings.default_check == Check() == validate_health_check(settings.default_check)
     other = RegistrySettings(
@@ -88,7 +88,7 @@ def test_the_default_check_is_what_the_settings_say_and_is_sensible():
         ({"check_deny": ("everything",)}, "--check-deny"),
     ],
 )
-def test_settings_that_do_not_go_together_are_refused_by_their_flag(fields, field):
+def test_error_for_invalid_check_settings_names_the_flag(fields, field):
     with pytest.raises(Problem) as refused:
         dataclasses.replace(RegistrySettings(), **fields)
     assert refused.value.field == field

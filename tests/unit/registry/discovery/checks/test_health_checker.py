@@ -36,17 +36,17 @@ def entry(n, **fields):
     return Entry(**{"service": "db", "ip": "10.0.0.1", "port": n, "ephemeral": False, **fields})
 
 
-async def soon(condition):
-    """Run the event loop until a condition holds; nothing here takes time."""
+async def spin_until(condition):
+    """Yield to the event loop, without sleeping, until the condition is true."""
     for _ in range(1000):
         if condition():
             return
         await asyncio.sleep(0)
-    pytest.fail(f"never at line {condition.__code__.co_firstlineno}")
+    pytest.fail(f"the condition on line {condition.__code__.co_firstlineno} never became true")
 
 
-class Counted:
-    """Metrics that are kept for assertions."""
+class RecordingMetrics:
+    """A metrics stub that records its calls for assertions."""
 
     def __init__(self):
         self.late = []
@@ -73,8 +73,8 @@ class CheckerHarness:
         self.waiting: dict[ProbeTarget, asyncio.Future] = {}
         self.probes = []
         self.cancelled = []
-        self.most = 0
-        self.meter = Counted()
+        self.max_in_flight = 0
+        self.meter = RecordingMetrics()
         defaults = {
             "default": DEFAULT, "probe": self.probe, "report": self.verdicts.extend, "metrics": self.meter,
             "clock": lambda: self.now, "rng": lambda: 0.0, "first_rate": math.inf,
@@ -83,9 +83,9 @@ class CheckerHarness:
 
     async def probe(self, target, *, timeout):
         self.probes.append((target.port, timeout))
-        assert target not in self.waiting, "two probes of a target at a time"
+        assert target not in self.waiting, "the target is already being probed"
         self.waiting[target] = asyncio.get_running_loop().create_future()
-        self.most = max(self.most, len(self.waiting))
+        self.max_in_flight = max(self.max_in_flight, len(self.waiting))
         try:
             return await self.waiting[target]
         except asyncio.CancelledError:
@@ -99,14 +99,14 @@ class CheckerHarness:
         self.checker.configure_check(made.ref, made, check)
         return made.ref
 
-    async def begin(self, *expected):
-        """Start the due checks, which have to be these."""
+    async def start_checks(self, *expected):
+        """Start the due checks and assert that exactly the expected ports are being probed."""
         self.checker.start_due_checks()
-        await soon(lambda: len(self.waiting) == self.checker.in_flight)
+        await spin_until(lambda: len(self.waiting) == self.checker.in_flight)
         assert sorted(target.port for target in self.waiting) == sorted(expected)
 
-    async def answer(self, answer=PASSED, port=None):
-        """Finish all probes, or that of one port; return the reported verdicts."""
+    async def complete_probes(self, answer=PASSED, port=None):
+        """Complete the probe of ``port`` (by default, every probe) and return the new verdicts."""
         left = self.checker.in_flight
         for target, future in list(self.waiting.items()):
             if port in {None, target.port}:
@@ -115,7 +115,7 @@ class CheckerHarness:
                     future.set_exception(answer)
                 else:
                     future.set_result(answer)
-        await soon(lambda: self.checker.in_flight == left)
+        await spin_until(lambda: self.checker.in_flight == left)
         before = len(self.verdicts)
         self.checker.start_due_checks()
         return [(v.ref.port, v.alive, v.reason) for v in self.verdicts[before:]]
@@ -124,8 +124,8 @@ class CheckerHarness:
         """Check the only instance, ``after`` seconds later."""
         self.now += after
         self.checker.start_due_checks()
-        await soon(lambda: self.waiting)
-        return await self.answer(answer)
+        await spin_until(lambda: self.waiting)
+        return await self.complete_probes(answer)
 
     async def close(self):
         run = asyncio.create_task(self.checker.run_checks())
@@ -146,10 +146,10 @@ async def harness():
 async def test_an_instance_without_a_port_is_not_checked(harness):
     harness.define(0)
     harness.define(0, Check(type="http"), ip="10.0.0.2")
-    await harness.begin()
+    await harness.start_checks()
     assert [(v.alive, v.reason) for v in harness.verdicts] == [(True, VerdictReason.UNCHECKED)] * 2
     harness.define(0, Check(port=81), ip="10.0.0.3")
-    await harness.begin(81)
+    await harness.start_checks(81)
 
 
 async def test_the_first_verdict_and_all_changes_are_reported(harness):
@@ -169,7 +169,7 @@ async def test_the_default_check_uses_the_instances_own_port(harness):
     harness.define(1)
     harness.define(2, Check(type="http", path="/up", port=9000, timeout=0.5))
     harness.checker.start_due_checks()
-    await soon(lambda: len(harness.waiting) == 2)
+    await spin_until(lambda: len(harness.waiting) == 2)
     assert set(harness.waiting) == {
         ProbeTarget("tcp", "10.0.0.1", 1),
         ProbeTarget("http", "10.0.0.1", 9000, "/up"),
@@ -185,11 +185,11 @@ async def test_an_instance_with_check_none_is_alive_and_never_probed(harness):
     harness.define(1, Check())
     assert await harness.check(REFUSED, after=0) == [(1, False, VerdictReason.FIRST_FAILURE)]
     harness.define(1, Check(type="none"))
-    assert await harness.answer() == [(1, True, VerdictReason.UNCHECKED)]
+    assert await harness.complete_probes() == [(1, True, VerdictReason.UNCHECKED)]
     assert harness.checker.start_due_checks() is None
 
 
-async def test_a_new_target_is_probed_at_once_and_its_first_result_counts(harness):
+async def test_new_target_is_probed_immediately_and_first_result_decides(harness):
     harness.define(1)
     await harness.check(PASSED, after=0)
     harness.define(1, Check(port=7, failures=100))
@@ -199,11 +199,11 @@ async def test_a_new_target_is_probed_at_once_and_its_first_result_counts(harnes
 
 async def test_the_result_for_an_old_target_is_ignored(harness):
     harness.define(1)
-    await harness.begin(1)
+    await harness.start_checks(1)
     harness.define(1, Check(port=7))
-    await soon(lambda: harness.cancelled == [1])
-    await harness.begin(7)
-    assert await harness.answer(REFUSED) == [(1, False, VerdictReason.FIRST_FAILURE)]
+    await spin_until(lambda: harness.cancelled == [1])
+    await harness.start_checks(7)
+    assert await harness.complete_probes(REFUSED) == [(1, False, VerdictReason.FIRST_FAILURE)]
     assert harness.meter.found == {("tcp", ProbeOutcome.REFUSED): 1}
 
 
@@ -220,11 +220,11 @@ async def test_the_result_of_a_stopped_check_is_ignored():
     harness = CheckerHarness(probe=stubborn)
     ref = harness.define(1)
     harness.checker.start_due_checks()
-    await soon(lambda: harness.checker.in_flight == 1)
+    await spin_until(lambda: harness.checker.in_flight == 1)
     await asyncio.sleep(0)
     harness.checker.remove_check(ref)
     await stopped.wait()
-    await soon(lambda: harness.checker.in_flight == 0)
+    await spin_until(lambda: harness.checker.in_flight == 0)
     harness.checker.start_due_checks()
     assert (harness.verdicts, dict(harness.meter.found)) == ([], {})
     await harness.close()
@@ -232,12 +232,12 @@ async def test_the_result_of_a_stopped_check_is_ignored():
 
 async def test_configuring_the_same_check_again_changes_nothing(harness):
     harness.define(1)
-    await harness.begin(1)
+    await harness.start_checks(1)
     for _ in range(3):
         harness.define(1)
         harness.define(1, msgspec.structs.replace(DEFAULT), weight=3.0)
-    await harness.begin(1)
-    assert await harness.answer() == [(1, True, VerdictReason.FIRST_SUCCESS)]
+    await harness.start_checks(1)
+    assert await harness.complete_probes() == [(1, True, VerdictReason.FIRST_SUCCESS)]
     assert len(harness.probes) == 1
     assert harness.checker.start_due_checks() == 10.0
 
@@ -252,7 +252,7 @@ async def test_new_thresholds_apply_to_earlier_results(harness):
     assert await harness.check(REFUSED) == [(1, False, VerdictReason.FAILED)]
 
 
-async def test_a_shorter_interval_applies_at_once(harness):
+async def test_shorter_interval_applies_immediately(harness):
     harness.define(1, Check(interval=3600.0))
     await harness.check(PASSED, after=0)
     assert harness.checker.start_due_checks() == 3600.0
@@ -262,12 +262,12 @@ async def test_a_shorter_interval_applies_at_once(harness):
 
 async def test_a_removed_instance_is_not_probed_or_reported(harness):
     refs = [harness.define(n) for n in (1, 2)]
-    await harness.begin(1, 2)
+    await harness.start_checks(1, 2)
     harness.checker.remove_check(refs[0])
-    await soon(lambda: harness.cancelled == [1])
-    # The verdict about the other one exists, but is not reported yet.
+    await spin_until(lambda: harness.cancelled == [1])
+    # The second instance gets a verdict but is removed before the verdict is reported.
     harness.waiting[ProbeTarget("tcp", "10.0.0.1", 2)].set_result(PASSED)
-    await soon(lambda: harness.checker.in_flight == 0)
+    await spin_until(lambda: harness.checker.in_flight == 0)
     harness.checker.remove_check(refs[1])
     harness.checker.remove_check(refs[1])
     assert harness.checker.start_due_checks() is None
@@ -282,32 +282,32 @@ async def test_concurrency_is_limited_and_the_longest_waiting_check_is_next():
     order = []
     harness.checker.start_due_checks()
     while len(order) < 500:
-        await soon(lambda: len(harness.waiting) == min(7, 500 - len(order)))
+        await spin_until(lambda: len(harness.waiting) == min(7, 500 - len(order)))
         assert harness.checker.in_flight == len(harness.waiting)
         if len(order) < 493:
             assert harness.checker.start_due_checks() is None, (
                 "at the concurrency limit, the next check starts when another ends"
             )
         order.append(next(iter(harness.waiting)).port)
-        await harness.answer(port=order[-1])
-    assert harness.most == 7
+        await harness.complete_probes(port=order[-1])
+    assert harness.max_in_flight == 7
     assert order == list(range(1, 501))
     assert len(harness.verdicts) == 500
     await harness.close()
 
 
-async def test_a_late_start_is_counted_and_is_no_failure():
+async def test_late_start_is_recorded_but_is_not_a_failure():
     harness = CheckerHarness(concurrency=1)
     for n in (1, 2):
         harness.define(n)
-    await harness.begin(1)
-    assert await harness.answer() == [(1, True, VerdictReason.FIRST_SUCCESS)]
-    await harness.begin(2)
+    await harness.start_checks(1)
+    assert await harness.complete_probes() == [(1, True, VerdictReason.FIRST_SUCCESS)]
+    await harness.start_checks(2)
     harness.now += 34.0
-    assert await harness.answer() == [(2, True, VerdictReason.FIRST_SUCCESS)]
-    await harness.begin(1)
+    assert await harness.complete_probes() == [(2, True, VerdictReason.FIRST_SUCCESS)]
+    await harness.start_checks(1)
     assert harness.meter.late[-1] == pytest.approx(24.0)
-    assert await harness.answer() == []
+    assert await harness.complete_probes() == []
     assert harness.meter.skipped == 2
     assert all(verdict.alive for verdict in harness.verdicts)
 
@@ -324,7 +324,7 @@ async def test_inconclusive_results_are_counted_and_change_nothing(harness, find
     assert harness.checker._instances[harness.verdicts[0].ref].evaluator.alive is True
 
 
-async def test_an_exception_of_a_probe_is_inconclusive(harness):
+async def test_probe_exception_is_inconclusive(harness):
     harness.define(1)
     assert await harness.check(ZeroDivisionError("oh"), after=0) == []
     assert harness.meter.found == {("tcp", ProbeOutcome.OWN_FAULT): 1}
@@ -342,9 +342,9 @@ async def test_verdicts_are_reported_again_after_an_exception():
     harness = CheckerHarness(report=report)
     for n in (1, 2):
         harness.define(n)
-    await harness.begin(1, 2)
-    await harness.answer(port=1)
-    await harness.answer(port=2)
+    await harness.start_checks(1, 2)
+    await harness.complete_probes(port=1)
+    await harness.complete_probes(port=2)
     assert reports == [[1], [1, 2]]
     harness.checker.start_due_checks()
     assert reports == [[1], [1, 2]]
@@ -356,8 +356,8 @@ async def test_simultaneous_verdicts_are_reported_together(harness):
         harness.define(n)
     calls = []
     harness.checker._report = calls.append
-    await harness.begin(*range(1, 51))
-    await harness.answer()
+    await harness.start_checks(*range(1, 51))
+    await harness.complete_probes()
     assert [len(call) for call in calls] == [50]
 
 
@@ -365,20 +365,20 @@ async def test_only_assigned_instances_are_checked():
     mine = {1, 2}
     harness = CheckerHarness(is_assigned=lambda ref: ref.port in mine)
     refs = {n: harness.define(n) for n in (1, 2, 3)}
-    await harness.begin(1, 2)
-    await harness.answer(REFUSED, port=1)
+    await harness.start_checks(1, 2)
+    await harness.complete_probes(REFUSED, port=1)
     mine.symmetric_difference_update({1, 2, 3})
     assert harness.checker.reassign_checks() == [refs[1], refs[2]]
     assert harness.checker.reassign_checks() == []
-    await soon(lambda: harness.cancelled == [2])
+    await spin_until(lambda: harness.cancelled == [2])
     assert not harness.checker._instances[refs[1]].assigned
-    await harness.begin(3)
-    assert await harness.answer() == [(3, True, VerdictReason.FIRST_SUCCESS)]
-    # A reassigned instance gets a new verdict: the last one is old.
+    await harness.start_checks(3)
+    assert await harness.complete_probes() == [(3, True, VerdictReason.FIRST_SUCCESS)]
+    # A reassigned instance starts over, because its previous verdict is stale.
     mine.add(1)
     assert harness.checker.reassign_checks() == []
-    await harness.begin(1)
-    assert await harness.answer() == [(1, True, VerdictReason.FIRST_SUCCESS)]
+    await harness.start_checks(1)
+    assert await harness.complete_probes() == [(1, True, VerdictReason.FIRST_SUCCESS)]
     await harness.close()
 
 
@@ -387,30 +387,30 @@ async def test_a_known_verdict_is_not_changed_by_one_check():
     harness = CheckerHarness(known_verdict=lambda ref: known_verdicts.get(ref.port))
     for n in (1, 2, 3):
         harness.define(n)
-    await harness.begin(1, 2, 3)
-    assert await harness.answer(REFUSED) == [
+    await harness.start_checks(1, 2, 3)
+    assert await harness.complete_probes(REFUSED) == [
         (2, False, VerdictReason.CONFIRMED),
         (3, False, VerdictReason.FIRST_FAILURE),
     ]
     harness.now += 10.0
-    await harness.begin(1, 2, 3)
-    assert await harness.answer(REFUSED) == [(1, False, VerdictReason.FAILED)]
-    # The catalog has no verdict about another target.
+    await harness.start_checks(1, 2, 3)
+    assert await harness.complete_probes(REFUSED) == [(1, False, VerdictReason.FAILED)]
+    # The known verdict does not apply to a different target.
     harness.define(1, Check(port=8))
-    await harness.begin(8)
-    assert await harness.answer(REFUSED) == [(1, False, VerdictReason.FIRST_FAILURE)]
+    await harness.start_checks(8)
+    assert await harness.complete_probes(REFUSED) == [(1, False, VerdictReason.FIRST_FAILURE)]
     await harness.close()
 
 
-# On real sockets
+# Tests with real sockets
 
 
 @contextlib.asynccontextmanager
-async def running(report, *, reach=("127.0.0.0/8",), **options):
+async def running_checker(report, *, reach=("127.0.0.0/8",), **options):
     with Prober(AddressFilter(allow=reach)) as probes:
         defaults = {
             "default": Check(interval=0.05, timeout=5.0, failures=2), "probe": probes.probe_target,
-            "report": report, "metrics": Counted(), "clock": time.monotonic, "rng": lambda: 0.5,
+            "report": report, "metrics": RecordingMetrics(), "clock": time.monotonic, "rng": lambda: 0.5,
         }  # fmt: skip
         checker = ActiveHealthChecker(**{**defaults, **options})
         run = asyncio.create_task(checker.run_checks())
@@ -421,9 +421,9 @@ async def running(report, *, reach=("127.0.0.0/8",), **options):
         assert checker.in_flight == 0
 
 
-async def test_a_real_server_is_followed_up_and_down():
+async def test_verdicts_track_a_real_server_starting_and_stopping():
     verdicts = []
-    async with running(verdicts.extend) as checker:
+    async with running_checker(verdicts.extend) as checker:
         port = free_port()
         made = entry(port, ip="127.0.0.1")
         checker.configure_check(made.ref, made, None)
@@ -439,15 +439,15 @@ async def test_a_real_server_is_followed_up_and_down():
     ]
 
 
-async def test_silent_instances_use_a_limited_number_of_connections():
+async def test_unresponsive_instances_use_a_limited_number_of_connections():
     verdicts, opened = [], []
-    most = 0
+    max_in_flight = 0
     silence = asyncio.Event()
 
     async def serve(reader, writer):
-        nonlocal most
+        nonlocal max_in_flight
         opened.append(writer)
-        most = max(most, checker.in_flight)
+        max_in_flight = max(max_in_flight, checker.in_flight)
         await silence.wait()
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
         await reader.read()
@@ -456,7 +456,7 @@ async def test_silent_instances_use_a_limited_number_of_connections():
     async with await asyncio.start_server(serve, "127.0.0.1", 0, backlog=1024) as server:
         port = server.sockets[0].getsockname()[1]
         check = Check(type="http", port=port, interval=60.0, timeout=30.0)
-        async with running(verdicts.extend, concurrency=25) as checker:
+        async with running_checker(verdicts.extend, concurrency=25) as checker:
             for n in range(300):
                 made = entry(n + 1, ip="127.0.0.1")
                 checker.configure_check(made.ref, made, check)
@@ -471,12 +471,12 @@ async def test_silent_instances_use_a_limited_number_of_connections():
             await until(lambda: len(verdicts) == 299)
             assert all(v.alive for v in verdicts)
             assert len(opened) == 300
-            assert most == 25
+            assert max_in_flight == 25
 
 
 async def test_a_forbidden_address_is_unhealthy_with_the_reason():
     verdicts = []
-    async with running(verdicts.extend, reach=()) as checker:
+    async with running_checker(verdicts.extend, reach=()) as checker:
         made = entry(80, ip="127.0.0.1")
         checker.configure_check(made.ref, made, None)
         await until(lambda: verdicts)
@@ -484,7 +484,7 @@ async def test_a_forbidden_address_is_unhealthy_with_the_reason():
     assert "127.0.0.0/8" in verdicts[0].detail
 
 
-def test_metrics_have_stable_names_without_instances():
+def test_metrics_have_stable_names_and_no_instance_labels():
     registry = CollectorRegistry()
     meter = CheckMetrics(registry)
     meter.record_check_start(0.3)

@@ -1,4 +1,4 @@
-"""Each persistent instance is checked by one replica, and keeps its health when that changes."""
+"""Tests that one replica checks each persistent instance and that its health survives a handover."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rollbook_registry.replication.core.membership import choose_instance_checke
 CHECK = Check(type="tcp", interval=0.5, timeout=0.5, failures=2, successes=2)
 
 
-class Meter:
+class NullMetrics:
     def record_check_start(self, late):
         pass
 
@@ -41,7 +41,7 @@ class Network:
     def __init__(self, directory) -> None:
         self.replicas = [Replica(self, ordinal, directory) for ordinal in range(3)]
         self.dead: set[int] = set()
-        self.answers = ProbeOutcome.PASSED
+        self.probe_outcome = ProbeOutcome.PASSED
         self.probed_by: list[int] = []
 
     async def define(self, *refs_and_checks) -> None:
@@ -51,7 +51,7 @@ class Network:
                     PersistentInstanceChange(entry.ref, PersistentInstance(entry=entry, check=check))
                 )
 
-    def view(self, *ordinals) -> None:
+    def assign_checks(self, *ordinals) -> None:
         """Assign the checks to these replicas."""
         for ordinal in ordinals:
             self.replicas[ordinal].instance_checks.assign_health_checks(
@@ -74,12 +74,12 @@ class Replica:
         self.registry.catalog.ordinal = ordinal
         self.instance_checks = InstanceChecks(self.registry, handover_poll_interval=0.02)
         for kind in (LeaseWritten, PodsEnded):
-            self.registry.listeners[kind].append(self._spread)
+            self.registry.listeners[kind].append(self._replicate)
         self.checker = ActiveHealthChecker(
             default=CHECK,
-            probe=self._ask,
+            probe=self._probe,
             report=self.instance_checks.apply_verdicts,
-            metrics=Meter(),
+            metrics=NullMetrics(),
             clock=time.monotonic,  # the registry's clock needs its background tasks
             rng=random.random,
             is_assigned=self.instance_checks.is_assigned,
@@ -100,12 +100,12 @@ class Replica:
     def healthy(self) -> int:
         return self.registry.catalog.get_service(ORDERS).healthy
 
-    async def _ask(self, target, *, timeout):
+    async def _probe(self, target, *, timeout):
         del timeout, target
         self.network.probed_by.append(self.ordinal)
-        return ProbeResult(self.network.answers)
+        return ProbeResult(self.network.probe_outcome)
 
-    def _spread(self, event) -> None:
+    def _replicate(self, event) -> None:
         if isinstance(event, LeaseWritten) and self.ordinal not in self.network.dead:
             for other in self.network.replicas:
                 if other is not self:
@@ -135,35 +135,35 @@ def owner(ref, *ordinals):
     return choose_instance_checker(ref, ordinals)
 
 
-async def test_each_instance_is_checked_by_one_replica_and_all_have_its_result(network):
-    network.view(0, 1, 2)
+async def test_each_instance_is_checked_by_one_replica_and_result_is_replicated(network):
+    network.assign_checks(0, 1, 2)
     entries = [an_entry(n, ephemeral=False) for n in range(1, 30)]
     await network.define(*((entry, CHECK) for entry in entries))
     assert sum(replica.checker.checked_instances for replica in network.replicas) == len(entries)
     assert all(replica.checker.checked_instances for replica in network.replicas)
-    network.answers = ProbeOutcome.REFUSED
+    network.probe_outcome = ProbeOutcome.REFUSED
     await until(lambda: all(replica.healthy == 0 for replica in network.replicas))
 
 
 async def test_the_successor_of_a_lost_replica_starts_with_its_result(network):
     entry = an_entry(ephemeral=False)
-    network.answers = ProbeOutcome.REFUSED
+    network.probe_outcome = ProbeOutcome.REFUSED
     first = owner(entry.ref, 0, 1, 2)
     rest = [ordinal for ordinal in range(3) if ordinal != first]
-    network.view(0, 1, 2)
+    network.assign_checks(0, 1, 2)
     await network.define((entry, CHECK))
     successor = network.replicas[owner(entry.ref, *rest)]
     await until(lambda: all(replica.verdicts() == {f"checker/{first}"} for replica in network.replicas))
     network.lose(first)
     network.replicas[first].instance_checks.assign_health_checks(lambda _: False)
-    network.answers = ProbeOutcome.PASSED
-    network.view(*rest)
-    # The lost replica's result counts until enough checks contradict it.
+    network.probe_outcome = ProbeOutcome.PASSED
+    network.assign_checks(*rest)
+    # The lost replica's result applies until enough checks contradict it.
     assert successor.instance_checks.find_last_verdict(entry.ref) is False
     assert successor.healthy == 0
     await until(lambda: all(network.replicas[n].healthy == 1 for n in rest))
     assert f"checker/{successor.ordinal}" in successor.verdicts()
-    # The old result doesn't count when the lost replica is back.
+    # The stale result is ignored when the lost replica rejoins.
     for n in rest:
         network.replicas[n].registry.apply(lambda c, now: c.orphans.mark_replica_back(first, now))
     assert all(network.replicas[n].healthy == 1 for n in rest)
@@ -173,37 +173,37 @@ async def test_a_replica_removes_its_result_when_the_successor_has_one(network):
     entry = an_entry(ephemeral=False)
     rest = [0, 1]
     first = owner(entry.ref, *rest)
-    network.answers = ProbeOutcome.REFUSED
-    network.view(*rest)
+    network.probe_outcome = ProbeOutcome.REFUSED
+    network.assign_checks(*rest)
     network.replicas[2].instance_checks.assign_health_checks(lambda _: False)
     await network.define((entry, CHECK))
     await until(lambda: all(r.verdicts() == {f"checker/{first}"} for r in network.replicas))
     other = 1 - first
     # The successor has no result yet, so the old one stays.
-    network.answers = ProbeOutcome.OWN_FAULT
+    network.probe_outcome = ProbeOutcome.OWN_FAULT
     network.probed_by.clear()
-    network.view(other)
+    network.assign_checks(other)
     network.replicas[first].instance_checks.assign_health_checks(lambda _: False)
     await until(lambda: network.probed_by.count(other) >= 2)
     assert set(network.probed_by) == {other}
     assert all(r.verdicts() == {f"checker/{first}"} for r in network.replicas)
     assert all(r.healthy == 0 for r in network.replicas)
-    network.answers = ProbeOutcome.REFUSED
+    network.probe_outcome = ProbeOutcome.REFUSED
     await until(lambda: all(r.verdicts() == {f"checker/{other}"} for r in network.replicas))
     assert all(r.healthy == 0 for r in network.replicas)
 
 
 async def test_an_instance_without_a_check_ignores_results_of_other_replicas(network):
     entry = an_entry(ephemeral=False)
-    network.answers = ProbeOutcome.REFUSED
+    network.probe_outcome = ProbeOutcome.REFUSED
     first = owner(entry.ref, 0, 1, 2)
     rest = [ordinal for ordinal in range(3) if ordinal != first]
-    network.view(0, 1, 2)
+    network.assign_checks(0, 1, 2)
     await network.define((entry, CHECK))
     await until(lambda: all(replica.healthy == 0 for replica in network.replicas))
     network.lose(first)
     network.replicas[first].instance_checks.assign_health_checks(lambda _: False)
-    network.view(*rest)
+    network.assign_checks(*rest)
     await network.define((entry, Check(type="none")))
     await until(lambda: all(network.replicas[n].healthy == 1 for n in rest))
 

@@ -30,15 +30,15 @@ pytestmark = [
 
 LOOPBACK = AddressFilter(allow=("127.0.0.0/8", "::1/128"))
 LONG = 20.0
-"""A timeout that no test waits for."""
+"""A timeout long enough that no test reaches it."""
 SHORT = 0.1
 
 
 class Service:
     """An instance that records its requests."""
 
-    def __init__(self, behave):
-        self._behave = behave
+    def __init__(self, handler):
+        self._handler = handler
         self.requests = []
         self.open = 0
         self.seen = 0
@@ -47,7 +47,7 @@ class Service:
         self.open += 1
         self.seen += 1
         try:
-            await self._behave(self, reader, writer)
+            await self._handler(self, reader, writer)
         except OSError:
             pass  # reset by the checker
         finally:
@@ -58,15 +58,15 @@ class Service:
         self.requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
 
 
-def http(answer):
-    """Read a request and answer it, then wait for the other side to close."""
+def respond_with(answer):
+    """Return a handler that reads one request, responds, and waits for the client to disconnect."""
 
-    async def behave(service, reader, writer):
+    async def handler(service, reader, writer):
         await service.request(reader)
         writer.write(answer)
         await reader.read()
 
-    return behave
+    return handler
 
 
 async def silent(_service, reader, _writer):
@@ -76,11 +76,11 @@ async def silent(_service, reader, _writer):
 
 @pytest.fixture
 async def instance():
-    """Start instances with a given behaviour; return their targets."""
+    """Provide a function that starts a server with the given connection handler."""
     async with contextlib.AsyncExitStack() as stack:
 
-        async def start(behave, *, host="127.0.0.1", kind="http", path="/", tls=None):
-            service = Service(behave)
+        async def start(handler, *, host="127.0.0.1", kind="http", path="/", tls=None):
+            service = Service(handler)
             server = await asyncio.start_server(service.serve, host, 0, ssl=tls)
             stack.callback(server.close)
             service.target = ProbeTarget(kind, host, server.sockets[0].getsockname()[1], path)
@@ -89,13 +89,13 @@ async def instance():
         yield start
 
 
-async def ask(target, *, timeout=LONG, reach=LOOPBACK, lookup=None, tls=None):
+async def run_probe(target, *, timeout=LONG, reach=LOOPBACK, lookup=None, tls=None):
     with Prober(reach, resolve=lookup, tls_context=tls) as probes:
         return await probes.probe_target(target, timeout=timeout)
 
 
-def known(**hosts):
-    """A name server with these hosts."""
+def fake_resolver(**hosts):
+    """Return a fake resolver for the given hosts, with underscores standing for dots."""
 
     async def lookup(host):
         found = hosts[host.replace(".", "_")]
@@ -111,19 +111,19 @@ def known(**hosts):
 
 async def test_tcp_passes_if_the_connection_is_accepted(instance):
     service = await instance(silent, kind="tcp")
-    assert await ask(service.target) == ProbeResult(ProbeOutcome.PASSED)
+    assert await run_probe(service.target) == ProbeResult(ProbeOutcome.PASSED)
     await until(lambda: service.seen == 1 and service.open == 0)
 
 
 @pytest.mark.parametrize("kind", ["tcp", "http"])
 async def test_a_closed_port_is_refused(kind):
-    answer = await ask(ProbeTarget(kind, "127.0.0.1", free_port(), "/"))
+    answer = await run_probe(ProbeTarget(kind, "127.0.0.1", free_port(), "/"))
     assert answer.outcome is ProbeOutcome.REFUSED
     assert "refused" in answer.detail
 
 
 @pytest.fixture
-def full():
+def full_backlog_port():
     """The port of a listener whose backlog is full."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
@@ -138,17 +138,17 @@ def full():
             except TimeoutError:
                 break
         else:
-            pytest.fail("the listener never was full")
+            pytest.fail("could not fill the listener's backlog")
         yield port
 
 
 @pytest.mark.parametrize("kind", ["tcp", "http"])
-async def test_an_unaccepted_connection_times_out(full, kind):
-    answer = await ask(ProbeTarget(kind, "127.0.0.1", full, "/"), timeout=SHORT)
+async def test_an_unaccepted_connection_times_out(full_backlog_port, kind):
+    answer = await run_probe(ProbeTarget(kind, "127.0.0.1", full_backlog_port, "/"), timeout=SHORT)
     assert answer == ProbeResult(ProbeOutcome.TIMED_OUT, "no response within 0.1 s")
 
 
-async def test_a_connection_to_itself_is_refused():
+async def test_socket_connected_to_itself_is_detected():
     with socket.socket() as lonely:
         lonely.bind(("127.0.0.1", 0))
         lonely.connect(lonely.getsockname())
@@ -169,21 +169,23 @@ async def test_a_connection_to_itself_is_refused():
 async def test_http_passes_from_200_to_399_without_redirects(instance, status):
     elsewhere = await instance(silent)
     location = f"http://127.0.0.1:{elsewhere.target.port}/"
-    service = await instance(http(f"HTTP/1.1 {status} So\r\nLocation: {location}\r\n\r\n".encode()))
-    assert await ask(service.target) == ProbeResult(ProbeOutcome.PASSED)
+    service = await instance(respond_with(f"HTTP/1.1 {status} So\r\nLocation: {location}\r\n\r\n".encode()))
+    assert await run_probe(service.target) == ProbeResult(ProbeOutcome.PASSED)
     assert elsewhere.seen == 0
 
 
 @pytest.mark.parametrize("status", [101, 400, 404, 500, 503])
 async def test_other_statuses_are_reported(instance, status):
-    service = await instance(http(f"HTTP/1.1 {status} So\r\n\r\n".encode()))
-    assert await ask(service.target) == ProbeResult(ProbeOutcome.BAD_STATUS, f"status {status}")
+    service = await instance(respond_with(f"HTTP/1.1 {status} So\r\n\r\n".encode()))
+    assert await run_probe(service.target) == ProbeResult(ProbeOutcome.BAD_STATUS, f"status {status}")
 
 
 async def test_each_check_is_one_request_on_its_own_connection(instance):
-    service = await instance(http(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"), path="/ready?deep=1%202")
+    service = await instance(
+        respond_with(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"), path="/ready?deep=1%202"
+    )
     for _ in range(3):
-        assert (await ask(service.target)).outcome is ProbeOutcome.PASSED
+        assert (await run_probe(service.target)).outcome is ProbeOutcome.PASSED
     await until(lambda: service.open == 0)
     assert service.seen == 3
     [request] = set(service.requests)
@@ -204,7 +206,7 @@ def authority(tmp_path):
     return Authority(tmp_path)
 
 
-def showing(authority, *names):
+def server_tls_context(authority, *names):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue(*names))
     return context
@@ -216,16 +218,18 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 @pytest.mark.parametrize("status", [200, 503])
 async def test_https_accepts_any_certificate_by_default(instance, authority, status):
     answer = f"HTTP/1.1 {status} So\r\n\r\n".encode()
-    service = await instance(http(answer), kind="https", tls=showing(authority, "nobody.example.com"))
-    found = await ask(service.target)
+    service = await instance(
+        respond_with(answer), kind="https", tls=server_tls_context(authority, "nobody.example.com")
+    )
+    found = await run_probe(service.target)
     assert found.outcome is (ProbeOutcome.PASSED if status == 200 else ProbeOutcome.BAD_STATUS)
     assert service.requests[0].startswith("GET / HTTP/1.1\r\n")
 
 
 @pytest.mark.parametrize("name", ["127.0.0.1", "nobody.example.com"])
-async def test_with_cas_the_certificate_must_match_the_host(instance, authority, name):
-    service = await instance(http(OK), kind="https", tls=showing(authority, name))
-    found = await ask(service.target, tls=authority.trusted)
+async def test_certificate_must_match_the_host_when_cas_are_configured(instance, authority, name):
+    service = await instance(respond_with(OK), kind="https", tls=server_tls_context(authority, name))
+    found = await run_probe(service.target, tls=authority.trusted)
     if name == "127.0.0.1":
         assert found == ProbeResult(ProbeOutcome.PASSED)
     else:
@@ -234,27 +238,27 @@ async def test_with_cas_the_certificate_must_match_the_host(instance, authority,
 
 
 async def test_https_fails_without_tls(instance):
-    async def behave(_service, reader, writer):
+    async def handler(_service, reader, writer):
         await reader.read(1)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await reader.read()
 
-    service = await instance(behave, kind="https")
-    found = await ask(service.target)
+    service = await instance(handler, kind="https")
+    found = await run_probe(service.target)
     assert found.outcome is ProbeOutcome.BAD_ANSWER
     assert found.detail.startswith("TLS: ")
 
 
 async def test_an_unfinished_handshake_times_out(instance):
     service = await instance(silent, kind="https")
-    assert (await ask(service.target, timeout=SHORT)).outcome is ProbeOutcome.TIMED_OUT
+    assert (await run_probe(service.target, timeout=SHORT)).outcome is ProbeOutcome.TIMED_OUT
     await until(lambda: service.open == 0)
 
 
 async def test_a_slow_response_within_the_timeout_passes(instance):
     requested, go = asyncio.Event(), asyncio.Event()
 
-    async def behave(service, reader, writer):
+    async def handler(service, reader, writer):
         await service.request(reader)
         requested.set()
         for part in (b"HTTP/", b"1.1 ", b"200 OK", b"\r\n"):
@@ -263,8 +267,8 @@ async def test_a_slow_response_within_the_timeout_passes(instance):
             await writer.drain()
         await reader.read()
 
-    service = await instance(behave)
-    check = asyncio.create_task(ask(service.target))
+    service = await instance(handler)
+    check = asyncio.create_task(run_probe(service.target))
     await requested.wait()
     assert not check.done()
     go.set()
@@ -275,8 +279,8 @@ async def test_a_slow_response_within_the_timeout_passes(instance):
     "beginning", [b"", b"HTTP/1.1 200 OK", b"HTTP/1.1 100 Continue\r\nX: y\r\n"], ids=["none", "half", "1xx"]
 )
 async def test_a_missing_or_endless_response_times_out(instance, beginning):
-    service = await instance(http(beginning))
-    answer = await ask(service.target, timeout=SHORT)
+    service = await instance(respond_with(beginning))
+    answer = await run_probe(service.target, timeout=SHORT)
     assert answer == ProbeResult(ProbeOutcome.TIMED_OUT, "no response within 0.1 s")
     await until(lambda: service.open == 0)
 
@@ -295,15 +299,15 @@ async def test_a_missing_or_endless_response_times_out(instance, beginning):
     ],
 )
 async def test_responses_other_than_http_are_reported(instance, answer, detail):
-    found = await ask((await instance(http(answer))).target)
+    found = await run_probe((await instance(respond_with(answer))).target)
     assert found.outcome is ProbeOutcome.BAD_ANSWER
     assert detail in found.detail
 
 
 async def test_interim_responses_are_skipped(instance):
     hints = b"HTTP/1.1 103 Early Hints\r\nLink: </style>\r\n\r\n"
-    service = await instance(http(b"HTTP/1.1 100 Continue\r\n\r\n" + hints + b"HTTP/1.0 204\r\n\r\n"))
-    assert await ask(service.target) == ProbeResult(ProbeOutcome.PASSED)
+    service = await instance(respond_with(b"HTTP/1.1 100 Continue\r\n\r\n" + hints + b"HTTP/1.0 204\r\n\r\n"))
+    assert await run_probe(service.target) == ProbeResult(ProbeOutcome.PASSED)
 
 
 async def test_a_connection_closed_without_a_response_is_not_retried(instance):
@@ -311,7 +315,7 @@ async def test_a_connection_closed_without_a_response_is_not_retried(instance):
         await service.request(reader)
 
     service = await instance(leave)
-    answer = await ask(service.target)
+    answer = await run_probe(service.target)
     assert answer.outcome is ProbeOutcome.BAD_ANSWER
     assert service.seen == 1
 
@@ -322,7 +326,7 @@ async def test_a_reset_connection_is_a_bad_response(instance):
         linger = struct.pack("ii", 1, 0)
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
-    answer = await ask((await instance(reset)).target)
+    answer = await run_probe((await instance(reset)).target)
     assert answer.outcome is ProbeOutcome.BAD_ANSWER
     assert "reset" in answer.detail.lower()
 
@@ -339,9 +343,9 @@ async def test_an_endless_body_is_not_read(instance):
             sent.append(65536)
 
     service = await instance(flood)
-    assert await ask(service.target) == ProbeResult(ProbeOutcome.PASSED)
+    assert await run_probe(service.target) == ProbeResult(ProbeOutcome.PASSED)
     await until(lambda: service.open == 0)
-    # Only what fits into the system's buffers.
+    # The server could send only as much as the kernel's socket buffers hold.
     assert sum(sent) < 100_000_000
 
 
@@ -350,27 +354,27 @@ async def test_an_endless_body_is_not_read(instance):
 
 async def test_ipv6_addresses_are_in_brackets(instance):
     try:
-        service = await instance(http(b"HTTP/1.1 200 OK\r\n\r\n"), host="::1")
+        service = await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n"), host="::1")
     except OSError:
         pytest.skip("this machine has no IPv6")
-    assert await ask(service.target) == ProbeResult(ProbeOutcome.PASSED)
+    assert await run_probe(service.target) == ProbeResult(ProbeOutcome.PASSED)
     assert f"Host: [::1]:{service.target.port}\r\n" in service.requests[0]
 
 
-async def test_the_host_header_has_the_host_name(instance):
-    service = await instance(http(b"HTTP/1.1 200 OK\r\n\r\n"))
+async def test_host_header_contains_the_hostname(instance):
+    service = await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n"))
     target = service.target._replace(host="localhost")
-    assert await ask(target) == ProbeResult(ProbeOutcome.PASSED)
+    assert await run_probe(target) == ProbeResult(ProbeOutcome.PASSED)
     assert f"Host: localhost:{target.port}\r\n" in service.requests[0]
 
 
 @pytest.mark.parametrize("kind", ["tcp", "http"])
-async def test_one_of_several_addresses_is_enough(instance, kind):
-    service = await instance(http(b"HTTP/1.1 200 OK\r\n\r\n"), kind=kind)
+async def test_probe_passes_if_any_resolved_address_responds(instance, kind):
+    service = await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n"), kind=kind)
     target = service.target._replace(host="db.example")
-    lookup = known(db_example=["127.1.2.3", "127.0.0.1"])
-    assert await ask(target, lookup=lookup) == ProbeResult(ProbeOutcome.PASSED)
-    refused = await ask(target, lookup=known(db_example=["127.1.2.3", "127.1.2.4"]))
+    lookup = fake_resolver(db_example=["127.1.2.3", "127.0.0.1"])
+    assert await run_probe(target, lookup=lookup) == ProbeResult(ProbeOutcome.PASSED)
+    refused = await run_probe(target, lookup=fake_resolver(db_example=["127.1.2.3", "127.1.2.4"]))
     assert refused.outcome is ProbeOutcome.REFUSED
 
 
@@ -386,16 +390,16 @@ async def test_one_of_several_addresses_is_enough(instance, kind):
     ],
 )
 async def test_unknown_hosts_fail_but_name_server_errors_are_inconclusive(failure, finding):
-    answer = await ask(ProbeTarget("tcp", "db.example", 5432), lookup=known(db_example=failure))
+    answer = await run_probe(ProbeTarget("tcp", "db.example", 5432), lookup=fake_resolver(db_example=failure))
     assert answer.outcome is finding
     assert "db.example" in answer.detail
 
 
-async def test_a_silent_name_server_is_inconclusive():
+async def test_dns_timeout_is_inconclusive():
     async def hang(_host):
         await asyncio.Event().wait()
 
-    answer = await ask(ProbeTarget("tcp", "db.example", 5432), lookup=hang, timeout=SHORT)
+    answer = await run_probe(ProbeTarget("tcp", "db.example", 5432), lookup=hang, timeout=SHORT)
     assert answer == ProbeResult(
         ProbeOutcome.NO_NAME_SERVER, "DNS lookup of db.example timed out after 0.1 s"
     )
@@ -404,14 +408,14 @@ async def test_a_silent_name_server_is_inconclusive():
 @pytest.mark.parametrize("kind", ["tcp", "http"])
 @pytest.mark.parametrize("host", ["127.0.0.1", "rebound.example"])
 async def test_forbidden_addresses_are_never_connected_to(instance, kind, host):
-    service = await instance(http(b"HTTP/1.1 200 OK\r\n\r\n"), kind=kind)
-    lookup = known(rebound_example=["127.0.0.1", "::ffff:127.0.0.1"])
-    answer = await ask(service.target._replace(host=host), reach=AddressFilter(), lookup=lookup)
+    service = await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n"), kind=kind)
+    lookup = fake_resolver(rebound_example=["127.0.0.1", "::ffff:127.0.0.1"])
+    answer = await run_probe(service.target._replace(host=host), reach=AddressFilter(), lookup=lookup)
     assert answer.outcome is ProbeOutcome.FORBIDDEN
     assert "127.0.0.0/8" in answer.detail
     assert "--check-allow" in answer.detail
-    # A later connection was served, so there was none before.
-    assert (await ask(service.target)).outcome is ProbeOutcome.PASSED
+    # This allowed probe must be the first connection that the server sees.
+    assert (await run_probe(service.target)).outcome is ProbeOutcome.PASSED
     await until(lambda: service.seen == 1)
 
 
@@ -419,7 +423,7 @@ async def test_only_allowed_addresses_are_tried(instance):
     service = await instance(silent, kind="tcp")
     reach = AddressFilter(allow=("127.0.0.2/32",))
     target = service.target._replace(host="db.example")
-    answer = await ask(target, reach=reach, lookup=known(db_example=["127.0.0.1", "127.0.0.2"]))
+    answer = await run_probe(target, reach=reach, lookup=fake_resolver(db_example=["127.0.0.1", "127.0.0.2"]))
     assert answer.outcome is ProbeOutcome.REFUSED
     assert service.seen == 0
 
@@ -427,30 +431,30 @@ async def test_only_allowed_addresses_are_tried(instance):
 # Inconclusive results
 
 
-async def test_missing_file_descriptors_are_inconclusive(instance):
+async def test_file_descriptor_exhaustion_is_inconclusive(instance):
     service = await instance(silent, kind="tcp")
     with no_descriptors():
-        assert (await ask(service.target)).outcome is ProbeOutcome.OWN_FAULT
-    assert (await ask(service.target)).outcome is ProbeOutcome.PASSED
+        assert (await run_probe(service.target)).outcome is ProbeOutcome.OWN_FAULT
+    assert (await run_probe(service.target)).outcome is ProbeOutcome.PASSED
 
 
-async def test_time_in_which_this_process_was_stopped_does_not_count(instance):
+async def test_event_loop_stall_does_not_count_toward_the_timeout(instance):
     """A check that was blocked beyond its timeout still gets the response."""
 
-    async def behave(service, reader, writer):
-        time.sleep(2 * SHORT)  # the instance is on the checker's own loop: this stops the checker
+    async def handler(service, reader, writer):
+        time.sleep(2 * SHORT)  # Blocks the checker too, because both share one event loop.
         await service.request(reader)
         for part in (b"HTTP/1.1 100 Continue\r\n\r\n", b"HTTP/1.1 200 OK\r\n"):
             writer.write(part)
             await asyncio.sleep(0)
         await reader.read()
 
-    service = await instance(behave)
-    assert await ask(service.target, timeout=SHORT) == ProbeResult(ProbeOutcome.PASSED)
+    service = await instance(handler)
+    assert await run_probe(service.target, timeout=SHORT) == ProbeResult(ProbeOutcome.PASSED)
 
 
 class LateClock:
-    """A clock by which every timer is late."""
+    """A clock that jumps ahead on every read, so that every timer appears to fire late."""
 
     def __init__(self):
         self.now = 0.0
@@ -460,13 +464,13 @@ class LateClock:
         return self.now
 
 
-async def test_a_process_that_is_always_late_gives_no_verdict():
+async def test_persistent_event_loop_lag_raises_a_lag_error():
     with pytest.raises(EventLoopLagError):
         async with lag_tolerant_timeout(0.01, clock=LateClock()):
             await asyncio.Event().wait()
 
 
-async def test_the_timeout_passes_other_errors_on():
+async def test_lag_tolerant_timeout_propagates_other_errors():
     with pytest.raises(TimeoutError) as ended:
         async with lag_tolerant_timeout(0.01, clock=lambda: 0.0):
             await asyncio.Event().wait()
@@ -478,7 +482,7 @@ async def test_the_timeout_passes_other_errors_on():
         pass
 
 
-async def test_cancellation_within_the_timeout_works():
+async def test_lag_tolerant_timeout_propagates_cancellation():
     entered = asyncio.Event()
 
     async def wait():
@@ -496,30 +500,33 @@ async def test_cancellation_within_the_timeout_works():
 # Resources
 
 
-def descriptors():
+def count_descriptors():
     return sum(1 for _ in Path("/dev/fd").iterdir())
 
 
-async def test_no_check_leaves_a_socket_behind(instance, full):
+async def test_probes_do_not_leak_sockets(instance, full_backlog_port):
     services = [
-        await instance(http(b"HTTP/1.1 200 OK\r\n\r\n")),
-        await instance(http(b"HTTP/1.1 500 No\r\n\r\n")),
-        await instance(http(b"no http\r\n")),
+        await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n")),
+        await instance(respond_with(b"HTTP/1.1 500 No\r\n\r\n")),
+        await instance(respond_with(b"no http\r\n")),
         await instance(silent),
         await instance(silent, kind="tcp"),
     ]
     targets = [service.target for service in services]
-    targets += [ProbeTarget("tcp", "127.0.0.1", full), ProbeTarget("tcp", "127.0.0.1", free_port())]
+    targets += [
+        ProbeTarget("tcp", "127.0.0.1", full_backlog_port),
+        ProbeTarget("tcp", "127.0.0.1", free_port()),
+    ]
     named = ProbeTarget("tcp", "db.example", services[-1].target.port)
-    lookup = known(db_example=["127.1.2.3", "127.0.0.1", "127.0.0.2"])
-    await ask(targets[0])
-    before = descriptors()
+    lookup = fake_resolver(db_example=["127.1.2.3", "127.0.0.1", "127.0.0.2"])
+    await run_probe(targets[0])
+    before = count_descriptors()
     with Prober(LOOPBACK, resolve=lookup) as probes:
         for _ in range(2):
             await asyncio.gather(
                 *(probes.probe_target(target, timeout=SHORT) for target in [*targets, named])
             )
-        # Also if cancelled, at any point.
+        # Canceling a probe at any stage must not leak a socket either.
         for turns in range(12):
             tasks = [
                 asyncio.create_task(probes.probe_target(target, timeout=LONG)) for target in [*targets, named]
@@ -530,4 +537,4 @@ async def test_no_check_leaves_a_socket_behind(instance, full):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
     await until(lambda: all(service.open == 0 for service in services))
-    await until(lambda: descriptors() <= before)
+    await until(lambda: count_descriptors() <= before)

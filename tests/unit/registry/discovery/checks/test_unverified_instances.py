@@ -1,4 +1,4 @@
-"""Checks of pods whose operator is silent."""
+"""Tests for the health checks that the registry runs on pods while the operator is unavailable."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeR
 
 
 @pytest.fixture
-def quick(monkeypatch):
+def fast_refresh(monkeypatch):
     monkeypatch.setattr(module, "REFRESH_INTERVAL", 0.05)
 
 
@@ -29,7 +29,7 @@ def entry(port, **more):
     return Entry(service="orders", ip="127.0.0.1", port=port, owner=f"uid-{port}", ready=True, **more)
 
 
-async def test_an_unreachable_instance_is_unhealthy_until_an_operator_returns(start, quick):
+async def test_an_unreachable_instance_is_unhealthy_until_an_operator_returns(start, fast_refresh):
     server = await start(
         heartbeat_interval=0.2, unhealthy_after=0.5, check_interval=0.5, check_timeout=0.5, check_failures=1
     )
@@ -46,7 +46,7 @@ async def test_an_unreachable_instance_is_unhealthy_until_an_operator_returns(st
         seen = await reader.subscribe("orders")
         operator = Client(server.address, kind="operator", epoch=1)
         operator.start()
-        # Port 9 is closed, or a NetworkPolicy refuses connections.
+        # Nothing listens on port 9, which simulates a pod that a NetworkPolicy blocks.
         operator.put(entry(port), entry(late), entry(9), entry(10, beats_required=True))
         await until(lambda: {i.port: i.healthy for i in seen.instances} == {port: True, late: True, 9: True})
         await operator.aclose(release=False)
@@ -61,8 +61,7 @@ async def test_an_unreachable_instance_is_unhealthy_until_an_operator_returns(st
             assert not any(i.unconfirmed for i in seen.instances)
 
 
-async def test_ten_minutes_without_an_operator_remove_no_instance():
-    """Simulated second by second."""
+async def test_no_instance_is_removed_during_a_ten_minute_operator_outage():
     state = SimulatedCatalog()
     steady, _dying, unreachable = pods = [entry(port) for port in (1, 2, 3)]
     state.enter("operator", *pods, operator=True, epoch=1)
@@ -70,17 +69,17 @@ async def test_ten_minutes_without_an_operator_remove_no_instance():
     state.detach("operator")
     died = 200.0
 
-    async def ask(target, *, timeout):
-        there = target.port == 1 or (target.port == 2 and state.now < died)
-        return ProbeResult(ProbeOutcome.PASSED if there else ProbeOutcome.TIMED_OUT)
+    async def fake_probe(target, *, timeout):
+        reachable = target.port == 1 or (target.port == 2 and state.now < died)
+        return ProbeResult(ProbeOutcome.PASSED if reachable else ProbeOutcome.TIMED_OUT)
 
     check = msgspec.structs.replace(RegistrySettings().default_check, type="tcp")
     unconfirmed = UnverifiedInstanceChecker(
         state.catalog.operators.unverified_entries,
         check=check,
-        probe=ask,
+        probe=fake_probe,
         report=lambda answers: state.do(lambda c, now: c.operators.apply_reachability(answers, now)),
-        metrics=Meter(),
+        metrics=NullMetrics(),
         clock=lambda: state.now,
         rng=lambda: 0.5,
     )
@@ -95,7 +94,7 @@ async def test_ten_minutes_without_an_operator_remove_no_instance():
         healthy = {i.port: i.healthy for i in state.shown().values()}
         assert healthy.keys() == {1, 2, 3}
         assert healthy[1]
-        assert healthy[3], "it was never reached, which proves nothing"
+        assert healthy[3], "an instance that was never reachable must stay healthy"
         assert healthy[2] or second > died
         assert not healthy[2] or second <= noticed
     assert all(i.unconfirmed for i in state.shown().values())
@@ -108,7 +107,7 @@ async def test_ten_minutes_without_an_operator_remove_no_instance():
     }
 
 
-class Meter:
+class NullMetrics:
     def record_check_start(self, late):
         pass
 
@@ -128,13 +127,13 @@ class Meter:
         ([ProbeOutcome.PASSED, *[ProbeOutcome.REFUSED] * 9], [True, False]),
     ],
 )
-async def test_instances_that_were_never_reached_stay_healthy(quick, findings, expected):
+async def test_instances_that_were_never_reached_stay_healthy(fast_refresh, findings, expected):
     """A NetworkPolicy between the registry and all pods must not make them unhealthy."""
     one = entry(8080)
     wanted, verdicts, left = {one.ref: one}, [], list(findings)
     enough = asyncio.Event()
 
-    async def ask(target, *, timeout):
+    async def fake_probe(target, *, timeout):
         if len(left) == 1:
             enough.set()
         return ProbeResult(left.pop(0) if len(left) > 1 else left[0])
@@ -143,9 +142,9 @@ async def test_instances_that_were_never_reached_stay_healthy(quick, findings, e
     unconfirmed = UnverifiedInstanceChecker(
         lambda: wanted,
         check=type(check)(**{f: getattr(check, f) for f in check.__struct_fields__} | {"interval": 0.01}),
-        probe=ask,
+        probe=fake_probe,
         report=lambda answers: verdicts.extend(answers.values()),
-        metrics=Meter(),
+        metrics=NullMetrics(),
         clock=asyncio.get_running_loop().time,
         rng=lambda: 0.5,
     )

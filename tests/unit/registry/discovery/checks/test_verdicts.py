@@ -1,4 +1,4 @@
-"""Verdicts from the results of several checks."""
+"""Tests for deriving a health verdict from a sequence of probe results."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from rollbook_registry.discovery.checks.core.verdict import (
     VerdictReason,
 )
 
-PASS, FAIL, NOTHING = ProbeOutcome.PASSED, ProbeOutcome.REFUSED, ProbeOutcome.OWN_FAULT
+PASS, FAIL, INCONCLUSIVE = ProbeOutcome.PASSED, ProbeOutcome.REFUSED, ProbeOutcome.OWN_FAULT
 
 
-def judged(findings, *, failures=3, successes=2):
-    judge = HealthEvaluator()
+def evaluate_all(findings, *, failures=3, successes=2):
+    evaluator = HealthEvaluator()
     return [
-        (judge.evaluate_outcome(finding, failures=failures, successes=successes), judge.alive)
+        (evaluator.evaluate_outcome(finding, failures=failures, successes=successes), evaluator.alive)
         for finding in findings
     ]
 
@@ -28,12 +28,12 @@ def judged(findings, *, failures=3, successes=2):
     ("finding", "reason", "alive"),
     [(PASS, VerdictReason.FIRST_SUCCESS, True), (FAIL, VerdictReason.FIRST_FAILURE, False)],
 )
-def test_the_first_check_decides(finding, reason, alive):
-    assert judged([finding], failures=5, successes=5) == [(reason, alive)]
+def test_first_result_sets_the_verdict(finding, reason, alive):
+    assert evaluate_all([finding], failures=5, successes=5) == [(reason, alive)]
 
 
-def test_changes_take_several_results_in_a_row():
-    assert judged([PASS, FAIL, FAIL, FAIL, PASS, PASS]) == [
+def test_verdict_changes_only_after_consecutive_results():
+    assert evaluate_all([PASS, FAIL, FAIL, FAIL, PASS, PASS]) == [
         (VerdictReason.FIRST_SUCCESS, True),
         (None, True),
         (None, True),
@@ -43,15 +43,15 @@ def test_changes_take_several_results_in_a_row():
     ]
 
 
-def test_an_agreeing_result_restarts_the_count():
-    assert [alive for _, alive in judged([PASS, FAIL, FAIL, PASS, FAIL, FAIL])] == [True] * 6
-    assert [alive for _, alive in judged([FAIL, PASS, FAIL, PASS])] == [False] * 4
+def test_result_that_matches_the_verdict_resets_the_count():
+    assert [alive for _, alive in evaluate_all([PASS, FAIL, FAIL, PASS, FAIL, FAIL])] == [True] * 6
+    assert [alive for _, alive in evaluate_all([FAIL, PASS, FAIL, PASS])] == [False] * 4
 
 
 @pytest.mark.parametrize("nothing", sorted(INCONCLUSIVE_OUTCOMES))
 def test_inconclusive_results_do_not_affect_the_count(nothing):
-    assert judged([nothing]) == [(None, None)]
-    changes = judged([nothing, PASS, FAIL, nothing, FAIL, nothing, FAIL])
+    assert evaluate_all([nothing]) == [(None, None)]
+    changes = evaluate_all([nothing, PASS, FAIL, nothing, FAIL, nothing, FAIL])
     assert [reason for reason, _ in changes if reason] == [VerdictReason.FIRST_SUCCESS, VerdictReason.FAILED]
     assert changes[-1] == (VerdictReason.FAILED, False)
     assert changes[-2] == (None, True)
@@ -59,27 +59,28 @@ def test_inconclusive_results_do_not_affect_the_count(nothing):
 
 @pytest.mark.parametrize("finding", sorted(set(ProbeOutcome) - INCONCLUSIVE_OUTCOMES - {PASS}))
 def test_all_other_outcomes_are_failures(finding):
-    assert judged([PASS, finding], failures=1)[-1] == (VerdictReason.FAILED, False)
+    assert evaluate_all([PASS, finding], failures=1)[-1] == (VerdictReason.FAILED, False)
 
 
 def test_a_lowered_threshold_applies_to_earlier_failures():
-    judge = HealthEvaluator()
+    evaluator = HealthEvaluator()
     for finding in (PASS, FAIL, FAIL):
-        assert judge.evaluate_outcome(finding, failures=10, successes=1) in {
+        assert evaluator.evaluate_outcome(finding, failures=10, successes=1) in {
             None,
             VerdictReason.FIRST_SUCCESS,
         }
-    assert judge.evaluate_outcome(FAIL, failures=2, successes=1) is VerdictReason.FAILED
+    assert evaluator.evaluate_outcome(FAIL, failures=2, successes=1) is VerdictReason.FAILED
 
 
 def test_a_known_verdict_is_confirmed_once_and_not_changed_by_one_check():
-    judge = HealthEvaluator(known=True)
+    evaluator = HealthEvaluator(known=True)
     reasons = [
-        judge.evaluate_outcome(f, failures=2, successes=2) for f in (NOTHING, FAIL, PASS, PASS, FAIL, FAIL)
+        evaluator.evaluate_outcome(f, failures=2, successes=2)
+        for f in (INCONCLUSIVE, FAIL, PASS, PASS, FAIL, FAIL)
     ]
     assert reasons == [None, None, VerdictReason.CONFIRMED, None, None, VerdictReason.FAILED]
-    judge = HealthEvaluator(known=False)
-    reasons = [judge.evaluate_outcome(f, failures=2, successes=2) for f in (PASS, PASS, PASS)]
+    evaluator = HealthEvaluator(known=False)
+    reasons = [evaluator.evaluate_outcome(f, failures=2, successes=2) for f in (PASS, PASS, PASS)]
     assert reasons == [None, VerdictReason.RECOVERED, None]
     assert (
         HealthEvaluator(known=False).evaluate_outcome(FAIL, failures=2, successes=2)
@@ -88,19 +89,19 @@ def test_a_known_verdict_is_confirmed_once_and_not_changed_by_one_check():
 
 
 @given(
-    findings=st.lists(st.sampled_from([PASS, FAIL, ProbeOutcome.TIMED_OUT, NOTHING]), max_size=60),
+    findings=st.lists(st.sampled_from([PASS, FAIL, ProbeOutcome.TIMED_OUT, INCONCLUSIVE]), max_size=60),
     failures=st.integers(1, 5),
     successes=st.integers(1, 5),
 )
-def test_the_verdict_follows_from_the_whole_history(findings, failures, successes):
-    """Compared with the rule applied to the whole history: the last sufficiently long row decides."""
-    judge = HealthEvaluator()
+def test_verdict_matches_the_reference_model(findings, failures, successes):
+    """In the model, the most recent streak that reaches its threshold determines the verdict."""
+    evaluator = HealthEvaluator()
     outcomes: list[bool] = []
     alive = None
     for finding in findings:
-        before = judge.alive
-        reason = judge.evaluate_outcome(finding, failures=failures, successes=successes)
-        if finding is not NOTHING:
+        before = evaluator.alive
+        reason = evaluator.evaluate_outcome(finding, failures=failures, successes=successes)
+        if finding is not INCONCLUSIVE:
             outcomes.append(finding is PASS)
             if alive is None:
                 alive = outcomes[0]
@@ -108,8 +109,8 @@ def test_the_verdict_follows_from_the_whole_history(findings, failures, successe
                 alive = False
             elif not alive and all(outcomes[-successes:]) and len(outcomes) > successes:
                 alive = True
-        assert judge.alive is alive
-        assert (reason is not None) == (before is not judge.alive), "a reason for each change and no other"
+        assert evaluator.alive is alive
+        assert (reason is not None) == (before is not evaluator.alive), "expected a reason only on a change"
         if reason is not None:
             expected = {
                 (None, True): VerdictReason.FIRST_SUCCESS,
@@ -117,4 +118,4 @@ def test_the_verdict_follows_from_the_whole_history(findings, failures, successe
                 (True, False): VerdictReason.FAILED,
                 (False, True): VerdictReason.RECOVERED,
             }
-            assert reason is expected[before, judge.alive]
+            assert reason is expected[before, evaluator.alive]

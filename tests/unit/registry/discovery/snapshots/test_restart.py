@@ -1,4 +1,4 @@
-"""A registry that restarts with its own snapshots, over real sockets."""
+"""Tests for restarting a registry from its snapshot, using real sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
-BRISK = {"unhealthy_after": 1.0, "remove_after": 1.5, "heartbeat_interval": 0.2, "expiry_tick": 0.05}
+SHORT_TIMEOUTS = {"unhealthy_after": 1.0, "remove_after": 1.5, "heartbeat_interval": 0.2, "expiry_tick": 0.05}
 
 
 async def stop(registry):
@@ -41,9 +41,9 @@ async def test_restarted_registry_has_its_data_before_clients_return(start):
     assert second.core.boot != first.core.boot
     assert second.catalog.get_service(ORDERS).instances == before.instances
     _, listed, _ = await second.request("GET", "/services/orders")
-    # What is there is known; what isn't may still come.
+    # The restored instances are served, but the list is not settled because more may still register.
     assert (len(listed["instances"]), listed["settled"]) == (3, False)
-    # The plain client goes on beating, the session's lease goes on under the next term.
+    # The HTTP client keeps its term, and the session resumes its lease under the next term.
     heartbeat_path = "/services/orders/instances/10.0.0.1:1/beat?term=1"
     assert (await second.request("PUT", heartbeat_path))[0] == 202
     attached = await (await second.speaker()).attach("a", term=1)
@@ -55,15 +55,15 @@ async def test_every_client_has_a_full_grace_period(start):
     speaker = await first.speaker()
     await speaker.attach("a")
     await speaker.register(an_entry(1), an_entry(2))
-    # It was silent to the end: what the last life has seen of that is not held against it.
+    # Heartbeats that the client missed before the restart must not shorten its grace period.
     first.core.apply(lambda c, now: c.expiry.expire_leases(["a"], now + 16.0))
     assert not any(i.healthy for i in first.catalog.get_service(ORDERS).instances.values())
     await stop(first)
     began = asyncio.get_running_loop().time()
-    second = await start(**BRISK)
+    second = await start(**SHORT_TIMEOUTS)
     assert ports(second) == [1, 2]
     await until(lambda: ports(second) == [])
-    assert asyncio.get_running_loop().time() - began >= BRISK["remove_after"] - 0.1
+    assert asyncio.get_running_loop().time() - began >= SHORT_TIMEOUTS["remove_after"] - 0.1
 
 
 async def test_removed_instance_does_not_return(start):
@@ -77,7 +77,7 @@ async def test_removed_instance_does_not_return(start):
     operator.fence_pods(GonePod(uid="q", ips=["10.0.0.9"]))
     await until(lambda: first.catalog.pods.fenced_count)
     await first.request("DELETE", "/services/orders/instances/10.0.0.1:1")
-    # As after a kill: what is in the snapshot is older than what was removed.
+    # Simulate a crash by skipping the final snapshot, so that the removals are only in the journal.
     snapshots = first.server.snapshots
     snapshots.flush_journal()
     snapshots._changed = False
@@ -102,7 +102,7 @@ async def test_removed_instance_does_not_return(start):
     assert refused.value.code == "pod_gone"
 
 
-async def test_each_of_many_deregistrations_is_in_the_journal_when_it_is_answered(start, tmp_path):
+async def test_concurrent_deregistrations_are_journaled_before_their_responses(start, tmp_path):
     registry = await start()
     for port in range(1, 41):
         await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": port})
@@ -158,8 +158,8 @@ async def test_damaged_snapshot_is_set_aside_and_the_registry_serves(start, tmp_
     await client.confirmed(a_ref())
 
 
-async def test_subscribers_notice_nothing_of_a_restart(start, monkeypatch):
-    # They have to be back before what they hold is removed.
+async def test_subscribers_see_no_changes_during_a_restart(start, monkeypatch):
+    # The providers must reconnect before their restored instances expire.
     monkeypatch.setattr(timeouts, "MAX_BACKOFF", 0.1)
     first = await start()
     where = {"http_port": first.server.http_port, "session_port": first.server.session_port}
@@ -173,7 +173,7 @@ async def test_subscribers_notice_nothing_of_a_restart(start, monkeypatch):
     caller.listen(lambda event: changes.append(event) if getattr(event, "change", None) else None)
     await stop(first)
     await until(lambda: not caller.connected)
-    second = await start(**where, **BRISK)
+    second = await start(**where, **SHORT_TIMEOUTS)
     await until(lambda: orders.view.settled and caller.connected)
     assert ports(second) == [1, 2, 3]
     assert changes == []

@@ -1,4 +1,4 @@
-"""Formats of snapshot and journal."""
+"""Tests for the snapshot and journal file formats."""
 
 from __future__ import annotations
 
@@ -58,15 +58,17 @@ def encoded(leases=(), pods=()):
     return b"".join(snapshot_format.encode_snapshot(HEADER, leases=leases, pods=pods))
 
 
-WHOLE = encoded([(0, a_write("a", ports=[1, 2])), (1, a_write("b"))], [PodRecord(uid="p", fenced=True)])
+VALID_SNAPSHOT = encoded(
+    [(0, a_write("a", ports=[1, 2])), (1, a_write("b"))], [PodRecord(uid="p", fenced=True)]
+)
 
 
 @given(leases, st.lists(pods, max_size=10))
-def test_a_snapshot_is_read_as_it_was_written(leases, pods):
+def test_snapshot_round_trip(leases, pods):
     assert snapshot_format.decode_snapshot(encoded(leases, pods)) == (HEADER, leases, pods)
 
 
-def test_slices_are_limited_and_encoded_one_by_one():
+def test_snapshot_is_encoded_lazily_in_bounded_chunks():
     encoded_leases = []
 
     def lease_writes():
@@ -84,18 +86,18 @@ def test_slices_are_limited_and_encoded_one_by_one():
 
 @given(st.data())
 def test_a_changed_byte_makes_a_snapshot_unusable(data):
-    place = data.draw(st.integers(0, len(WHOLE) - 1))
+    place = data.draw(st.integers(0, len(VALID_SNAPSHOT) - 1))
     by = data.draw(st.integers(1, 255))
-    bad = bytearray(WHOLE)
+    bad = bytearray(VALID_SNAPSHOT)
     bad[place] ^= by
     with pytest.raises(UnusableFileError):
         snapshot_format.decode_snapshot(bytes(bad))
 
 
 def test_a_truncated_snapshot_is_unusable():
-    for length in range(len(WHOLE)):
+    for length in range(len(VALID_SNAPSHOT)):
         with pytest.raises(UnusableFileError):
-            snapshot_format.decode_snapshot(WHOLE[:length])
+            snapshot_format.decode_snapshot(VALID_SNAPSHOT[:length])
 
 
 @pytest.mark.parametrize(
@@ -104,13 +106,13 @@ def test_a_truncated_snapshot_is_unusable():
         (b"", FileFault.TRUNCATED),
         (b"RLBK", FileFault.TRUNCATED),
         (b"PK\x03\x04 something else entirely", FileFault.FOREIGN),
-        (snapshot_format.MAGIC + b"\x00\x09" + WHOLE[10:], FileFault.FUTURE),
-        (snapshot_format.MAGIC + b"\x00\x00" + WHOLE[10:], FileFault.DAMAGED),
-        (WHOLE[:-1], FileFault.DAMAGED),
-        (WHOLE + b"\x00", FileFault.DAMAGED),
+        (snapshot_format.MAGIC + b"\x00\x09" + VALID_SNAPSHOT[10:], FileFault.FUTURE),
+        (snapshot_format.MAGIC + b"\x00\x00" + VALID_SNAPSHOT[10:], FileFault.DAMAGED),
+        (VALID_SNAPSHOT[:-1], FileFault.DAMAGED),
+        (VALID_SNAPSHOT + b"\x00", FileFault.DAMAGED),
     ],
 )
-def test_the_error_has_the_reason(data, fault):
+def test_decoding_error_reports_the_fault(data, fault):
     with pytest.raises(UnusableFileError) as caught:
         snapshot_format.decode_snapshot(data)
     assert caught.value.fault is fault
@@ -133,7 +135,7 @@ def test_valid_checksums_do_not_make_invalid_contents_usable(monkeypatch):
         assert caught.value.fault is FileFault.DAMAGED
 
 
-# --- the journal ---------------------------------------------------------------------------------------
+# --- The journal ---------------------------------------------------------------------------------------
 
 refs = ports.map(lambda ports: [a_ref(port) for port in ports])
 removals = st.lists(
@@ -158,7 +160,7 @@ removals = st.lists(
 
 
 @given(removals)
-def test_a_journal_is_read_as_it_was_written(removals):
+def test_journal_round_trip(removals):
     data = journal_format.JOURNAL_HEADER + b"".join(map(journal_format.encode_journal_entry, removals))
     assert journal_format.decode_journal(data) == (removals, 0)
 
@@ -195,7 +197,7 @@ def test_a_damaged_journal_yields_only_written_entries(removals, data):
         assert found.torn_bytes > 0
 
 
-def test_only_removals_are_journalled():
+def test_only_removals_are_journaled():
     assert journal_format.make_lease_removal(a_write(ports=[1], whole=True)) is None
     assert journal_format.make_lease_removal(a_write(attached=True)) is None
     assert journal_format.make_lease_removal(a_write(term=2, n=3, drop=[a_ref(1)])) == LeaseRemoval(
@@ -206,45 +208,45 @@ def test_only_removals_are_journalled():
     )
 
 
-def test_a_yielded_lease_is_no_removal():
+def test_yielded_lease_is_not_journaled_as_a_removal():
     assert journal_format.make_lease_removal(a_write(ended=True, reason="yielded")) is None
 
 
-# --- removals ------------------------------------------------------------------------------------------
+# --- Removals ------------------------------------------------------------------------------------------
 
 
-def after(*gone, at=0.0, pods=(), age=0.0):
+def make_removals(*gone, at=0.0, pods=(), age=0.0):
     removals = Removals()
     removals.add_journal_entry(JournalEntry(at, list(gone), list(pods)), age=age)
     return removals
 
 
-def left(pieces, *gone):
+def restored_leases(pieces, *gone):
     return [
         (origin, write.id, [record.entry.port for record in write.put])
-        for origin, write in after(*gone).restore_whole_leases(pieces)
+        for origin, write in make_removals(*gone).restore_whole_leases(pieces)
     ]
 
 
 def test_a_removal_applies_to_older_entries_only():
     piece = (0, a_write(term=2, n=5, ports=[1, 2]))
-    assert left([piece]) == [(0, "a", [1, 2])]
+    assert restored_leases([piece]) == [(0, "a", [1, 2])]
     for version in ((2, 6), (3, 1)):
-        assert left([piece], LeaseRemoval("a", *version, [a_ref(1)])) == [(0, "a", [2])]
+        assert restored_leases([piece], LeaseRemoval("a", *version, [a_ref(1)])) == [(0, "a", [2])]
     for version in ((2, 5), (2, 4), (1, 9)):
-        assert left([piece], LeaseRemoval("a", *version, [a_ref(1)])) == [(0, "a", [1, 2])]
-    assert left([piece], LeaseRemoval("b", 9, 9, [a_ref(1)])) == [(0, "a", [1, 2])]
+        assert restored_leases([piece], LeaseRemoval("a", *version, [a_ref(1)])) == [(0, "a", [1, 2])]
+    assert restored_leases([piece], LeaseRemoval("b", 9, 9, [a_ref(1)])) == [(0, "a", [1, 2])]
 
 
-def test_the_latest_removal_counts_in_any_order():
+def test_latest_removal_applies_regardless_of_order():
     piece = (0, a_write(term=2, n=5, ports=[1]))
     early, late = LeaseRemoval("a", 2, 4, [a_ref(1)]), LeaseRemoval("a", 2, 6, [a_ref(1)])
-    assert left([piece], early, late) == left([piece], late, early) == [(0, "a", [])]
+    assert restored_leases([piece], early, late) == restored_leases([piece], late, early) == [(0, "a", [])]
 
 
 def test_a_lease_that_ended_later_is_removed():
-    assert left([(0, a_write(n=5, ports=[1]))], LeaseRemoval("a", 1, 6, ended=True)) == []
-    assert left([(0, a_write(term=2, n=1, ports=[1]))], LeaseRemoval("a", 1, 6, ended=True)) == [
+    assert restored_leases([(0, a_write(n=5, ports=[1]))], LeaseRemoval("a", 1, 6, ended=True)) == []
+    assert restored_leases([(0, a_write(term=2, n=1, ports=[1]))], LeaseRemoval("a", 1, 6, ended=True)) == [
         (0, "a", [1])
     ]
 
@@ -253,11 +255,12 @@ def test_pieces_of_a_lease_are_joined_by_their_versions():
     pieces = [
         (1, a_write(n=5, ports=[1, 2])),
         (0, a_write("b", ports=[9])),
-        # In between this replica took it over, 1 and 3 were removed, and 3 was registered again.
+        # Between the pieces, this replica took over the lease, ports 1 and 3 were removed, and port 3 was
+        # registered again.
         (0, a_write(term=2, n=8, ports=[3], epoch=4)),
         (0, a_write(term=2, n=8, ports=[4], epoch=4)),
     ]
-    removals = after(LeaseRemoval("a", 2, 7, [a_ref(1), a_ref(3)]))
+    removals = make_removals(LeaseRemoval("a", 2, 7, [a_ref(1), a_ref(3)]))
     whole = {write.id: (origin, write) for origin, write in removals.restore_whole_leases(pieces)}
     origin, write = whole["a"]
     assert origin == 0
@@ -270,24 +273,24 @@ def test_pieces_of_a_lease_are_joined_by_their_versions():
 
 def test_the_age_of_pods_includes_the_downtime():
     record = PodRecord(uid="p", age=5.0)
-    assert after(pods=[record], age=60.0).terminating_pods == [PodRecord(uid="p", age=65.0)]
-    assert after(pods=[record], age=-60.0).terminating_pods == [record]
+    assert make_removals(pods=[record], age=60.0).terminating_pods == [PodRecord(uid="p", age=65.0)]
+    assert make_removals(pods=[record], age=-60.0).terminating_pods == [record]
 
 
 def test_a_fenced_pod_stays_fenced():
     fenced, closed = PodRecord(uid="p", fenced=True, ips=["10.0.0.1"]), PodRecord(uid="p", age=9.0)
     assert (
-        after(pods=[closed, fenced]).terminating_pods
-        == after(pods=[fenced, closed]).terminating_pods
+        make_removals(pods=[closed, fenced]).terminating_pods
+        == make_removals(pods=[fenced, closed]).terminating_pods
         == [fenced]
     )
 
 
-def test_the_greater_age_of_a_pod_counts():
+def test_duplicate_pod_records_keep_the_greatest_age():
     ages = [PodRecord(uid="p", age=age) for age in (3.0, 8.0, 5.0)]
-    assert after(pods=ages).terminating_pods == [PodRecord(uid="p", age=8.0)]
+    assert make_removals(pods=ages).terminating_pods == [PodRecord(uid="p", age=8.0)]
 
 
-def test_entry_references_are_encoded_alike():
+def test_decoded_entry_reference_matches_the_original_entry():
     ref = msgspec.msgpack.decode(msgspec.msgpack.encode(a_ref(1)), type=EntryRef)
-    assert left([(0, a_write(ports=[1]))], LeaseRemoval("a", 1, 2, [ref])) == [(0, "a", [])]
+    assert restored_leases([(0, a_write(ports=[1]))], LeaseRemoval("a", 1, 2, [ref])) == [(0, "a", [])]

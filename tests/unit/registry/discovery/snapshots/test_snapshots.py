@@ -29,26 +29,26 @@ from rollbook_registry.naming.leases import LeaseKind, PodRecord
 WALL = 1_000_000.0
 
 
-def at(lease):
-    """Each lease is on a machine of its own."""
+def address_of(lease):
+    """Return entry fields that give each lease its own IP address."""
     return {"ip": f"10.0.0.{ord(lease)}"}
 
 
 class SnapshotHarness:
-    """A catalog with its snapshots in a directory, joined as in the registry."""
+    """A catalog and a snapshot manager, wired together as they are in the registry."""
 
     def __init__(self, directory, **options):
         self.directory = directory
         self.catalog = Catalog(ExpiryTimings())
-        self.counted = []
+        self.recorded_events = []
         self.wall = WALL
         self.snapshots = make_snapshot_manager(
             self.catalog,
             directory,
-            **{"wall": lambda: self.wall, "count_event": self.counted.append, **options},
+            **{"wall": lambda: self.wall, "count_event": self.recorded_events.append, **options},
         )
 
-    async def begin(self):
+    async def start(self):
         self.saved = await self.snapshots.load_state()
         self.do(lambda c: c.restoration.restore_leases(self.saved.writes, self.saved.pods, 0.0))
         return self
@@ -66,7 +66,7 @@ class SnapshotHarness:
                     LeaseId(lease), kind=LeaseKind.SESSION, term=0, holder=lease, now=0.0
                 )
             catalog.registrations.register_entries(
-                LeaseId(lease), [an_entry(port, **at(lease), **fields) for port in ports], 0.0
+                LeaseId(lease), [an_entry(port, **address_of(lease), **fields) for port in ports], 0.0
             )
 
         self.do(command)
@@ -74,16 +74,16 @@ class SnapshotHarness:
     def deregister(self, lease, *ports, **fields):
         self.do(
             lambda c: c.registrations.deregister_entries(
-                LeaseId(lease), [a_ref(port, **at(lease), **fields) for port in ports], 0.0
+                LeaseId(lease), [a_ref(port, **address_of(lease), **fields) for port in ports], 0.0
             )
         )
 
     @property
-    def held(self):
-        return held(self.catalog)
+    def registered(self):
+        return registered_instances(self.catalog)
 
 
-def held(catalog):
+def registered_instances(catalog):
     """Return the registered instances as sorted (lease, port)."""
     return sorted(
         (id_, ref.port) for id_ in catalog.leases.own_lease_ids() for ref in catalog.get_lease(id_).entries
@@ -91,53 +91,53 @@ def held(catalog):
 
 
 def on_disk(directory, wall=WALL):
-    """What a registry that starts now would begin with."""
+    """Return the (lease, port) pairs that a registry would restore if it started now."""
     found = SnapshotDirectory(directory).load_files(wall)
     assert not found.problems
     return sorted((w.id, r.entry.port) for _, w in found.state.writes for r in w.put)
 
 
 @pytest.fixture
-async def begin(tmp_path):
-    """Begin keeping a directory, as often as a test restarts; all of it ends with the test."""
+async def start_harness(tmp_path):
+    """Provide a function that starts a harness. Call it again to simulate a restart."""
     harnesses = []
 
-    async def begin(**options):
+    async def start_harness(**options):
         harness = SnapshotHarness(tmp_path, **options)
         harnesses.append(harness)
-        return await harness.begin()
+        return await harness.start()
 
-    yield begin
+    yield start_harness
     for harness in harnesses:
         harness.snapshots._changed = False
         await harness.snapshots.close()
 
 
-async def test_without_files_the_catalog_is_empty_and_nothing_is_logged(begin, tmp_path):
-    harness = await begin()
+async def test_without_files_the_catalog_is_empty_and_nothing_is_logged(start_harness, tmp_path):
+    harness = await start_harness()
     assert harness.saved[:3] == ([], [], None)
-    assert harness.counted == [SnapshotEvent.NO_SNAPSHOT]
+    assert harness.recorded_events == [SnapshotEvent.NO_SNAPSHOT]
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_restart_restores_the_saved_catalog(begin):
-    harness = await begin()
+async def test_a_restart_restores_the_saved_catalog(start_harness):
+    harness = await start_harness()
     harness.register("a", 1, 2)
     harness.register("b", 3, owner="pod-b")
     harness.do(lambda c: c.pod_removal.mark_pods_terminating(["pod-c"], 0.0))
     await harness.snapshots.close()
-    again = await begin()
-    assert again.held == [("a", 1), ("a", 2), ("b", 3)]
+    again = await start_harness()
+    assert again.registered == [("a", 1), ("a", 2), ("b", 3)]
     assert "pod-c" in again.catalog.pods
-    assert again.counted == [SnapshotEvent.LOADED]
+    assert again.recorded_events == [SnapshotEvent.LOADED]
     assert all(write.whole for _, write in again.saved.writes)
     assert again.saved.header == SnapshotHeader(
         saved=WALL, boot="boot", ordinal=0, generation=again.saved.header.generation
     )
 
 
-async def test_instances_removed_after_the_snapshot_do_not_come_back(begin):
-    harness = await begin()
+async def test_instances_removed_after_the_snapshot_do_not_come_back(start_harness):
+    harness = await start_harness()
     for lease in "abcd":
         harness.register(lease, 1, 2)
     harness.register("e", 3, 4, owner="pod-e")
@@ -147,28 +147,30 @@ async def test_instances_removed_after_the_snapshot_do_not_come_back(begin):
     harness.do(lambda c: c.registrations.release_lease(LeaseId("b"), 0.0))
     harness.do(lambda c: c.pod_removal.mark_pods_terminating(["pod-e"], 0.0))
     harness.wall += 100
-    # No goodbye: it was killed.
-    again = await begin(wall=lambda: WALL + 160)
-    assert again.held == harness.held == [("a", 2), ("c", 1), ("c", 2), ("d", 1), ("d", 2), ("f", 5)]
+    # Restart without closing the first harness, as after a crash.
+    again = await start_harness(wall=lambda: WALL + 160)
+    assert (
+        again.registered == harness.registered == [("a", 2), ("c", 1), ("c", 2), ("d", 1), ("d", 2), ("f", 5)]
+    )
     assert again.saved.pods == [PodRecord(uid="pod-e", age=160.0)]
 
 
-async def test_instances_removed_during_an_attach_do_not_come_back(begin):
-    harness = await begin()
+async def test_instances_removed_during_an_attach_do_not_come_back(start_harness):
+    harness = await start_harness()
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
 
     def attach_without(catalog):
-        # One command, one record: a whole one, in which the drop would not show by itself.
+        # Both calls produce a single full lease write, which would not otherwise list the dropped entry.
         catalog.leases.acquire_lease(LeaseId("a"), kind=LeaseKind.SESSION, term=1, epoch=0, now=0.0)
-        catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
+        catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **address_of("a"))], 0.0)
 
     harness.do(attach_without)
-    assert (await begin()).held == [("a", 2)]
+    assert (await start_harness()).registered == [("a", 2)]
 
 
-async def test_instances_registered_again_after_a_removal_are_saved(begin):
-    harness = await begin()
+async def test_instances_registered_again_after_a_removal_are_saved(start_harness):
+    harness = await start_harness()
     harness.register("a", 1)
     assert await harness.snapshots.save_snapshot()
     harness.deregister("a", 1)
@@ -178,38 +180,42 @@ async def test_instances_registered_again_after_a_removal_are_saved(begin):
     assert on_disk(harness.directory) == [("a", 1)]
 
 
-async def test_fences_outlive_a_snapshot_that_cannot_be_used(begin, tmp_path):
-    harness = await begin()
+async def test_fences_outlive_a_snapshot_that_cannot_be_used(start_harness, tmp_path):
+    harness = await start_harness()
     harness.register("a", 1)
     assert await harness.snapshots.save_snapshot()
     harness.do(lambda c: c.pod_removal.mark_pods_terminating(["pod-e"], 0.0))
     (tmp_path / "snapshot").write_bytes(b"RLBKSNAP something else")
-    again = await begin()
-    assert again.held == []
+    again = await start_harness()
+    assert again.registered == []
     assert "pod-e" in again.catalog.pods
 
 
-async def test_ages_continue_during_downtime_and_never_decrease(begin):
-    harness = await begin()
+async def test_ages_continue_during_downtime_and_never_decrease(start_harness):
+    harness = await start_harness()
     harness.do(lambda c: c.pod_removal.apply_pod_records([PodRecord(uid="p", fenced=True, age=50.0)], 0.0))
     await harness.snapshots.close()
-    assert (await begin(wall=lambda: WALL + 1000)).saved.pods == [PodRecord(uid="p", fenced=True, age=1050.0)]
-    assert (await begin(wall=lambda: WALL - 1000)).saved.pods == [PodRecord(uid="p", fenced=True, age=1050.0)]
+    assert (await start_harness(wall=lambda: WALL + 1000)).saved.pods == [
+        PodRecord(uid="p", fenced=True, age=1050.0)
+    ]
+    assert (await start_harness(wall=lambda: WALL - 1000)).saved.pods == [
+        PodRecord(uid="p", fenced=True, age=1050.0)
+    ]
 
 
-async def test_a_large_lease_is_saved_in_pieces_and_restored_whole(begin):
-    harness = await begin()
+async def test_a_large_lease_is_saved_in_pieces_and_restored_whole(start_harness):
+    harness = await start_harness()
     ports = range(1, 4 * ITEMS_PER_STEP)
     harness.register("a", *ports)
     assert all(len(write.put) <= ITEMS_PER_STEP for _, write in harness.catalog.leases.split_lease_writes())
     assert await harness.snapshots.save_snapshot()
-    again = await begin()
+    again = await start_harness()
     assert len(again.saved.writes) == 1
-    assert again.held == [("a", port) for port in ports]
+    assert again.registered == [("a", port) for port in ports]
 
 
-async def test_without_changes_nothing_is_saved(begin, monkeypatch):
-    harness = await begin(interval=0.01)
+async def test_without_changes_nothing_is_saved(start_harness, monkeypatch):
+    harness = await start_harness(interval=0.01)
     saves = asyncio.Queue()
     save = harness.snapshots.save_snapshot
 
@@ -231,27 +237,27 @@ async def test_without_changes_nothing_is_saved(begin, monkeypatch):
     ("took", "interval", "seconds"),
     [(0.0, 30.0, 1.0), (0.01, 30.0, 1.0), (0.1, 30.0, 5.0), (2.0, 30.0, 30.0), (0.0, 0.5, 0.5)],
 )
-def test_small_catalogs_are_saved_soon_and_saving_never_exceeds_its_share(took, interval, seconds):
+def test_pause_between_snapshots_scales_with_save_time_within_bounds(took, interval, seconds):
     assert save_and_load.snapshot_pause(took, interval) == pytest.approx(seconds)
 
 
-async def test_a_change_is_saved_long_before_the_interval_is_over(begin, monkeypatch):
+async def test_a_change_is_saved_long_before_the_interval_is_over(start_harness, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
-    harness = await begin(interval=3600)
+    harness = await start_harness(interval=3600)
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
     async with asyncio.timeout(30):
-        while SnapshotEvent.SAVED not in harness.counted:
+        while SnapshotEvent.SAVED not in harness.recorded_events:
             await asyncio.sleep(0.01)
     running.cancel()
 
 
-async def test_removals_are_written_to_the_journal_at_the_end_of_the_loop_iteration(begin, tmp_path):
-    harness = await begin()
+async def test_removals_are_written_to_the_journal_at_the_end_of_the_loop_iteration(start_harness, tmp_path):
+    harness = await start_harness()
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
     # The test does not call flush_journal.
-    harness.catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **at("a"))], 0.0)
+    harness.catalog.registrations.deregister_entries(LeaseId("a"), [a_ref(1, **address_of("a"))], 0.0)
     for event in harness.catalog.take_events():
         harness.snapshots.record_catalog_event(event)
     await asyncio.sleep(0)
@@ -269,13 +275,13 @@ async def test_a_removal_is_in_the_journal_before_its_response(start, tmp_path):
         lambda c, now: c.registrations.register_entries(LeaseId("a"), [an_entry(1), an_entry(2)], now)
     )
     assert await server.snapshots.save_snapshot()
-    # Nothing else has its turn between the command and the look at the disk.
+    # There is no await between the command and the assertion, so no background task can flush.
     server.registry.apply(lambda c, now: c.registrations.deregister_entries(LeaseId("a"), [a_ref(1)], now))
     assert on_disk(tmp_path) == [("a", 2)]
 
 
-async def test_many_removals_are_one_write(begin, monkeypatch):
-    harness = await begin()
+async def test_removals_are_batched_into_one_write(start_harness, monkeypatch):
+    harness = await start_harness()
     harness.register("a", *range(1, 100))
     writes = []
     write = os.write
@@ -284,7 +290,7 @@ async def test_many_removals_are_one_write(begin, monkeypatch):
     assert len(writes) == 1
 
 
-# --- what cannot be used -------------------------------------------------------------------------------
+# --- Unusable files ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -296,15 +302,17 @@ async def test_many_removals_are_one_write(begin, monkeypatch):
         (b"RLBKSNAP\x00\x01" + bytes(50), "damaged"),
     ],
 )
-async def test_an_unusable_snapshot_is_renamed_and_logged_once(begin, tmp_path, monkeypatch, data, reason):
+async def test_an_unusable_snapshot_is_renamed_and_logged_once(
+    start_harness, tmp_path, monkeypatch, data, reason
+):
     lines = []
     monkeypatch.setattr(
         save_and_load.log, "warning", lambda event, **fields: lines.append((event, fields)), raising=False
     )
     (tmp_path / "snapshot").write_bytes(data)
-    harness = await begin()
-    assert harness.held == []
-    assert harness.counted == [SnapshotEvent.SET_ASIDE, SnapshotEvent.NO_SNAPSHOT]
+    harness = await start_harness()
+    assert harness.registered == []
+    assert harness.recorded_events == [SnapshotEvent.SET_ASIDE, SnapshotEvent.NO_SNAPSHOT]
     ((event, fields),) = lines
     assert event == "set_aside"
     assert fields["file"] == str(tmp_path / "snapshot")
@@ -316,8 +324,8 @@ async def test_an_unusable_snapshot_is_renamed_and_logged_once(begin, tmp_path, 
     assert on_disk(tmp_path) == [("a", 1)]
 
 
-async def test_any_changed_byte_leads_to_a_start_with_all_or_nothing(begin, tmp_path):
-    harness = await begin()
+async def test_snapshot_with_any_corrupted_byte_is_discarded_entirely(start_harness, tmp_path):
+    harness = await start_harness()
     harness.register("a", 1, 2)
     harness.register("b", 3)
     assert await harness.snapshots.save_snapshot()
@@ -333,49 +341,49 @@ async def test_any_changed_byte_leads_to_a_start_with_all_or_nothing(begin, tmp_
     assert (tmp_path / f"snapshot.damaged-{len(good)}").exists()
 
 
-async def test_a_torn_journal_counts_up_to_where_it_is_torn(begin, tmp_path):
-    harness = await begin()
+async def test_torn_journal_is_applied_up_to_the_torn_entry(start_harness, tmp_path):
+    harness = await start_harness()
     harness.register("a", 1, 2, 3)
     assert await harness.snapshots.save_snapshot()
     harness.deregister("a", 1)
     harness.deregister("a", 2)
     (path,) = tmp_path.glob("journal-*")
     path.write_bytes(path.read_bytes()[:-5])
-    again = await begin()
-    assert again.held == [("a", 2), ("a", 3)]
-    assert again.counted == [SnapshotEvent.JOURNAL_TORN, SnapshotEvent.LOADED]
-    # And what is removed now does not end up behind the tear.
+    again = await start_harness()
+    assert again.registered == [("a", 2), ("a", 3)]
+    assert again.recorded_events == [SnapshotEvent.JOURNAL_TORN, SnapshotEvent.LOADED]
+    # New removals must not be appended after the torn entry, where they would be unreadable.
     again.deregister("a", 3)
-    assert (await begin()).held == [("a", 2)]
+    assert (await start_harness()).registered == [("a", 2)]
 
 
-async def test_a_foreign_journal_is_set_aside(begin, tmp_path):
+async def test_a_foreign_journal_is_set_aside(start_harness, tmp_path):
     (tmp_path / "journal-3").write_bytes(b"not one of ours")
-    harness = await begin()
-    assert harness.counted == [SnapshotEvent.SET_ASIDE, SnapshotEvent.NO_SNAPSHOT]
+    harness = await start_harness()
+    assert harness.recorded_events == [SnapshotEvent.SET_ASIDE, SnapshotEvent.NO_SNAPSHOT]
     assert (tmp_path / "journal.damaged-1").exists()
 
 
-async def test_half_written_files_are_cleaned_up(begin, tmp_path):
+async def test_half_written_files_are_cleaned_up(start_harness, tmp_path):
     (tmp_path / "snapshot.tmp").write_bytes(b"half")
-    await begin()
+    await start_harness()
     assert not (tmp_path / "snapshot.tmp").exists()
 
 
-async def test_what_cannot_be_read_is_set_aside_and_no_later_snapshot_fails(begin, tmp_path):
+async def test_unreadable_snapshot_is_set_aside_and_next_save_succeeds(start_harness, tmp_path):
     (tmp_path / "snapshot").mkdir()
-    harness = await begin()
-    assert harness.counted == [SnapshotEvent.UNREADABLE, SnapshotEvent.NO_SNAPSHOT]
+    harness = await start_harness()
+    assert harness.recorded_events == [SnapshotEvent.UNREADABLE, SnapshotEvent.NO_SNAPSHOT]
     assert (tmp_path / "snapshot.damaged-1").is_dir()
     harness.register("a", 1)
     assert await harness.snapshots.save_snapshot()
 
 
-# --- a disk that fails ---------------------------------------------------------------------------------
+# --- Disk failures -------------------------------------------------------------------------------------
 
 
-def failing(monkeypatch, name, error=errno.ENOSPC):
-    """Let a system call fail until ``failing`` is False."""
+def fail_syscall(monkeypatch, name, error=errno.ENOSPC):
+    """Make a system call fail until the ``failing`` key of the returned dictionary is set to False."""
     real = getattr(os, name)
     state = {"failing": True}
 
@@ -389,21 +397,23 @@ def failing(monkeypatch, name, error=errno.ENOSPC):
 
 
 @pytest.mark.parametrize("name", ["open", "write", "fsync"])
-async def test_a_failing_disk_is_logged_once_counted_and_tried_again(begin, tmp_path, monkeypatch, name):
+async def test_a_failing_disk_is_logged_once_counted_and_tried_again(
+    start_harness, tmp_path, monkeypatch, name
+):
     lines = []
     monkeypatch.setattr(
         save_and_load.log, "error", lambda event, **fields: lines.append(event), raising=False
     )
-    harness = await begin()
+    harness = await start_harness()
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
-    disk = failing(monkeypatch, name)
+    disk = fail_syscall(monkeypatch, name)
     for _ in range(3):
         assert not await harness.snapshots.save_snapshot()
     assert lines == ["save_failed"]
-    assert harness.counted.count(SnapshotEvent.SAVE_FAILED) == 3
+    assert harness.recorded_events.count(SnapshotEvent.SAVE_FAILED) == 3
     disk["failing"] = False
-    # The former snapshot, with its journals, is what counts meanwhile.
+    # The previous snapshot and its journals remain valid until a save succeeds.
     harness.deregister("a", 1)
     assert on_disk(tmp_path) == [("a", 2)]
     assert not list(tmp_path.glob("*.tmp"))
@@ -412,41 +422,41 @@ async def test_a_failing_disk_is_logged_once_counted_and_tried_again(begin, tmp_
     assert len(list(tmp_path.glob("journal-*"))) <= 1
 
 
-async def test_a_hanging_disk_does_not_stop_the_registry(begin, tmp_path, monkeypatch):
-    """As while a file system is frozen for a volume snapshot."""
-    harness = await begin()
+async def test_a_hanging_disk_does_not_stop_the_registry(start_harness, tmp_path, monkeypatch):
+    """Writes hang, for example, while the file system is frozen for a volume snapshot."""
+    harness = await start_harness()
     harness.register("a", 1, 2, 3)
     assert await harness.snapshots.save_snapshot()
-    goes_on, write = threading.Event(), os.write
-    monkeypatch.setattr(os, "write", lambda *arguments: goes_on.wait(20) and write(*arguments))
+    disk_responds, write = threading.Event(), os.write
+    monkeypatch.setattr(os, "write", lambda *arguments: disk_responds.wait(20) and write(*arguments))
     harness.deregister("a", 1)
     harness.deregister("a", 2)
-    assert harness.counted.count(SnapshotEvent.JOURNAL_FAILED) == 2
-    goes_on.set()
+    assert harness.recorded_events.count(SnapshotEvent.JOURNAL_FAILED) == 2
+    disk_responds.set()
     assert await harness.snapshots.save_snapshot()
     assert on_disk(tmp_path) == [("a", 3)]
 
 
-async def test_a_removal_missing_in_the_journal_triggers_a_snapshot_at_once(begin, tmp_path, monkeypatch):
+async def test_failed_journal_write_triggers_an_immediate_snapshot(start_harness, tmp_path, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
-    harness = await begin()
+    harness = await start_harness()
     harness.register("a", 1, 2)
     assert await harness.snapshots.save_snapshot()
-    disk = failing(monkeypatch, "write")
+    disk = fail_syscall(monkeypatch, "write")
     harness.deregister("a", 1)
-    assert SnapshotEvent.JOURNAL_FAILED in harness.counted
+    assert SnapshotEvent.JOURNAL_FAILED in harness.recorded_events
     disk["failing"] = False
     assert on_disk(tmp_path) == [("a", 1), ("a", 2)]
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     async with asyncio.timeout(10):
-        while harness.counted.count(SnapshotEvent.SAVED) < 2:
+        while harness.recorded_events.count(SnapshotEvent.SAVED) < 2:
             await asyncio.sleep(0.01)
     running.cancel()
     assert on_disk(tmp_path) == [("a", 2)]
 
 
-async def test_an_append_that_was_cut_short_is_taken_back(begin, tmp_path, monkeypatch):
-    harness = await begin()
+async def test_partial_journal_append_is_rolled_back(start_harness, tmp_path, monkeypatch):
+    harness = await start_harness()
     harness.register("a", 1, 2, 3)
     assert await harness.snapshots.save_snapshot()
     harness.deregister("a", 1)
@@ -454,24 +464,24 @@ async def test_an_append_that_was_cut_short_is_taken_back(begin, tmp_path, monke
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", lambda fd, data: write(fd, data[:10]))
         harness.deregister("a", 2)
-    assert SnapshotEvent.JOURNAL_FAILED in harness.counted
+    assert SnapshotEvent.JOURNAL_FAILED in harness.recorded_events
     harness.deregister("a", 3)
     assert on_disk(tmp_path) == [("a", 2)]
 
 
-async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin, tmp_path, monkeypatch):
+async def test_long_journal_triggers_a_snapshot_and_is_limited_in_size(start_harness, tmp_path, monkeypatch):
     monkeypatch.setattr(save_and_load, "LONG_JOURNAL", 2_000)
     monkeypatch.setattr(save_and_load, "MAX_JOURNALS", 5_000)
-    harness = await begin()
+    harness = await start_harness()
     await harness.snapshots.save_snapshot()
-    disk = failing(monkeypatch, "fsync")
+    disk = fail_syscall(monkeypatch, "fsync")
     for n in range(1000):
         harness.do(lambda c, n=n: c.pod_removal.mark_pods_terminating([f"pod-{n}"], 0.0))
         if n % 20 == 0:
             assert not await harness.snapshots.save_snapshot()
     assert sum(path.stat().st_size for path in tmp_path.glob("journal-*")) <= 5_000
     assert harness.snapshots._save_requested.is_set() is False, (
-        "as long as the disk fails, hurrying is no use"
+        "no early snapshot should be requested while the disk is failing"
     )
     disk["failing"] = False
     assert await harness.snapshots.save_snapshot()
@@ -482,9 +492,9 @@ async def test_a_long_journal_asks_for_a_snapshot_and_never_fills_the_disk(begin
     assert len(SnapshotDirectory(tmp_path).load_files(WALL).state.pods) == 1100
 
 
-async def test_a_mistake_while_saving_does_not_end_it(begin, monkeypatch):
+async def test_periodic_saving_survives_an_unexpected_exception(start_harness, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
-    harness = await begin(interval=0.01)
+    harness = await start_harness(interval=0.01)
     leases = harness.snapshots._leases
     calls = []
 
@@ -498,14 +508,14 @@ async def test_a_mistake_while_saving_does_not_end_it(begin, monkeypatch):
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
     async with asyncio.timeout(10):
-        while SnapshotEvent.SAVED not in harness.counted:
+        while SnapshotEvent.SAVED not in harness.recorded_events:
             await asyncio.sleep(0.01)
     running.cancel()
-    assert SnapshotEvent.SAVE_FAILED in harness.counted
+    assert SnapshotEvent.SAVE_FAILED in harness.recorded_events
 
 
-async def test_a_save_that_is_cancelled_leaves_the_former_one_and_is_done_again_at_the_end(begin, tmp_path):
-    harness = await begin()
+async def test_canceled_save_keeps_the_previous_snapshot_and_is_redone_on_close(start_harness, tmp_path):
+    harness = await start_harness()
     harness.register("a", 1)
     assert await harness.snapshots.save_snapshot()
     harness.register("b", 2)
@@ -529,15 +539,15 @@ async def test_a_save_that_is_cancelled_leaves_the_former_one_and_is_done_again_
     assert not list(tmp_path.glob("*.tmp"))
 
 
-async def test_files_are_readable_by_their_owner_only(begin, tmp_path):
-    harness = await begin()
+async def test_files_are_readable_by_their_owner_only(start_harness, tmp_path):
+    harness = await start_harness()
     harness.register("a", 1, 2)
     await harness.snapshots.save_snapshot()
     harness.deregister("a", 1)
     assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
 
 
-# --- any order of events -------------------------------------------------------------------------------
+# --- Random sequences of events ------------------------------------------------------------------------
 
 keys = st.tuples(st.sampled_from("abc"), st.integers(1, 6))
 steps = st.one_of(
@@ -550,20 +560,20 @@ steps = st.one_of(
 )
 
 
-class Life:
-    """Runs steps, some of them between the slices of a snapshot, and knows what a restart must bring back."""
+class RestartModel:
+    """Run steps, some in the middle of a snapshot, and track the instances that a restart must restore."""
 
     def __init__(self, directory):
         self.directory = directory
         self.closed = set()
         self.since = {}
-        """The number of the snapshot since which each instance has been registered without a break."""
+        """For each instance, the number of snapshots started before its current registration."""
         self.count = 0
         self.kept = 0
 
     async def run(self, steps):
         self.steps = iter(steps)
-        self.harness = await SnapshotHarness(self.directory, leases=self.leases).begin()
+        self.harness = await SnapshotHarness(self.directory, leases=self.leases).start()
         for step in self.steps:
             await self.step(step)
         await self.kill()
@@ -582,7 +592,7 @@ class Life:
             self.change(step)
         elif step[0].startswith("kill"):
             if step[0] != "kill":
-                # Dies when the snapshot is in its place, and the old journals are still there.
+                # Crash after the snapshot is written but before the old journals are deleted.
                 self.harness.snapshots._disk.remove_old_journals = lambda before: None
                 await self.save()
             await self.kill()
@@ -620,34 +630,35 @@ class Life:
                     harness.deregister(lease, port, owner=owner)
                 elif what == "release":
                     harness.do(lambda c: c.registrations.release_lease(id_, 0.0))
-        there = set(harness.held)
+        there = set(harness.registered)
         self.since = {key: self.since.get(key, self.count) for key in there}
 
     async def kill(self):
-        """Die, and begin again with what is on the disk."""
-        before = set(self.harness.held)
+        """Simulate a crash, restart from disk, and verify the restored state."""
+        before = set(self.harness.registered)
         self.harness.snapshots._worker.shutdown()
-        self.harness = await SnapshotHarness(self.directory, leases=self.leases).begin()
-        after = set(self.harness.held)
-        assert after <= before, "something that was removed is back"
-        # What was there before the snapshot that counts was begun, and all the time since, must be back.
+        self.harness = await SnapshotHarness(self.directory, leases=self.leases).start()
+        after = set(self.harness.registered)
+        assert after <= before, "a removed instance was restored"
+        # Every instance that has stayed registered since before the last successful snapshot began must be
+        # restored.
         assert {key for key, since in self.since.items() if since < self.kept} <= after
         assert self.closed == {uid for uid in self.closed if uid in self.harness.catalog.pods}
         assert not {SnapshotEvent.SET_ASIDE, SnapshotEvent.JOURNAL_TORN, SnapshotEvent.UNREADABLE} & set(
-            self.harness.counted
+            self.harness.recorded_events
         )
         self.since = {key: self.since[key] for key in after}
 
 
 @settings(max_examples=150)
 @given(steps=st.lists(steps, max_size=60))
-def test_nothing_that_was_removed_comes_back_and_nothing_that_was_saved_is_missing(steps, tmp_path_factory):
+def test_restart_restores_saved_instances_but_never_removed_instances(steps, tmp_path_factory):
     directory = tmp_path_factory.mktemp("life")
-    asyncio.run(Life(directory).run(steps))
+    asyncio.run(RestartModel(directory).run(steps))
     shutil.rmtree(directory)
 
 
-# --- killed --------------------------------------------------------------------------------------------
+# --- Killing a real process ----------------------------------------------------------------------------
 
 
 @pytest.mark.thorough

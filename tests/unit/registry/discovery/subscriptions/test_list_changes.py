@@ -1,4 +1,4 @@
-"""Clients that apply changes have exactly the registry's list."""
+"""Tests that clients that apply deltas converge on the registry's instance list."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
 
 
-class Line(Subscriber):
-    """A subscriber that is sent what there is for it, until it takes no more."""
+class QueueSubscriber(Subscriber):
+    """A subscriber that appends its frames to a queue."""
 
     def __init__(self, codec, down):
         super().__init__(codec)
@@ -35,8 +35,8 @@ class Line(Subscriber):
         self.down.append(data)
 
 
-class Wire:
-    """A subscriber's session, its client, and what is on its way between them."""
+class SimulatedConnection:
+    """A client, its subscriber in the registry, and the frames in flight between them."""
 
     def __init__(self, world, subprotocol):
         self.world = world
@@ -51,7 +51,7 @@ class Wire:
         self.up: deque[bytes] = deque()
         self.down: deque[bytes] = deque()
         self.answers: list = []
-        self.subscriber = Line(self.codec, self.down)
+        self.subscriber = QueueSubscriber(self.codec, self.down)
         self.client.on_connected(0.0)
         self.send()
 
@@ -64,7 +64,7 @@ class Wire:
         self.up.extend(self.codec.encode_frame(f) for f in self.client.take_outgoing_frames())
         for event in self.client.take_session_events():
             assert isinstance(event, ListChanged)
-            # A client that applies only the events has the same list.
+            # Replaying the events alone must reproduce the client's list.
             for instance in event.change.put:
                 self.mirror[instance.key] = instance
             for key in event.change.drop:
@@ -85,7 +85,7 @@ class Wire:
                 self.send_response(self.codec.encode_frame(current))
 
     def send_response(self, data):
-        # At once, or before anything else that is sent.
+        # If the subscriber is blocked, hold the response so that it is sent first after unblocking.
         (self.answers if self.subscriber.blocked else self.down).append(data)
 
     def registry_writes(self):
@@ -119,10 +119,10 @@ class Wire:
                 self.client_reads()
             if not self.up:
                 return
-        raise AssertionError("they never come to rest")
+        raise AssertionError("the client and the registry never stopped exchanging frames")
 
 
-class World:
+class RegistryHarness:
     def __init__(self, wires):
         self.state = SimulatedCatalog()
         self.subscriptions = Subscriptions(
@@ -131,7 +131,7 @@ class World:
             on_acknowledged=lambda _: None, on_coalesced=lambda _: None,
         )  # fmt: skip
         self.subscriptions.end_initial_sync()
-        self.wires = [Wire(self, s) for s in wires]
+        self.wires = [SimulatedConnection(self, s) for s in wires]
 
     def deliver_events(self):
         for event in self.state.take():
@@ -155,8 +155,8 @@ steps = st.one_of(
 
 @settings(max_examples=200)
 @given(st.lists(steps, min_size=20, max_size=60))
-def test_clients_that_apply_changes_have_exactly_the_list_however_slow(steps):
-    world = World([protocol.MSGPACK_SUBPROTOCOL, protocol.JSON_SUBPROTOCOL])
+def test_clients_converge_regardless_of_delivery_delays(steps):
+    world = RegistryHarness([protocol.MSGPACK_SUBPROTOCOL, protocol.JSON_SUBPROTOCOL])
     for what, argument, *more in steps:
         if what == "put":
             world.state.enter("a", an_entry(argument, weight=more[0]))
@@ -190,8 +190,8 @@ def test_clients_that_apply_changes_have_exactly_the_list_however_slow(steps):
 
 
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
-def test_a_fast_client_needs_only_one_whole_list(subprotocol):
-    world = World([subprotocol])
+def test_client_that_keeps_up_receives_only_one_snapshot(subprotocol):
+    world = RegistryHarness([subprotocol])
     (wire,) = world.wires
     wire.settle()
     for n in range(300):
@@ -202,19 +202,19 @@ def test_a_fast_client_needs_only_one_whole_list(subprotocol):
     assert len(wire.mirror) == 7
 
 
-def test_a_list_that_returned_to_a_known_state_is_not_taken_for_a_later_one():
-    world = World([protocol.MSGPACK_SUBPROTOCOL])
+def test_client_converges_when_the_list_reverts_during_a_refresh():
+    world = RegistryHarness([protocol.MSGPACK_SUBPROTOCOL])
     (wire,) = world.wires
     world.state.enter("a", an_entry(1))
     world.deliver_events()
     wire.settle()
-    # A delta is on its way; the client, who has not seen it, compares its list with the registry's.
+    # The client requests a refresh while a delta is still in flight.
     world.state.register("a", an_entry(2))
     world.deliver_events()
     wire.registry_writes()
     wire.client.subscriptions.refresh_list(ORDERS)
     wire.send()
-    # When this is read, the list is again the one that the client's request named.
+    # By the time the registry reads the request, the list matches the digest in the request again.
     world.state.deregister("a", an_entry(2).ref)
     world.deliver_events()
     wire.settle()

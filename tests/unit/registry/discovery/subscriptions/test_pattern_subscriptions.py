@@ -1,7 +1,7 @@
-"""Subscribers to patterns have the lists of all matching services at any time.
+"""Tests that pattern subscribers receive the instance lists of all matching services.
 
-Catalog, subscriptions, codecs and client sessions are real. Hypothesis chooses registrations, delays, and the
-ends of connections and registries.
+The catalog, subscriptions, codecs and client sessions are real. Hypothesis generates the registrations,
+delays, disconnections and registry restarts.
 """
 
 from __future__ import annotations
@@ -85,8 +85,8 @@ class RegistryHarness:
         }
 
 
-class Wire:
-    """A client's session, what the registry has of it, and what is on its way between them."""
+class SimulatedConnection:
+    """A client, its subscriber in the registry, and the frames in flight between them."""
 
     def __init__(self, harness, *patterns, subprotocol=protocol.MSGPACK_SUBPROTOCOL):
         self.harness = harness
@@ -106,7 +106,7 @@ class Wire:
         self.client.on_connected(0.0)
         self.send()
 
-    def cut(self):
+    def disconnect(self):
         self.harness.subscriptions.remove_subscriber(self.subscriber)
         self.client.on_disconnected()
 
@@ -114,7 +114,7 @@ class Wire:
         self.up.extend(self.codec.encode_frame(f) for f in self.client.take_outgoing_frames())
         for event in self.client.take_session_events():
             self.events.append(event)
-            # A client that applies only the events has the same lists.
+            # Replaying the events alone must reproduce the client's lists.
             match event:
                 case Found(service):
                     assert service not in self.found
@@ -139,10 +139,10 @@ class Wire:
                     subscriptions.acknowledge_revision(self.subscriber, key, frame.revision)
                 case protocol.Subscribe():
                     held = [ServiceKey(frame.namespace, frame.group, frame.service)]
-                    take_up = (
+                    subscribe = (
                         subscriptions.subscribe_service if frame.named else subscriptions.renew_pattern_match
                     )
-                    take_up(self.subscriber, held[0], revision=frame.revision, digest=frame.digest)
+                    subscribe(self.subscriber, held[0], revision=frame.revision, digest=frame.digest)
                 case protocol.Unsubscribe():
                     subscriptions.unsubscribe_service(
                         self.subscriber, ServiceKey(frame.namespace, frame.group, frame.service)
@@ -189,19 +189,19 @@ class Wire:
                 self.client_reads()
             if not self.up:
                 return self
-        raise AssertionError("they never come to rest")
+        raise AssertionError("the client and the registry never stopped exchanging frames")
 
     @property
     def lists(self):
         return {s: {i.key: i for i in v.instances} for s, v in self.client.views.items()}
 
-    def got(self, kind):
+    def take_frames(self, kind):
         taken = [f for f in self.frames if isinstance(f, kind)]
         self.frames = []
         return taken
 
     def check(self):
-        """What the client holds is what matches; the registry's bookkeeping is what it should be."""
+        """Assert that the client has exactly the matching lists and that the registry's state agrees."""
         wanted = self.client.patterns
         named = self.client.subscriptions._subscribed_services
         expected = self.harness.lists(wanted)
@@ -241,9 +241,9 @@ steps = st.one_of(
 
 @settings(max_examples=300)
 @given(st.sets(patterns), st.lists(steps, min_size=10, max_size=60))
-def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps):  # noqa: PLR0912  # one arm a step
+def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps):  # noqa: PLR0912  # one branch per step
     harness = RegistryHarness()
-    wire = Wire(harness, *first)
+    wire = SimulatedConnection(harness, *first)
     for what, *arguments in steps:
         match what:
             case "put":
@@ -256,7 +256,8 @@ def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps): 
             case (
                 "follow_pattern" | "unfollow_pattern" | "follow_service" | "unfollow_service" | "refresh_list"
             ):
-                # What was followed before is no news, and neither is what a caller does not want any more.
+                # The client emits no events for services that it already watched or that the caller
+                # unsubscribes from, so update the mirror directly.
                 if what == "follow_pattern":
                     wire.found |= {s for s in wire.client.views if arguments[0].matches(s)}
                 before = set(wire.client.views)
@@ -275,10 +276,10 @@ def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps): 
             case "all":
                 wire.settle()
             case "reconnect":
-                wire.cut()
+                wire.disconnect()
                 wire.connect()
             case "restart":
-                wire.cut()
+                wire.disconnect()
                 harness.start()
                 wire.connect()
             case "settled" if not harness.subscriptions.initial_sync_complete:
@@ -298,9 +299,9 @@ def harness():
     return harness
 
 
-def test_present_and_future_matching_services_are_subscribed(harness):
+def test_existing_and_future_matching_services_are_subscribed(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     (followed,) = [f for f in wire.frames if isinstance(f, protocol.Followed)]
     assert followed.services == [("DEFAULT_GROUP", "a")]
     assert [type(e) for e in wire.events] == [Found, PatternAnswered, ListChanged]
@@ -312,10 +313,10 @@ def test_present_and_future_matching_services_are_subscribed(harness):
     assert set(wire.client.views) == {SERVICES[0], SERVICES[1]}
 
 
-def test_a_change_of_a_followed_service_is_one_delta_as_for_any_subscriber(harness):
+def test_change_to_a_matching_service_is_sent_as_one_delta(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A, OTHERS).settle()
-    wire.got(object)
+    wire = SimulatedConnection(harness, A, OTHERS).settle()
+    wire.take_frames(object)
     harness.enter(SERVICES[0], 2)
     wire.settle()
     (delta,) = wire.frames
@@ -325,14 +326,14 @@ def test_a_change_of_a_followed_service_is_one_delta_as_for_any_subscriber(harne
 
 def test_an_empty_service_stays_until_it_is_removed_and_may_come_back(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     harness.drop(SERVICES[0], 1)
     wire.settle().check()
     assert wire.lists == {SERVICES[0]: {}}
-    assert not wire.got(protocol.Vanished)
+    assert not wire.take_frames(protocol.Vanished)
     harness.wait(21.0)
     wire.settle().check()
-    assert wire.got(protocol.Vanished)
+    assert wire.take_frames(protocol.Vanished)
     assert wire.client.views == {}
     assert wire.events[-1] == Lost(SERVICES[0])
     assert harness.subscriptions.subscription_count == 0
@@ -343,20 +344,20 @@ def test_an_empty_service_stays_until_it_is_removed_and_may_come_back(harness):
 
 def test_a_service_that_returns_before_its_removal_was_sent_needs_no_notice(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     harness.drop(SERVICES[0], 1)
     wire.settle()
     harness.wait(21.0)
     harness.enter(SERVICES[0], 2)
-    wire.got(object)
+    wire.take_frames(object)
     wire.settle().check()
-    assert not wire.got(protocol.Vanished)
+    assert not wire.take_frames(protocol.Vanished)
     assert [i.port for i in wire.client.views[SERVICES[0]].instances] == [2]
 
 
 def test_a_removal_notice_waits_until_the_empty_list_is_acknowledged(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     harness.drop(SERVICES[0], 1)
     passed = []
     harness.subscriptions.add_subscriber_barrier([SERVICES[0]], lambda: passed.append(True))
@@ -370,44 +371,44 @@ def test_a_removal_notice_waits_until_the_empty_list_is_acknowledged(harness):
     assert wire.client.views == {}
 
 
-def test_a_returning_client_names_its_lists_and_gets_none_again(harness):
+def test_reconnecting_client_is_not_sent_lists_that_it_already_has(harness):
     harness.enter(SERVICES[0], 1)
     harness.enter(SERVICES[1], 1)
-    wire = Wire(harness, A).settle()
-    wire.cut()
+    wire = SimulatedConnection(harness, A).settle()
+    wire.disconnect()
     harness.enter(SERVICES[1], 2)
     wire.connect()
-    wire.got(object)
+    wire.take_frames(object)
     wire.settle().check()
     kinds = sorted(type(f).__name__ for f in wire.frames)
     assert kinds == ["Current", "Delta", "Followed"]
 
 
-def test_a_client_with_many_lists_names_them_in_several_frames(harness, monkeypatch):
+def test_client_reports_many_cached_lists_in_several_frames(harness, monkeypatch):
     monkeypatch.setattr(service_subscriptions, "MAX_HELD_PER_FRAME", 2)
     for n in range(5):
         harness.enter(key_of(f"a{n}"), 1)
-    wire = Wire(harness, A).settle()
-    wire.cut()
+    wire = SimulatedConnection(harness, A).settle()
+    wire.disconnect()
     harness.enter(key_of("a2"), 2)
     wire.connect()
     follows = [wire.codec.decode_client_frame(data) for data in wire.up]
     assert [len(f.held) for f in follows] == [2, 2, 1]
-    wire.got(object)
+    wire.take_frames(object)
     wire.events.clear()
     while wire.up:
         wire.registry_reads()
     wire.settle().check()
     kinds = sorted(type(f).__name__ for f in wire.frames)
     assert kinds == ["Current"] * 4 + ["Delta"] + ["Followed"] * 3
-    # The request gets one response.
+    # The caller still sees only one response.
     assert len([e for e in wire.events if isinstance(e, PatternAnswered)]) == 1
 
 
-def test_services_removed_while_the_client_was_away_are_reported(harness):
+def test_services_removed_while_the_client_was_disconnected_are_reported(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
-    wire.cut()
+    wire = SimulatedConnection(harness, A).settle()
+    wire.disconnect()
     harness.drop(SERVICES[0], 1)
     harness.wait(21.0)
     wire.connect()
@@ -416,11 +417,11 @@ def test_services_removed_while_the_client_was_away_are_reported(harness):
     assert [type(e) for e in wire.events[-2:]] == [ListChanged, Lost] or isinstance(wire.events[-1], Lost)
 
 
-def test_a_restarted_registry_without_data_empties_no_list_before_the_initial_sync(harness):
+def test_empty_restarted_registry_clears_no_list_during_initial_sync(harness):
     harness.enter(SERVICES[0], 1)
     harness.enter(SERVICES[1], 1)
-    wire = Wire(harness, A).settle()
-    wire.cut()
+    wire = SimulatedConnection(harness, A).settle()
+    wire.disconnect()
     harness.start()
     wire.connect()
     wire.settle()
@@ -435,7 +436,7 @@ def test_a_restarted_registry_without_data_empties_no_list_before_the_initial_sy
 
 def test_a_subscription_by_name_outlives_pattern_and_service(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     wire.client.subscriptions.follow_service(SERVICES[0])
     wire.send()
     wire.settle()
@@ -449,10 +450,10 @@ def test_a_subscription_by_name_outlives_pattern_and_service(harness):
     assert harness.subscriptions.pattern_count == 0
 
 
-def test_two_patterns_that_mean_one_service_follow_it_once(harness):
+def test_service_matching_two_patterns_is_subscribed_once(harness):
     harness.enter(SERVICES[1], 1)
-    wire = Wire(harness, A, AB).settle()
-    assert len(wire.got(protocol.Snapshot)) == 1
+    wire = SimulatedConnection(harness, A, AB).settle()
+    assert len(wire.take_frames(protocol.Snapshot)) == 1
     assert harness.subscriptions.subscription_count == 1
     wire.client.subscriptions.unfollow_pattern(A)
     wire.send()
@@ -465,13 +466,13 @@ def test_two_patterns_that_mean_one_service_follow_it_once(harness):
     assert (harness.subscriptions.subscription_count, harness.subscriptions.pattern_count) == (0, 0)
 
 
-def test_the_end_of_a_pattern_subscriber_leaves_nothing_behind(harness):
+def test_removing_a_pattern_subscriber_frees_all_its_state(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, *PATTERNS).settle()
+    wire = SimulatedConnection(harness, *PATTERNS).settle()
     wire.client.subscriptions.follow_service(SERVICES[2])
     wire.send()
     wire.settle()
-    wire.cut()
+    wire.disconnect()
     subscriptions = harness.subscriptions
     assert (subscriptions.subscription_count, subscriptions.pattern_count) == (0, 0)
     assert (
@@ -483,10 +484,10 @@ def test_the_end_of_a_pattern_subscriber_leaves_nothing_behind(harness):
     )
 
 
-def test_a_pattern_too_many_is_refused_and_named():
+def test_pattern_over_the_limit_is_rejected():
     harness = RegistryHarness(max_patterns=2)
-    wire = Wire(harness, *PATTERNS).settle()
-    (refused,) = wire.got(protocol.Refused)
+    wire = SimulatedConnection(harness, *PATTERNS).settle()
+    (refused,) = wire.take_frames(protocol.Refused)
     assert refused.problem.code == "limit_reached"
     assert "at most 2 patterns (--max-patterns)" in refused.problem.detail
     answered = {e.pattern: e.problem for e in wire.events if isinstance(e, PatternAnswered)}
@@ -494,22 +495,22 @@ def test_a_pattern_too_many_is_refused_and_named():
     assert len(wire.subscriber.patterns) == 2
 
 
-def test_a_pattern_is_answered_while_a_subscription_to_the_same_name_is_pending(harness):
+def test_pattern_gets_a_response_while_same_name_subscription_is_pending(harness):
     service = key_of("a1")
     harness.enter(service, 1)
-    wire = Wire(harness, Pattern(*service))
+    wire = SimulatedConnection(harness, Pattern(*service))
     wire.client.subscriptions.follow_service(service)
     wire.send()
     wire.settle()
     assert [e.pattern for e in wire.events if isinstance(e, PatternAnswered)] == [Pattern(*service)]
 
 
-def test_services_beyond_the_limit_are_reported_and_subscribed_ones_continue():
+def test_matching_services_over_the_limit_are_omitted_and_reported():
     harness = RegistryHarness(max_subscriptions=2)
     harness.subscriptions.end_initial_sync()
     for service in ("a3", "a1", "a2"):
         harness.enter(key_of(service), 1)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     assert set(wire.lists) == {key_of("a1"), key_of("a2")}
     (answered,) = [e for e in wire.events if isinstance(e, PatternAnswered)]
     assert "cannot subscribe to 1 more service matching" in answered.problem.detail
@@ -518,9 +519,9 @@ def test_services_beyond_the_limit_are_reported_and_subscribed_ones_continue():
     wire.settle()
     (omitted,) = [e for e in wire.events if isinstance(e, NotListed)]
     assert (omitted.service, omitted.problem.code) == (key_of("a4"), "limit_reached")
-    # Coming back, it gets what it had, not what is first by name now.
+    # After reconnecting, the client keeps its services even though a0 now sorts first.
     harness.enter(key_of("a0"), 1)
-    wire.cut()
+    wire.disconnect()
     wire.connect()
     wire.settle()
     assert set(wire.lists) == {key_of("a1"), key_of("a2")}
@@ -528,25 +529,25 @@ def test_services_beyond_the_limit_are_reported_and_subscribed_ones_continue():
         harness.subscriptions.subscribe_service(wire.subscriber, key_of("c"), revision="", digest="")
 
 
-def test_free_room_is_used_for_omitted_services():
+def test_omitted_services_are_subscribed_when_capacity_is_freed():
     harness = RegistryHarness(max_subscriptions=3)
     harness.subscriptions.end_initial_sync()
     for service in ("a1", "a2", "a3", "c"):
         harness.enter(key_of(service), 1)
-    wire = Wire(harness)
+    wire = SimulatedConnection(harness)
     wire.client.subscriptions.follow_service(key_of("c"))
     wire.client.subscriptions.follow_pattern(A)
     wire.send()
     wire.settle()
     assert set(wire.lists) == {key_of("a1"), key_of("a2"), key_of("c")}
     assert wire.subscriber.has_omitted_services
-    # By a name that is wanted no more,
+    # Unsubscribing from a service frees a slot.
     wire.client.subscriptions.unfollow_service(key_of("c"))
     wire.send()
     wire.settle()
     assert set(wire.lists) == {key_of("a1"), key_of("a2"), key_of("a3")}
     assert not wire.subscriber.has_omitted_services
-    # by a service that vanishes,
+    # Removing a service frees a slot.
     harness.enter(key_of("a0"), 1)
     wire.settle()
     assert key_of("a0") not in wire.lists
@@ -555,7 +556,7 @@ def test_free_room_is_used_for_omitted_services():
     harness.wait(21.0)
     wire.settle()
     assert set(wire.lists) == {key_of("a0"), key_of("a1"), key_of("a3")}
-    # and by a pattern.
+    # Unsubscribing from a pattern frees its slots.
     harness.enter(key_of("b1"), 1)
     wire.client.subscriptions.follow_pattern(Pattern("public", "DEFAULT_GROUP", "b*"))
     wire.send()
@@ -567,19 +568,19 @@ def test_free_room_is_used_for_omitted_services():
     assert set(wire.lists) == {key_of("b1")}
 
 
-def test_a_list_on_its_way_while_another_pattern_matches_is_cleaned_up(harness):
+def test_stale_list_in_flight_during_a_pattern_switch_is_cleaned_up(harness):
     harness.enter(SERVICES[0], 1)
     everywhere = Pattern("public", "*", "a")
-    wire = Wire(harness, everywhere).settle()
-    # The registry's next life knows nothing of the service, and says so to who follows it.
-    wire.cut()
+    wire = SimulatedConnection(harness, everywhere).settle()
+    # The restarted registry does not have the service and reports that to the subscriber.
+    wire.disconnect()
     harness.start()
     wire.connect()
     wire.registry_reads()
     wire.registry_writes()
     harness.subscriptions.end_initial_sync()
     wire.answers.append(protocol.Settled())
-    # Before the client hears of it, it follows another pattern instead.
+    # The client switches to another pattern before it reads the response.
     wire.client.subscriptions.unfollow_pattern(everywhere)
     wire.client.subscriptions.follow_pattern(A)
     wire.mirror.clear()
@@ -590,9 +591,9 @@ def test_a_list_on_its_way_while_another_pattern_matches_is_cleaned_up(harness):
     assert wire.lists == {}
 
 
-def test_a_client_that_invents_names_without_reading_gets_a_limited_number_of_notices():
+def test_queued_notices_for_nonexistent_services_are_limited():
     harness = RegistryHarness(max_subscriptions=3)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     for n in range(3):
         harness.subscriptions.renew_pattern_match(
             wire.subscriber, key_of(f"made-up-{n}"), revision="", digest=""
@@ -603,13 +604,13 @@ def test_a_client_that_invents_names_without_reading_gets_a_limited_number_of_no
         )
 
 
-def test_known_lists_without_room_are_dropped_and_reported():
+def test_cached_lists_over_the_limit_are_dropped_and_reported():
     harness = RegistryHarness()
     harness.subscriptions.end_initial_sync()
     for n in range(3):
         harness.enter(key_of(f"a{n}"), 1)
-    wire = Wire(harness, A).settle()
-    wire.cut()
+    wire = SimulatedConnection(harness, A).settle()
+    wire.disconnect()
     harness.limits["max_subscriptions"] = 2
     wire.connect()
     wire.settle()
@@ -620,30 +621,34 @@ def test_known_lists_without_room_are_dropped_and_reported():
     assert lost not in wire.client.views
 
 
-def test_a_new_service_is_compared_with_its_namespaces_patterns_and_a_known_one_with_none(harness):
-    class Watched(Pattern):
-        looks = 0
+def test_service_is_matched_once_and_only_against_patterns_in_its_namespace(harness):
+    class CountingPattern(Pattern):
+        match_count = 0
 
         def matches(self, key):
-            Watched.looks += 1
+            CountingPattern.match_count += 1
             return super().matches(key)
 
     subscriber = Patient(harness.subscriptions, protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL))
     for n in range(5):
-        harness.subscriptions.subscribe_pattern(subscriber, Watched("public", "DEFAULT_GROUP", f"x{n}*"), {})
-        harness.subscriptions.subscribe_pattern(subscriber, Watched("prod", "DEFAULT_GROUP", f"x{n}*"), {})
-    Watched.looks = 0
+        harness.subscriptions.subscribe_pattern(
+            subscriber, CountingPattern("public", "DEFAULT_GROUP", f"x{n}*"), {}
+        )
+        harness.subscriptions.subscribe_pattern(
+            subscriber, CountingPattern("prod", "DEFAULT_GROUP", f"x{n}*"), {}
+        )
+    CountingPattern.match_count = 0
     harness.enter(key_of("a"), 1)
-    assert Watched.looks == 5
+    assert CountingPattern.match_count == 5
     for n in range(20):
         harness.enter(key_of("a"), 1, weight=float(n))
     harness.drop(key_of("a"), 1)
-    assert Watched.looks == 5
+    assert CountingPattern.match_count == 5
 
 
-def test_settings_alone_make_no_service_to_follow(harness):
+def test_service_with_only_settings_does_not_match_patterns(harness):
     harness.state.catalog.services.add_service(SERVICES[0], 0.0)
-    wire = Wire(harness, A).settle()
+    wire = SimulatedConnection(harness, A).settle()
     assert wire.client.views == {}
     harness.enter(SERVICES[0], 1)
     wire.settle().check()
@@ -652,7 +657,7 @@ def test_settings_alone_make_no_service_to_follow(harness):
 
 def test_a_service_unsubscribed_by_name_stays_subscribed_by_its_pattern(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A)
+    wire = SimulatedConnection(harness, A)
     wire.client.subscriptions.follow_service(SERVICES[0])
     wire.send()
     wire.settle()
@@ -669,8 +674,8 @@ def test_a_service_unsubscribed_by_name_stays_subscribed_by_its_pattern(harness)
     assert wire.client.views == {}
 
 
-def test_a_removed_service_ends_with_its_subscription_by_name(harness):
-    wire = Wire(harness, A)
+def test_unsubscribing_from_a_missing_service_drops_it_despite_a_pattern(harness):
+    wire = SimulatedConnection(harness, A)
     wire.client.subscriptions.follow_service(SERVICES[0])
     wire.send()
     wire.settle().check()
@@ -682,22 +687,22 @@ def test_a_removed_service_ends_with_its_subscription_by_name(harness):
 
 def test_a_slow_subscriber_of_a_removed_service_gets_the_empty_list_first(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A).settle()
-    wire.got(object)
+    wire = SimulatedConnection(harness, A).settle()
+    wire.take_frames(object)
     harness.drop(SERVICES[0], 1)
     harness.wait(21.0)
     wire.settle().check()
     assert [type(f) for f in wire.frames] == [protocol.Snapshot, protocol.Vanished]
 
 
-def test_a_list_that_was_announced_but_vanished_unseen_is_forgotten(harness):
+def test_service_removed_before_its_first_list_arrives_is_dropped(harness):
     harness.enter(SERVICES[0], 1)
-    wire = Wire(harness, A)
+    wire = SimulatedConnection(harness, A)
     wire.registry_reads()
     wire.registry_writes()
     wire.client_reads()
     assert not wire.client.views[SERVICES[0]].known
-    wire.cut()
+    wire.disconnect()
     harness.drop(SERVICES[0], 1)
     harness.wait(21.0)
     wire.connect()

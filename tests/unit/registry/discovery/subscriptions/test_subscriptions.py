@@ -1,4 +1,4 @@
-"""Subscribers get each change once, encoded once; slow ones get a coalesced diff."""
+"""Tests for pushing changes to subscribers: shared encoding, coalescing, batching and barriers."""
 
 from __future__ import annotations
 
@@ -14,33 +14,34 @@ from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.services import MAX_LOGGED_CHANGES
 
 
-class Counting(protocol.FrameCodec):
+class CountingCodec(protocol.FrameCodec):
     """Counts the encoded frames."""
 
     def __init__(self, subprotocol=protocol.MSGPACK_SUBPROTOCOL):
         super().__init__(subprotocol)
-        spell_out = self.encode_frame
+        original_encode = self.encode_frame
         self.count = 0
 
         def encode(frame):
             self.count += 1
-            return spell_out(frame)
+            return original_encode(frame)
 
         self.encode_frame = encode
 
 
 class SubscriptionsHarness:
-    """A catalog with its subscriptions, joined as in the registry."""
+    """A catalog and its subscriptions, wired together as they are in the registry."""
 
     def __init__(self):
         self.state = SimulatedCatalog()
         self.now = 0.0
-        self.pushed = []
+        self.push_latencies = []
         self.coalesced = 0
         self.subscriptions = Subscriptions(
             boot="b1", get_service=self.state.catalog.get_service,
             services_in=self.state.catalog.services.services_in, wall=lambda: 1000.0 + self.now,
-            clock=lambda: self.now, on_acknowledged=self.pushed.append, on_coalesced=self.count_coalesced,
+            clock=lambda: self.now, on_acknowledged=self.push_latencies.append,
+            on_coalesced=self.count_coalesced,
         )  # fmt: skip
         self.woken = 0
         self.subscriptions.on_pending = self.wake
@@ -72,12 +73,12 @@ class SubscriptionsHarness:
 
 
 class Reader:
-    """A subscriber whose client acknowledges when a test says so."""
+    """A subscriber that receives frames only when the test calls ``take()``."""
 
     def __init__(self, harness, codec=None, key=ORDERS, revision="", digest=""):
         self.harness = harness
         self.key = key
-        self.codec = codec or Counting()
+        self.codec = codec or CountingCodec()
         self.subscriber = Patient(harness.subscriptions, self.codec)
         harness.subscriptions.subscribe_service(self.subscriber, key, revision=revision, digest=digest)
 
@@ -93,11 +94,11 @@ class Reader:
         return frame
 
 
-class Live(Subscriber):
-    """A subscriber that is sent what there is for it, and acknowledges when a test says so."""
+class RecordingSubscriber(Subscriber):
+    """A subscriber that records frames as they are pushed. The test acknowledges them explicitly."""
 
     def __init__(self, harness, *keys, codec=None, **limits):
-        super().__init__(codec or Counting(), **limits)
+        super().__init__(codec or CountingCodec(), **limits)
         self.harness = harness
         self.got = []
         self.block_after = None
@@ -132,7 +133,7 @@ def reader(harness):
     return reader
 
 
-def test_a_new_subscriber_gets_the_whole_list_with_revision_and_digest(harness):
+def test_a_new_subscriber_gets_the_full_list_with_revision_and_digest(harness):
     reader = Reader(harness)
     snapshot = reader.take_one()
     assert [i.port for i in snapshot.instances] == [8080]
@@ -148,7 +149,7 @@ def test_an_unknown_service_has_an_empty_list(harness):
     assert (snapshot.instances, snapshot.revision, snapshot.digest) == ([], "b1.0", format_digest(0))
 
 
-def test_a_change_is_a_diff_from_the_sent_list(harness, reader):
+def test_change_is_sent_as_a_delta_from_the_last_sent_revision(harness, reader):
     before = harness.revision()
     harness.now = 5.0
     harness.enter(an_entry(81))
@@ -158,8 +159,8 @@ def test_a_change_is_a_diff_from_the_sent_list(harness, reader):
     assert reader.take() == []
 
 
-def test_all_at_the_same_base_share_one_encoding(harness):
-    shared = Counting()
+def test_subscribers_at_the_same_revision_share_one_encoded_frame(harness):
+    shared = CountingCodec()
     readers = [Reader(harness, shared) for _ in range(100)]
     for reader in readers:
         reader.take()
@@ -169,17 +170,17 @@ def test_all_at_the_same_base_share_one_encoding(harness):
     for reader in readers:
         reader.take()
     assert shared.count == 2
-    other = Reader(harness, Counting(protocol.JSON_SUBPROTOCOL))
+    other = Reader(harness, CountingCodec(protocol.JSON_SUBPROTOCOL))
     other.take()
     assert (other.codec.count, shared.count) == (1, 2)
 
 
-def test_changes_while_one_is_on_its_way_are_merged_into_the_next(harness, reader):
+def test_changes_are_coalesced_while_a_push_is_unacknowledged(harness, reader):
     harness.enter(an_entry(81))
     first = reader.take_one()
     for port in (82, 83, 84):
         harness.enter(an_entry(port))
-        # Nothing is queued for it meanwhile.
+        # Nothing is queued until the first push is acknowledged.
         assert reader.take() == []
     harness.state.deregister("a", an_entry(82).ref)
     harness.deliver_events()
@@ -193,7 +194,7 @@ def test_changes_while_one_is_on_its_way_are_merged_into_the_next(harness, reade
     assert reader.take() == []
 
 
-def test_changes_before_the_session_can_write_are_merged_too(harness, reader):
+def test_changes_are_coalesced_while_the_session_cannot_write(harness, reader):
     for port in (81, 82):
         harness.enter(an_entry(port))
         harness.subscriptions.send_pending(1)
@@ -202,7 +203,7 @@ def test_changes_before_the_session_can_write_are_merged_too(harness, reader):
     assert harness.coalesced == 1
 
 
-def test_a_frame_is_made_when_it_can_be_written_so_that_the_latest_is_in_it(harness):
+def test_frame_is_built_at_write_time_and_includes_the_latest_change(harness):
     harness.enter(an_entry(81, service="invoices"))
     reader = Reader(harness)
     harness.subscriptions.subscribe_service(reader.subscriber, key_of("invoices"), revision="", digest="")
@@ -214,7 +215,7 @@ def test_a_frame_is_made_when_it_can_be_written_so_that_the_latest_is_in_it(harn
     assert list(writing) == []
 
 
-def test_a_subscriber_too_far_behind_gets_the_whole_list(harness, reader):
+def test_a_subscriber_too_far_behind_gets_the_full_list(harness, reader):
     harness.enter(an_entry(81))
     first = reader.take_one()
     for n in range(MAX_LOGGED_CHANGES):
@@ -250,16 +251,16 @@ def test_a_returning_subscriber_slightly_behind_gets_a_diff(harness):
 
 
 @pytest.mark.parametrize("revision", ["another.1", "b1.", "b1.x", "b1.99999", "b1.²"])
-def test_a_revision_from_before_the_restart_gets_the_whole_list(harness, revision):
+def test_a_revision_from_before_the_restart_gets_the_full_list(harness, revision):
     assert isinstance(Reader(harness, revision=revision, digest="f" * 16).take_one(), protocol.Snapshot)
 
 
-def test_another_digest_at_the_same_revision_gets_the_whole_list(harness):
+def test_digest_mismatch_at_the_same_revision_triggers_a_snapshot(harness):
     reader = Reader(harness, revision=harness.revision(), digest="f" * 16)
     assert isinstance(reader.take_one(), protocol.Snapshot)
 
 
-def test_a_service_that_was_dropped_and_made_again_never_confuses_an_old_subscriber(harness, reader):
+def test_existing_subscriber_gets_a_snapshot_when_a_service_is_recreated(harness, reader):
     harness.state.release("a")
     harness.deliver_events()
     assert len(reader.take_one().drop) == 1
@@ -276,7 +277,7 @@ def test_a_service_that_was_dropped_and_made_again_never_confuses_an_old_subscri
     assert (delta.base, [i.port for i in delta.put]) == ("b1.0", [81])
 
 
-def test_acknowledging_anything_but_the_last_frame_counts_for_nothing(harness, reader):
+def test_ack_of_any_revision_but_the_last_sent_is_ignored(harness, reader):
     old = harness.revision()
     harness.enter(an_entry(81))
     reader.take()
@@ -287,7 +288,7 @@ def test_acknowledging_anything_but_the_last_frame_counts_for_nothing(harness, r
     harness.subscriptions.acknowledge_revision(reader.subscriber, key_of("none"), old)
 
 
-def test_the_time_from_a_change_to_its_acknowledgement_is_measured_for_each_subscriber(harness, reader):
+def test_push_latency_is_measured_from_change_to_acknowledgment(harness, reader):
     harness.now = 10.0
     harness.enter(an_entry(81))
     first = reader.take_one()
@@ -295,15 +296,15 @@ def test_the_time_from_a_change_to_its_acknowledgement_is_measured_for_each_subs
     harness.enter(an_entry(82))
     harness.now = 11.0
     reader.ack(first.revision)
-    assert harness.pushed == [1.0]
+    assert harness.push_latencies == [1.0]
     reader.take()
     harness.now = 12.0
     reader.ack()
-    # The merged one counts from the first of the changes in it.
-    assert harness.pushed == [1.0, 1.5]
+    # The latency of a coalesced push is measured from its earliest change.
+    assert harness.push_latencies == [1.0, 1.5]
 
 
-def test_the_end_of_subscriptions_leaves_nothing_behind(harness, reader):
+def test_removing_subscriptions_frees_all_their_state(harness, reader):
     harness.subscriptions.subscribe_service(reader.subscriber, key_of("none"), revision="", digest="")
     assert harness.subscriptions.subscription_count == 2
     harness.subscriptions.unsubscribe_service(reader.subscriber, ORDERS)
@@ -338,12 +339,12 @@ def test_a_watcher_is_called_once_for_a_change_or_the_end_of_the_initial_sync(ha
     assert harness.subscriptions._watchers == {}
 
 
-# --- delivery in slices ---------------------------------------------------------------------------------
+# --- Batched delivery ----------------------------------------------------------------------------------
 
 
-def live(harness, count, **options):
+def synced_subscribers(harness, count, **options):
     """Return subscribers that have the current list."""
-    subscribers = [Live(harness, ORDERS, **options) for _ in range(count)]
+    subscribers = [RecordingSubscriber(harness, ORDERS, **options) for _ in range(count)]
     harness.subscriptions.send_pending(1000)
     for subscriber in subscribers:
         subscriber.ack()
@@ -356,8 +357,8 @@ def frame_counts(subscribers):
     return [len(s.got) for s in subscribers]
 
 
-def test_a_change_is_sent_to_a_limited_number_at_a_time_until_all_have_it(harness):
-    subscribers = live(harness, 5)
+def test_change_is_delivered_to_subscribers_in_batches(harness):
+    subscribers = synced_subscribers(harness, 5)
     harness.enter(an_entry(81))
     assert (frame_counts(subscribers), harness.woken) == ([0] * 5, 1)
     for turn, expected in enumerate(([1, 1, 0, 0, 0], [1, 1, 1, 1, 0], [1] * 5), 1):
@@ -368,8 +369,8 @@ def test_a_change_is_sent_to_a_limited_number_at_a_time_until_all_have_it(harnes
     assert (frame_counts(subscribers), harness.woken) == ([1] * 5, 3)
 
 
-def test_changes_of_one_loop_iteration_are_one_push(harness):
-    subscribers = live(harness, 2)
+def test_changes_in_one_loop_iteration_are_pushed_together(harness):
+    subscribers = synced_subscribers(harness, 2)
     for port in (81, 82, 83):
         harness.enter(an_entry(port))
     assert harness.woken == 1
@@ -379,8 +380,8 @@ def test_changes_of_one_loop_iteration_are_one_push(harness):
         assert sorted(i.port for i in delta.put) == [81, 82, 83]
 
 
-def test_a_change_during_the_delivery_of_another_reaches_all_once(harness):
-    subscribers = live(harness, 4)
+def test_change_during_a_delivery_reaches_each_subscriber_once(harness):
+    subscribers = synced_subscribers(harness, 4)
     harness.enter(an_entry(81))
     harness.subscriptions.send_pending(2)
     harness.enter(an_entry(82))
@@ -401,13 +402,13 @@ def test_a_change_during_the_delivery_of_another_reaches_all_once(harness):
     assert list(harness.subscriptions.overdue_acknowledgements(-1.0)) == []
 
 
-def test_subscribers_that_come_or_leave_during_a_delivery_get_the_right_list(harness):
-    subscribers = live(harness, 4)
+def test_subscribers_can_join_and_leave_during_a_delivery(harness):
+    subscribers = synced_subscribers(harness, 4)
     harness.enter(an_entry(81))
     harness.subscriptions.send_pending(1)
     harness.subscriptions.unsubscribe_service(subscribers[2], ORDERS)
     harness.subscriptions.remove_subscriber(subscribers[3])
-    newcomer = Live(harness, ORDERS)
+    newcomer = RecordingSubscriber(harness, ORDERS)
     harness.subscriptions.subscribe_service(subscribers[2], ORDERS, revision="", digest="")
     harness.subscriptions.send_pending(1000)
     assert frame_counts([*subscribers, newcomer]) == [1, 1, 1, 0, 1]
@@ -417,8 +418,8 @@ def test_subscribers_that_come_or_leave_during_a_delivery_get_the_right_list(har
     assert frame_counts([*subscribers, newcomer]) == [1, 1, 0, 0, 0]
 
 
-def test_a_blocked_subscriber_gets_all_changes_as_one(harness):
-    (subscriber,) = live(harness, 1)
+def test_blocked_subscriber_gets_one_coalesced_delta(harness):
+    (subscriber,) = synced_subscribers(harness, 1)
     subscriber.blocked = True
     for port in (81, 82):
         harness.enter(an_entry(port))
@@ -437,7 +438,7 @@ def test_a_blocked_subscriber_gets_all_changes_as_one(harness):
 
 
 def test_a_subscriber_that_blocks_between_its_notices_gets_the_rest_later(harness):
-    subscriber = Live(harness, *(key_of(f"s{n}") for n in range(5)))
+    subscriber = RecordingSubscriber(harness, *(key_of(f"s{n}") for n in range(5)))
     subscriber.block_after = 2
     harness.subscriptions.send_pending(1000)
     assert [f.service for f in subscriber.take()] == ["s0", "s1"]
@@ -452,15 +453,15 @@ def test_a_subscriber_that_blocks_between_its_notices_gets_the_rest_later(harnes
 
 def test_a_subscriber_with_many_notices_does_not_delay_others(harness):
     many, few = [key_of(f"s{n}") for n in range(10)], [key_of("few")]
-    busy, other = Live(harness), Live(harness)
-    (follower,) = live(harness, 1)
+    busy, other = RecordingSubscriber(harness), RecordingSubscriber(harness)
+    (follower,) = synced_subscribers(harness, 1)
     for subscriber, keys in ((busy, many), (other, few)):
         for key in keys:
             harness.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
     harness.enter(an_entry(81))
     harness.subscriptions.send_pending(3)
     assert frame_counts([busy, other, follower]) == [3, 0, 1]
-    # It goes on behind the others.
+    # The busy subscriber moves to the back of the queue.
     harness.subscriptions.send_pending(3)
     assert frame_counts([busy, other, follower]) == [5, 1, 1]
     harness.subscriptions.send_pending(1000)
@@ -469,7 +470,7 @@ def test_a_subscriber_with_many_notices_does_not_delay_others(harness):
 
 def test_a_removed_service_is_sent_as_empty_first(harness):
     harness.subscriptions.end_initial_sync()
-    (subscriber,) = live(harness, 1)
+    (subscriber,) = synced_subscribers(harness, 1)
     harness.subscriptions.subscribe_pattern(subscriber, Pattern("public", "DEFAULT_GROUP", "orders*"), {})
     harness.subscriptions.unsubscribe_service(subscriber, ORDERS)
     harness.state.release("a")
@@ -484,10 +485,10 @@ def test_a_removed_service_is_sent_as_empty_first(harness):
     assert harness.subscriptions.subscription_count == 0
 
 
-def test_a_service_removed_during_the_delivery_of_its_empty_list_is_empty_for_all(harness):
+def test_all_subscribers_are_updated_if_service_is_removed_mid_delivery(harness):
     harness.subscriptions.end_initial_sync()
     pattern = Pattern("public", "DEFAULT_GROUP", "orders*")
-    subscribers = [Live(harness) for _ in range(3)]
+    subscribers = [RecordingSubscriber(harness) for _ in range(3)]
     for subscriber in subscribers:
         harness.subscriptions.subscribe_pattern(subscriber, pattern, {})
     harness.subscriptions.send_pending(1000)
@@ -505,24 +506,24 @@ def test_a_service_removed_during_the_delivery_of_its_empty_list_is_empty_for_al
 
 
 def test_a_subscriber_that_already_has_the_pending_list_gets_nothing(harness):
-    (other,) = live(harness, 1)
+    (other,) = synced_subscribers(harness, 1)
     harness.enter(an_entry(81))
-    holder = Live(harness)
+    holder = RecordingSubscriber(harness)
     digest = format_digest(harness.state.catalog.get_service(ORDERS).digest)
     harness.subscriptions.subscribe_service(holder, ORDERS, revision="elsewhere.1", digest=digest)
     harness.subscriptions.send_pending(1000)
     assert frame_counts([other, holder]) == [1, 0]
 
 
-def test_push_times_count_from_the_first_change_that_had_to_wait(harness):
-    (subscriber,) = live(harness, 1)
+def test_push_latency_starts_at_the_earliest_pending_change(harness):
+    (subscriber,) = synced_subscribers(harness, 1)
     harness.now = 10.0
     harness.enter(an_entry(81))
     harness.now = 11.0
     harness.enter(an_entry(82))
     harness.now = 12.0
     harness.subscriptions.send_pending(1000)
-    # There is another change, not sent yet, when this one is acknowledged.
+    # Another change is pending when this delta is acknowledged.
     (delta,) = subscriber.take()
     harness.now = 12.5
     harness.enter(an_entry(83))
@@ -531,10 +532,10 @@ def test_push_times_count_from_the_first_change_that_had_to_wait(harness):
     harness.subscriptions.send_pending(1000)
     harness.now = 14.0
     subscriber.ack()
-    assert harness.pushed == [3.0, 1.5]
+    assert harness.push_latencies == [3.0, 1.5]
 
 
-# --- barriers -------------------------------------------------------------------------------------------
+# --- Barriers ------------------------------------------------------------------------------------------
 
 
 class Barrier:
@@ -546,7 +547,7 @@ class Barrier:
         self.pass_count += 1
 
 
-def test_a_barrier_passes_at_once_if_all_have_acknowledged(harness, reader):
+def test_barrier_passes_immediately_if_all_subscribers_have_acknowledged(harness, reader):
     assert Barrier(harness).pass_count == 1
     assert Barrier(harness, key_of("none")).pass_count == 1
 
@@ -576,7 +577,7 @@ def test_a_barrier_waits_for_changes_before_it_and_not_for_later_ones(harness, r
     assert barrier.pass_count == 1
 
 
-def test_a_later_list_passes_a_barrier_too(harness, reader):
+def test_acknowledging_a_later_revision_passes_a_barrier(harness, reader):
     harness.enter(an_entry(81))
     barrier = Barrier(harness)
     harness.enter(an_entry(82))
@@ -585,7 +586,7 @@ def test_a_later_list_passes_a_barrier_too(harness, reader):
     assert barrier.pass_count == 1
 
 
-def test_later_subscribers_are_not_waited_for(harness, reader):
+def test_barrier_does_not_wait_for_later_subscribers(harness, reader):
     harness.enter(an_entry(81))
     barrier = Barrier(harness)
     Reader(harness)
@@ -627,7 +628,7 @@ def test_a_barrier_over_several_services_waits_for_each(harness, reader):
     assert barrier.pass_count == 1
 
 
-def test_a_removed_barrier_returns_the_missing_acknowledgements(harness, reader):
+def test_removing_a_barrier_returns_the_number_of_missing_acks(harness, reader):
     second = Reader(harness)
     harness.enter(an_entry(81))
     barrier = Barrier(harness)
@@ -639,7 +640,7 @@ def test_a_removed_barrier_returns_the_missing_acknowledgements(harness, reader)
     assert barrier.pass_count == 0
 
 
-def test_a_new_subscription_with_the_current_list_passes_a_waiting_barrier(harness, reader):
+def test_barrier_passes_once_a_resubscribed_client_acknowledges_its_snapshot(harness, reader):
     harness.enter(an_entry(81))
     barrier = Barrier(harness)
     reader.take()
@@ -665,8 +666,8 @@ def test_a_slow_subscriber_of_a_removed_service_gets_its_empty_list(harness, rea
     assert reader.take() == []
 
 
-class Faulty(Live):
-    """A subscriber that fails while a test wants it to."""
+class FailingSubscriber(RecordingSubscriber):
+    """A subscriber whose sends raise an exception while ``failing`` is set."""
 
     failing = False
 
@@ -677,7 +678,7 @@ class Faulty(Live):
 
 
 def flush_all(harness, most):
-    """Flush as long as the subscriptions asks for it; returns how many times it failed."""
+    """Call ``send_pending`` until nothing is pending, and return the number of calls that raised."""
     failed, woken = 0, None
     while harness.woken != woken:
         woken = harness.woken
@@ -689,10 +690,10 @@ def flush_all(harness, most):
 
 
 @pytest.mark.parametrize("most", [1, 2, 1000])
-def test_a_failure_in_a_change_does_not_affect_later_subscribers(harness, most):
+def test_error_sending_a_change_does_not_affect_other_subscribers(harness, most):
     other = key_of("other")
     harness.enter(an_entry(service="other"))
-    live = [Faulty(harness, ORDERS, other) for _ in range(5)]
+    live = [FailingSubscriber(harness, ORDERS, other) for _ in range(5)]
     flush_all(harness, most)
     for each in live:
         each.ack()
@@ -705,8 +706,8 @@ def test_a_failure_in_a_change_does_not_affect_later_subscribers(harness, most):
 
 
 @pytest.mark.parametrize("most", [1, 2, 1000])
-def test_a_failure_in_a_notice_affects_neither_others_nor_later_notices(harness, most):
-    live = [Faulty(harness, ORDERS, key_of("a"), key_of("b")) for _ in range(3)]
+def test_error_sending_a_notice_does_not_affect_other_notices(harness, most):
+    live = [FailingSubscriber(harness, ORDERS, key_of("a"), key_of("b")) for _ in range(3)]
     harness.enter(an_entry(81))
     live[0].failing = True
     with pytest.raises(ValueError, match="a bug"):
@@ -716,9 +717,9 @@ def test_a_failure_in_a_notice_affects_neither_others_nor_later_notices(harness,
     assert [len(each.take()) for each in live] == [2, 3, 3]
 
 
-def test_a_flush_checks_a_limited_number_even_without_frames_to_send(harness):
-    live = [Live(harness, ORDERS) for _ in range(10)]
-    # What they say that they hold now is the very list: there is no news any more.
+def test_batch_limit_includes_subscribers_with_nothing_to_send(harness):
+    live = [RecordingSubscriber(harness, ORDERS) for _ in range(10)]
+    # Resubscribing with the current digest leaves the subscribers queued with nothing to send.
     held = format_digest(harness.state.catalog.get_service(ORDERS).digest)
     for each in live:
         harness.subscriptions.subscribe_service(each, ORDERS, revision=harness.revision(), digest=held)
@@ -732,8 +733,8 @@ def test_a_flush_checks_a_limited_number_even_without_frames_to_send(harness):
 
 
 @pytest.mark.parametrize("behind", [True, False])
-def test_a_new_subscription_clears_the_time_of_superseded_changes(harness, behind):
-    live = Live(harness, ORDERS)
+def test_resubscribing_resets_the_push_latency_of_superseded_changes(harness, behind):
+    live = RecordingSubscriber(harness, ORDERS)
     harness.subscriptions.send_pending(1000)
     live.ack()
     held = live.take()[0]
@@ -745,19 +746,19 @@ def test_a_new_subscription_clears_the_time_of_superseded_changes(harness, behin
     harness.now = 19.0
     offer = {"revision": held.revision, "digest": held.digest} if behind else {"revision": "", "digest": ""}
     harness.subscriptions.subscribe_service(live, ORDERS, **offer)
-    assert list(harness.subscriptions.overdue_acknowledgements(0.0)) == [], "it has nothing to acknowledge"
+    assert list(harness.subscriptions.overdue_acknowledgements(0.0)) == [], "no ack should be pending"
     harness.now = 20.0
     harness.subscriptions.send_pending(1000)
     assert [since for *_, since in harness.subscriptions.overdue_acknowledgements(0.0)] == [20.0]
     harness.now = 21.0
-    pushed = len(harness.pushed)
+    pushed = len(harness.push_latencies)
     live.ack()
-    # What it was sent is an answer to it, or what changed last.
-    assert all(took <= 6.0 for took in harness.pushed[pushed:])
+    # Any recorded latency starts at the latest change or later, not at the superseded change.
+    assert all(took <= 6.0 for took in harness.push_latencies[pushed:])
 
 
-def test_a_subscriber_with_the_current_list_has_no_delay_of_earlier_changes(harness):
-    live = Live(harness, ORDERS)
+def test_push_latency_excludes_changes_that_the_subscriber_already_has(harness):
+    live = RecordingSubscriber(harness, ORDERS)
     harness.subscriptions.send_pending(1000)
     live.ack()
     harness.now = 10.0
@@ -770,4 +771,4 @@ def test_a_subscriber_with_the_current_list_has_no_delay_of_earlier_changes(harn
     harness.subscriptions.send_pending(1000)
     harness.now = 101.0
     live.ack()
-    assert harness.pushed == [1.0]
+    assert harness.push_latencies == [1.0]

@@ -1,4 +1,4 @@
-"""When pushes over UDP are sent, repeated and coalesced, without a network."""
+"""Tests for sending, retrying and coalescing UDP pushes, without real sockets."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from rollbook_registry.discovery.subscriptions.udp_push import (
 
 ORDERS, CARTS = key_of("orders"), key_of("carts")
 A, B = ("10.0.0.1", 30001), ("10.0.0.2", 30002)
-FIRST = 1_700_000_000_000_000
+FIRST_TOKEN = 1_700_000_000_000_000
 
 
 class UdpPushHarness:
-    """UDP subscriptions with a controlled clock. Each list is a number."""
+    """UDP subscriptions with a fake clock. A version number stands in for each instance list."""
 
-    def __init__(self, **terms) -> None:
+    def __init__(self, **limits) -> None:
         self.now = 100.0
         self.lists: collections.Counter = collections.Counter()
         self.size = 0
@@ -41,8 +41,8 @@ class UdpPushHarness:
             schedule_send=self.wake,
             meter=self,
             on_oversized=lambda *report: self.oversized.append(report),
-            limits=UdpPushLimits(**terms),
-            first_token=FIRST,
+            limits=UdpPushLimits(**limits),
+            first_token=FIRST_TOKEN,
         )
 
     def encode(self, service, clusters, token):
@@ -63,7 +63,7 @@ class UdpPushHarness:
         self.subscriptions.schedule_service_pushes(service)
 
     def take(self):
-        """What is sent, as (to whom, token, list)."""
+        """Return the due datagrams as (recipient, token, list) tuples."""
         return [self.read(datagram) for datagram in self.subscriptions.take_due_datagrams()]
 
     @staticmethod
@@ -71,17 +71,17 @@ class UdpPushHarness:
         token, service, _, number = datagram.data.decode().split()
         return (datagram.address, datagram.port), int(token), f"{service} {number}"
 
-    def ack(self, who, token):
-        self.subscriptions.handle_udp_ack(*who, token)
+    def ack(self, recipient, token):
+        self.subscriptions.handle_udp_ack(*recipient, token)
 
 
 def test_change_is_pushed_to_the_services_subscribers_only():
     harness = UdpPushHarness()
     harness.subscriptions.add_udp_subscription(ORDERS, *A)
     harness.subscriptions.add_udp_subscription(CARTS, *B)
-    assert harness.take() == []  # the answer to the request carried the list
+    assert harness.take() == []  # The response to the query already contained the list.
     harness.change()
-    assert harness.take() == [(A, FIRST, "orders 1")]
+    assert harness.take() == [(A, FIRST_TOKEN, "orders 1")]
     assert harness.take() == []
 
 
@@ -108,29 +108,31 @@ def test_changes_during_a_push_are_coalesced():
         assert harness.take() == []
     harness.now += 0.2
     harness.ack(A, token)
-    assert harness.take() == [(A, FIRST + 1, "orders 6")]
+    assert harness.take() == [(A, FIRST_TOKEN + 1, "orders 6")]
     harness.now += 0.4
-    harness.ack(A, FIRST + 1)
+    harness.ack(A, FIRST_TOKEN + 1)
     assert harness.take() == []
     assert harness.seconds == [pytest.approx(0.3), pytest.approx(0.6)]
     assert harness.counts[UdpPushOutcome.COALESCED] == 5
     assert harness.counts[UdpPushOutcome.ACKNOWLEDGED] == 2
 
 
-def test_retry_has_the_newest_list():
+def test_retry_sends_the_latest_list():
     harness = UdpPushHarness(retry_interval=1.0, max_attempts=3)
     harness.subscriptions.add_udp_subscription(ORDERS, *A)
     harness.change()
-    assert harness.take() == [(A, FIRST, "orders 1")]
+    assert harness.take() == [(A, FIRST_TOKEN, "orders 1")]
     harness.now += 0.5
     harness.change()
     assert harness.take() == []
     harness.now += 0.5
-    assert harness.take() == [(A, FIRST + 1, "orders 2")]
+    assert harness.take() == [(A, FIRST_TOKEN + 1, "orders 2")]
     harness.now += 1.0
-    assert harness.take() == [(A, FIRST + 1, "orders 2")]  # nothing has changed: the very same bytes
-    harness.ack(A, FIRST + 1)
-    assert harness.seconds == [pytest.approx(2.0)]  # counted from the change that was lost at first
+    assert harness.take() == [
+        (A, FIRST_TOKEN + 1, "orders 2")
+    ]  # The list is unchanged, so the token is reused.
+    harness.ack(A, FIRST_TOKEN + 1)
+    assert harness.seconds == [pytest.approx(2.0)]  # Measured from the first, lost change.
     harness.now += 10
     assert harness.take() == []
 
@@ -150,7 +152,7 @@ def test_subscription_without_acknowledgements_ends_after_max_attempts():
     assert harness.subscriptions.next_send_at() is None
     harness.subscriptions.add_udp_subscription(ORDERS, *A)
     harness.change()
-    assert [who for who, _, _ in harness.take()] == [A]
+    assert [recipient for recipient, _, _ in harness.take()] == [A]
 
 
 def test_late_acknowledgement_keeps_the_subscription():
@@ -161,7 +163,7 @@ def test_late_acknowledgement_keeps_the_subscription():
         harness.change()
         late += [token for _, token, _ in harness.take()]
         harness.now += 1.0
-        if len(late) > 1:  # each answer comes after the next push has gone out
+        if len(late) > 1:  # Each acknowledgment arrives after the next push is sent.
             harness.ack(A, late.pop(0))
     assert len(harness.subscriptions) == 1
     assert harness.counts[UdpPushOutcome.FORGOTTEN] == 0
@@ -177,23 +179,23 @@ def test_acknowledgement_of_an_older_push_repeats_the_newest_once():
     [(_, new, newest)] = harness.take()
     harness.ack(A, new)
     assert harness.take() == []
-    harness.ack(A, old)  # it took the old list after the new one
+    harness.ack(A, old)  # The client received the old list after the new list.
     assert harness.take() == [(A, new, newest)]
     harness.ack(A, new)
-    harness.ack(A, old)  # once only: datagrams can be made up
+    harness.ack(A, old)  # This triggers no second resend, because datagrams can be spoofed.
     assert harness.take() == []
     assert harness.counts[UdpPushOutcome.STALE] == 1
 
 
-def test_acknowledgement_counts_only_from_the_subscribers_address():
+def test_ack_is_accepted_only_from_the_subscriber_address():
     harness = UdpPushHarness()
     harness.subscriptions.add_udp_subscription(ORDERS, *A)
     harness.subscriptions.add_udp_subscription(CARTS, *B)
     harness.change(ORDERS)
     harness.change(CARTS)
     [(_, a, _), (_, b, _)] = harness.take()
-    for who, token in ((B, a), (A, b), ((A[0], A[1] + 1), a), (A, a + 100), (A, 0), (A, -1)):
-        harness.ack(who, token)
+    for recipient, token in ((B, a), (A, b), ((A[0], A[1] + 1), a), (A, a + 100), (A, 0), (A, -1)):
+        harness.ack(recipient, token)
     assert harness.counts == {UdpPushOutcome.SENT: 2, UdpPushOutcome.UNKNOWN: 6}
     harness.now += 1.0
     assert len(harness.take()) == 2
@@ -208,9 +210,9 @@ def test_subscription_expires_unless_renewed():
     assert harness.subscriptions.next_send_at() == 130.0
     harness.now += 10
     harness.change()
-    assert [who for who, _, _ in harness.take()] == [A]
+    assert [recipient for recipient, _, _ in harness.take()] == [A]
     assert len(harness.subscriptions) == 1
-    harness.ack(A, FIRST)
+    harness.ack(A, FIRST_TOKEN)
     harness.now += 20
     assert harness.take() == []
     assert len(harness.subscriptions) == 0
@@ -276,7 +278,7 @@ def test_encoded_bytes_are_sent_unchanged():
         "fd00::1",
     ],
 )
-def test_invalid_ipv4_push_addresses_are_refused(address):
+def test_invalid_ipv4_push_addresses_are_rejected(address):
     harness = UdpPushHarness()
     _, code = tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))
     assert code == "bad_value"
@@ -285,7 +287,7 @@ def test_invalid_ipv4_push_addresses_are_refused(address):
 
 
 @pytest.mark.parametrize("address", ["ff02::1", "::", "::1", "10.0.0.1", "::ffff:10.0.0.1"])
-def test_invalid_ipv6_push_addresses_are_refused(address):
+def test_invalid_ipv6_push_addresses_are_rejected(address):
     harness = UdpPushHarness(ip_version=6)
     assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))[1] == "bad_value"
 
@@ -294,14 +296,14 @@ def test_push_address_is_normalized():
     harness = UdpPushHarness(ip_version=6)
     harness.subscriptions.add_udp_subscription(ORDERS, "fd00:0:0::0A", 30000)
     harness.change()
-    [(who, token, _)] = harness.take()
+    [(recipient, token, _)] = harness.take()
     harness.ack(("fd00::a", 30000), token)
-    assert who == ("fd00::a", 30000)
+    assert recipient == ("fd00::a", 30000)
     assert harness.counts[UdpPushOutcome.ACKNOWLEDGED] == 1
 
 
 @pytest.mark.parametrize("port", [-1, 0, 53, 123, 1023, 65536])
-def test_server_ports_are_refused(port):
+def test_privileged_and_invalid_ports_are_rejected(port):
     harness = UdpPushHarness()
     assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, A[0], port))[1] == "bad_value"
 
@@ -312,7 +314,7 @@ def test_loopback_may_subscribe_if_allowed():
     assert len(harness.subscriptions) == 1
 
 
-def test_subscriptions_are_limited_in_all_and_by_address():
+def test_subscriptions_are_limited_in_total_and_per_address():
     harness = UdpPushHarness(max_subscriptions=3, max_per_address=2)
     for service in (ORDERS, CARTS):
         harness.subscriptions.add_udp_subscription(service, *A)
@@ -328,7 +330,7 @@ def test_subscriptions_are_limited_in_all_and_by_address():
     assert len(harness.subscriptions) == 1
 
 
-def test_ended_subscriptions_leave_nothing():
+def test_removed_subscriptions_free_all_their_state():
     harness = UdpPushHarness(max_attempts=1)
     for n in range(20):
         harness.subscriptions.add_udp_subscription(
@@ -359,17 +361,18 @@ def test_interrupted_sending_continues_with_newer_lists():
     harness.subscriptions.add_udp_subscription(ORDERS, *B)
     harness.change()
     first = harness.read(next(harness.subscriptions.take_due_datagrams()))
-    assert first == (A, FIRST, "orders 1")
+    assert first == (A, FIRST_TOKEN, "orders 1")
     assert harness.subscriptions.next_send_at() == harness.now
     harness.change()
-    assert harness.take() == [(B, FIRST + 1, "orders 2")]
+    assert harness.take() == [(B, FIRST_TOKEN + 1, "orders 2")]
 
 
 class Network(RuleBasedStateMachine):
-    """Loss, duplicates, reordering and delay, to clients of both kinds.
+    """Simulate a network that drops, duplicates, reorders and delays datagrams.
 
-    A *wary* client takes no list that is older than its own, a *plain* one takes every list (Nacos' for
-    Node does). Clients that acknowledge have the newest list in the end. Each subscriber has a bounded cost.
+    Some clients ignore lists older than their current list. Others, like the Nacos client for Node.js, accept
+    every list. Any client that acknowledges must converge on the latest list, and the cost per subscriber
+    must stay bounded.
     """
 
     CLIENTS = (("10.0.0.1", 30001, True), ("10.0.0.2", 30002, False), ("10.0.0.2", 30003, False))
@@ -383,27 +386,27 @@ class Network(RuleBasedStateMachine):
         self.datagrams: list = []
         self.acks: list = []
         self.silent: collections.Counter = collections.Counter()
-        """Datagrams to a subscription since its last acknowledgement or renewal."""
+        """The number of datagrams sent to each subscription since its last acknowledgment or renewal."""
         self.subscribe_all()
 
     def subscribe_all(self):
         for address, port, _ in self.CLIENTS:
             for service in self.SERVICES:
-                # The answer to the request carries the list.
+                # The response to the query contains the current list.
                 if self.harness.lists[service] >= self.held[address, port, service][1]:
                     self.held[address, port, service] = (0, self.harness.lists[service])
                 self.harness.subscriptions.add_udp_subscription(service, address, port)
 
     def flush(self):
         for datagram in self.harness.subscriptions.take_due_datagrams():
-            who, token, text = self.harness.read(datagram)
+            recipient, token, text = self.harness.read(datagram)
             name, number = text.split()
             assert int(number) == self.harness.lists[key_of(name)]  # always the newest
-            self.silent[who, name] += 1
-            assert self.silent[who, name] <= self.tries
-            self.datagrams.append((who, token, key_of(name), int(number)))
-            # A network that keeps a datagram for longer than the next few pushes is another one.
-            mine = [d for d in self.datagrams if d[0] == who and d[2] == key_of(name)]
+            self.silent[recipient, name] += 1
+            assert self.silent[recipient, name] <= self.tries
+            self.datagrams.append((recipient, token, key_of(name), int(number)))
+            # Assume that the network never delays a datagram beyond the next few pushes.
+            mine = [d for d in self.datagrams if d[0] == recipient and d[2] == key_of(name)]
             if len({d[1] for d in mine}) >= MAX_REMEMBERED_TOKENS:
                 self.datagrams.remove(mine[0])
 
@@ -418,16 +421,17 @@ class Network(RuleBasedStateMachine):
         self.flush()
 
     @rule()
-    def ask(self):
+    def resubscribe(self):
         forgotten = {
-            (who[:2], s.name)
-            for who in self.CLIENTS
+            (recipient[:2], s.name)
+            for recipient in self.CLIENTS
             for s in self.SERVICES
-            if who[:2] not in self.harness.subscriptions._feeds.get(s, {}).get("", _NoFeed).subscriptions
+            if recipient[:2]
+            not in self.harness.subscriptions._feeds.get(s, {}).get("", _NoFeed).subscriptions
         }
         for one in forgotten:
             self.silent[one] = 0
-        # Nor does the network keep one for longer than the registry remembers to whom it was sent.
+        # Also assume that no datagram outlives the subscription that it was sent to.
         self.datagrams = [d for d in self.datagrams if (d[0], d[2].name) not in forgotten]
         self.subscribe_all()
 
@@ -438,12 +442,12 @@ class Network(RuleBasedStateMachine):
         datagram = self.datagrams[index] if twice else self.datagrams.pop(index)
         self.arrive(*datagram)
 
-    def arrive(self, who, token, service, number):
-        wary = dict((c[:2], c[2]) for c in self.CLIENTS)[who]  # noqa: C402  # pairs of pairs
-        held = self.held[*who, service]
-        if not wary or number >= held[1]:
-            self.held[*who, service] = (token, number)
-        self.acks.append((who, token, service))
+    def arrive(self, recipient, token, service, number):
+        ignores_stale = dict((c[:2], c[2]) for c in self.CLIENTS)[recipient]  # noqa: C402  # the keys are tuples
+        held = self.held[*recipient, service]
+        if not ignores_stale or number >= held[1]:
+            self.held[*recipient, service] = (token, number)
+        self.acks.append((recipient, token, service))
 
     @precondition(lambda self: self.datagrams)
     @rule(data=st.data())
@@ -454,11 +458,11 @@ class Network(RuleBasedStateMachine):
     @rule(data=st.data(), twice=st.booleans())
     def acknowledge(self, data, twice):
         index = data.draw(st.integers(0, len(self.acks) - 1))
-        who, token, service = self.acks[index] if twice else self.acks.pop(index)
+        recipient, token, service = self.acks[index] if twice else self.acks.pop(index)
         before = self.harness.counts[UdpPushOutcome.UNKNOWN]
-        self.harness.ack(who, token)
+        self.harness.ack(recipient, token)
         if self.harness.counts[UdpPushOutcome.UNKNOWN] == before:
-            self.silent[who, service.name] = 0
+            self.silent[recipient, service.name] = 0
         self.flush()
 
     @precondition(lambda self: self.acks)
@@ -471,11 +475,11 @@ class Network(RuleBasedStateMachine):
         subscriptions = self.harness.subscriptions
         assert len(subscriptions) <= len(self.CLIENTS) * len(self.SERVICES)
         assert len(subscriptions._by_token) <= MAX_REMEMBERED_TOKENS * len(subscriptions)
-        assert not subscriptions._ready  # all of it has been sent
+        assert not subscriptions._ready  # Every pending push has been sent.
         assert set(subscriptions._in_flight_since) <= set(subscriptions._last_requested_at)
 
     def teardown(self):
-        """Deliver everything: each remaining subscriber then has the newest list."""
+        """Deliver everything in flight and assert that each remaining subscriber has the latest list."""
         if not hasattr(self, "harness"):
             return
         for _ in range(100):
@@ -485,16 +489,16 @@ class Network(RuleBasedStateMachine):
             while self.datagrams:
                 self.arrive(*self.datagrams.pop(0))
             while self.acks:
-                who, token, service = self.acks.pop(0)
-                self.silent[who, service.name] = 0
-                self.harness.ack(who, token)
+                recipient, token, service = self.acks.pop(0)
+                self.silent[recipient, service.name] = 0
+                self.harness.ack(recipient, token)
                 self.flush()
             self.harness.now += 1.0
             self.flush()
         assert not self.harness.subscriptions._in_flight_since
         for service, feeds in self.harness.subscriptions._feeds.items():
-            for who in feeds[""].subscriptions:
-                assert self.held[*who, service][1] == self.harness.lists[service], (who, service)
+            for recipient in feeds[""].subscriptions:
+                assert self.held[*recipient, service][1] == self.harness.lists[service], (recipient, service)
 
 
 class _NoFeed:

@@ -58,7 +58,7 @@ def send_call(client, stream_id, path, data, *, end=False):
 
 
 async def receive_error(raw, client):
-    """Return status and text of the first call that ends without a message."""
+    """Return the gRPC status and error message of the first call that ends without a response body."""
     await raw.say(client.data_to_send())
     while True:
         for event in client.receive_data(await asyncio.wait_for(raw.reader.read(65536), TIMEOUT)):
@@ -72,7 +72,7 @@ def test_incomplete_messages_have_a_time_limit():
     messages.add_message(first, sender, 0.0)
     messages.add_message(finished, sender, 0.0)
     messages.add_message(second, sender, 5.0)
-    messages.add_message(first, sender, 9.0)  # more of it has come
+    messages.add_message(first, sender, 9.0)  # More data does not extend the deadline.
     messages.remove_message(finished)
     assert messages.refuse_slow_messages(9.9) == 0
     assert messages.refuse_slow_messages(10.0) == 1
@@ -95,7 +95,7 @@ def test_incomplete_messages_have_a_memory_limit(monkeypatch):
     assert (messages._bytes, dict(messages._address_bytes)) == (0, {})
 
 
-async def test_whole_messages_of_requests_without_an_end_are_limited(start, connect, monkeypatch):
+async def test_complete_message_in_an_unfinished_request_uses_the_memory_limit(start, connect, monkeypatch):
     monkeypatch.setattr(incomplete_grpc_messages, "MAX_BYTES_PER_ADDRESS", 1000)
     registry = await start(nacos_grpc=True, grpc_port=0)
     raw = await connect(registry.server.grpc_port)
@@ -191,7 +191,7 @@ async def test_malformed_request_fails(start, connect, path, data, error):
     assert len(registry.server.nacos_grpc._port.incomplete_messages) == 0
 
 
-async def test_request_that_never_arrives_is_refused(start):
+async def test_request_that_never_arrives_is_rejected(start):
     registry = await start(nacos_grpc=True, grpc_port=0, request_timeout=0.2)
     async with connected(registry.server.grpc_port) as raw:
         call = raw.channel.stream_unary("/Request/request")()
@@ -201,7 +201,7 @@ async def test_request_that_never_arrives_is_refused(start):
         assert (await raw.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
 
 
-async def test_unknown_method_is_named(start):
+async def test_error_for_an_unknown_method_names_it(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     async with connected(registry.server.grpc_port) as raw:
         with pytest.raises(grpc.aio.AioRpcError, match="/Request/other") as ended:
@@ -209,7 +209,7 @@ async def test_unknown_method_is_named(start):
         assert ended.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_client_that_keeps_its_window_shut_is_disconnected(start, connect):
+async def test_client_with_a_zero_flow_control_window_is_disconnected(start, connect):
     registry = await start(nacos_grpc=True, grpc_port=0, write_timeout=0.4)
     raw = await connect(registry.server.grpc_port)
     setup = wire("ConnectionSetupRequest", abilityTable={})
@@ -229,11 +229,13 @@ async def test_connection_without_calls_is_closed(start, monkeypatch):
         (idle,) = port.connections
         port.check_connections(idle.idle_since + connection.IDLE_TIMEOUT + 1)
         await until(lambda: not port.connections)
-        assert (await raw.ask("ServerCheckRequest"))[0] == "ServerCheckResponse", "it connects again"
+        assert (await raw.ask("ServerCheckRequest"))[0] == "ServerCheckResponse", (
+            "the client should reconnect"
+        )
 
 
 async def test_large_list_reaches_its_subscriber(start):
-    """It is larger than the client's windows."""
+    """The list is larger than the client's HTTP/2 flow control windows."""
     registry = await start(nacos_grpc=True, grpc_port=0)
     async with connected(registry.server.grpc_port) as raw, connected(registry.server.grpc_port) as other:
         await raw.subscribe()
