@@ -1,4 +1,4 @@
-"""The SDK with a registry, over real sockets."""
+"""Tests for the SDK against a running registry, over real sockets."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ LOOPS = ("uvloop",)
 TIMEOUT = 15.0
 
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 
 
-def is_at(client, registry):
+def is_connected_to(client, registry):
     return f":{registry.server.session_port}/" in client.peer
 
 
 def break_connections(registry):
-    for line in list(registry.server.sessions._connections):
-        line._socket._transport.abort()
+    for connection in list(registry.server.sessions._connections):
+        connection._socket._transport.abort()
 
 
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
@@ -50,12 +50,12 @@ async def test_registered_instance_is_found_and_picked(registry, subprotocol):
     await orders.wait_for(lambda instances: not instances)
 
 
-async def test_refused_registration_is_raised_at_the_caller(registry):
+async def test_rejected_registration_raises_an_error(registry):
     client = await registry.client()
     registry.core.apply(lambda c, now: c.pod_removal.mark_pods_terminating(["gone"], now))
     with pytest.raises(Problem) as refused:
         async with client.register(an_entry(), an_entry(81, owner="gone")):
-            pytest.fail("it was taken")
+            pytest.fail("the registration should have been rejected")
     assert refused.value.code == "pod_terminating"
     await until(lambda: not client.session.entries)
 
@@ -66,7 +66,7 @@ async def test_changes_arrive_in_order(registry):
 
     async def follow():
         async for instances in await caller.subscribe("orders"):
-            seen.append(len(instances))  # noqa: PERF401  # it is looked at while it grows
+            seen.append(len(instances))  # noqa: PERF401  # the test reads the list while it grows
 
     following = asyncio.create_task(follow())
     await until(lambda: seen == [0])
@@ -78,7 +78,7 @@ async def test_changes_arrive_in_order(registry):
     assert seen == [0, 1, 2, 3]
 
 
-async def test_close_removes_the_entries_unless_the_lease_continues(registry):
+async def test_close_removes_instances_only_if_it_releases_the_lease(registry):
     for release, left in ((False, 1), (True, 0)):
         client = await registry.client(lease="same")
         client.put(an_entry())
@@ -95,13 +95,13 @@ async def test_barrier_returns_when_subscribers_have_acknowledged(registry):
     await provider.confirmed(a_ref())
     assert await provider.barrier(ORDERS, timeout=TIMEOUT)
     assert len(orders.instances) == 1
-    # A subscriber that never acknowledges delays it until the requested timeout.
-    deaf = await registry.speaker()
-    await deaf.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
+    # A subscriber that never acknowledges makes the barrier time out.
+    unresponsive = await registry.speaker()
+    await unresponsive.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     assert not await provider.barrier(ORDERS, timeout=0.05)
 
 
-async def test_reconnection_changes_no_list(registry):
+async def test_reconnecting_does_not_change_instance_lists(registry):
     provider, caller = await registry.client(), await registry.client()
     orders = await caller.subscribe("orders")
     provider.put(an_entry())
@@ -117,12 +117,12 @@ async def test_reconnection_changes_no_list(registry):
         await provider.confirmed(a_ref())
     assert changes == []
     assert len(registry.catalog.get_service(ORDERS).instances) == 1
-    # The list is followed again.
+    # The subscription has been restored.
     provider.put(an_entry(81))
     await orders.wait_for(lambda instances: len(instances) == 2)
 
 
-async def test_registry_restarted_without_data_empties_no_list(start, tmp_path):
+async def test_subscribers_keep_instances_when_the_registry_restarts_without_data(start, tmp_path):
     first = await start()
     ports = {"http_port": first.server.http_port, "session_port": first.server.session_port}
     providers = [await first.client() for _ in range(3)]
@@ -136,7 +136,7 @@ async def test_registry_restarted_without_data_empties_no_list(start, tmp_path):
     await first.server.__aexit__(None, None, None)
     await until(lambda: not caller.connected)
     assert orders.pick()
-    # One of them goes for good meanwhile; its absence is believed when the registry is settled.
+    # One provider exits during the outage. The subscriber drops it only after the initial sync completes.
     await providers[0].aclose()
     second = await start(
         **ports,
@@ -177,23 +177,23 @@ async def test_retained_instance_is_dropped_when_its_pod_terminates(start, late,
     await orders.wait_for(lambda instances: [i.owner for i in instances] == ["v"])
 
 
-async def test_client_moves_on_to_the_next_address(start, tmp_path):
+async def test_client_fails_over_to_the_next_address(start, tmp_path):
     first, second = await start(), await start(data_dir=tmp_path / "second")
     client = await first.client()
     await client.wait_connected()
-    from rollbook.client import Client  # noqa: PLC0415  # two addresses, which the fixture does not give
+    from rollbook.client import Client  # noqa: PLC0415  # the fixture supports only one address
 
     async with Client(first.address, second.address, ssl=first.tls) as both:
         both.put(an_entry())
         await both.confirmed(a_ref())
-        used, other = (first, second) if is_at(both, first) else (second, first)
+        used, other = (first, second) if is_connected_to(both, first) else (second, first)
         await used.server.__aexit__(None, None, None)
         await until(lambda: other.catalog.get_service(ORDERS) is not None)
         await both.confirmed(a_ref())
-        assert is_at(both, other)
+        assert is_connected_to(both, other)
 
 
-async def test_operator_failover_changes_no_list(registry):
+async def test_operator_failover_removes_only_stale_instances(registry):
     caller = await registry.client()
     orders = await caller.subscribe("orders")
     pods = [an_entry(n, owner=f"u{n}") for n in range(1, 4)]
@@ -215,7 +215,7 @@ async def test_operator_failover_changes_no_list(registry):
 
 
 async def test_silent_session_expires_and_recovers(start):
-    """The client is silent over an open connection, like a process under SIGSTOP, and returns."""
+    """The client stops sending heartbeats without disconnecting, as under SIGSTOP, and then resumes."""
     registry = await start(unhealthy_after=0.3, remove_after=0.6, heartbeat_interval=0.1, expiry_tick=0.02)
     stopped, caller = await registry.client(), await registry.client()
     orders = await caller.subscribe("orders")
@@ -228,7 +228,7 @@ async def test_silent_session_expires_and_recovers(start):
     await orders.wait_for(lambda instances: not instances)
     assert seen == [[False], []]
     term = stopped.session.term
-    # Its next heartbeat gets a response, and it registers again with a higher term.
+    # The next heartbeat is rejected, so the client registers again with a higher term.
     stopped.session._send_heartbeat = send_heartbeat
     await orders.wait_for(bool)
     assert seen[-1] == [True]
@@ -236,7 +236,7 @@ async def test_silent_session_expires_and_recovers(start):
     assert stopped.session.term > term
 
 
-async def test_registry_that_cannot_start_gives_the_reason(start, tmp_path):
+async def test_startup_error_names_the_port_that_is_in_use(start, tmp_path):
     registry = await start()
     settings = RegistrySettings(
         data_dir=tmp_path / "another",
@@ -251,7 +251,7 @@ async def test_registry_that_cannot_start_gives_the_reason(start, tmp_path):
     assert isinstance(registry, Registry)
 
 
-async def test_services_of_a_pattern_are_followed_as_they_come_and_go(start):
+async def test_pattern_subscription_tracks_added_and_removed_services(start):
     registry = await start(empty_service_after=0.0)
     reader, writer = await registry.client(), await registry.client()
     await writer.wait_connected()
@@ -263,7 +263,7 @@ async def test_services_of_a_pattern_are_followed_as_they_come_and_go(start):
         async with writer.register(an_entry(3, service="shop-b")):
             services = await asyncio.wait_for(shops.wait_for(lambda s: len(s) == 2), 10)
             await services[key_of("shop-b")].wait_for(lambda instances: [i.port for i in instances] == [3])
-            # A subscriber by name gets the same list.
+            # Subscribing by name returns the same subscription object.
             assert await reader.subscribe("shop-b") is services[key_of("shop-b")]
             reader.unfollow(key_of("shop-b"))
             assert key_of("shop-b") in shops.services
@@ -281,7 +281,7 @@ async def test_services_of_a_pattern_are_followed_as_they_come_and_go(start):
     assert registry.core.subscriptions.pattern_count == 0
 
 
-async def test_refused_pattern_is_raised_at_the_caller(start):
+async def test_rejected_pattern_subscription_raises_an_error(start):
     registry = await start(max_patterns=1, max_subscriptions=1)
     client = await registry.client()
     async with client.register(an_entry(1, service="a"), an_entry(2, service="b")):
@@ -298,7 +298,7 @@ async def test_refused_pattern_is_raised_at_the_caller(start):
         await client.subscribe_matching("a", namespace="*")
 
 
-async def test_services_of_a_pattern_can_be_awaited_one_by_one(registry):
+async def test_pattern_subscription_supports_async_iteration(registry):
     reader, writer = await registry.client(), await registry.client()
     matching = await reader.subscribe_matching("*", group="*")
     seen = []

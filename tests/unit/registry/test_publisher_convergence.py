@@ -1,4 +1,4 @@
-"""A publisher's view of its instances and the registry's converge, whatever has separated them."""
+"""Tests that a publisher and the registry converge on the same instances after they diverge."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def ports(registry):
     return sorted(i.port for i in service.instances.values()) if service else []
 
 
-def reasons(registry, port=8080):
+def record_reasons(registry, port=8080):
     """Return a list that receives the reason of every later event of the instance."""
     found = []
     for kind, listeners in registry.core.listeners.items():
@@ -52,7 +52,7 @@ async def test_a_sidecar_registers_a_removed_instance_again(registry):
     sidecar = Sidecar(SidecarSettings(registry=(registry.address,), lookup_port=0, hooks_port=0, **settings))
     async with sidecar.running():
         await until(lambda: ports(registry))
-        seen = reasons(registry)
+        seen = record_reasons(registry)
         assert (await registry.request("DELETE", INSTANCE))[0] == 204
         await until(lambda: seen == ["deregistered", "registered"])
         await until(lambda: sidecar.registrar.state == "registered")
@@ -65,7 +65,7 @@ async def test_a_removed_instance_returns_with_its_health_and_others_are_untouch
     async with client.register(an_entry(), an_entry(81)):
         client.set_down(a_ref())
         await until(lambda: registry.catalog.get_service(ORDERS).healthy == 1)
-        seen, others = reasons(registry), reasons(registry, 81)
+        seen, others = record_reasons(registry), record_reasons(registry, 81)
         assert (await registry.request("DELETE", INSTANCE + query))[0] == 204
         await until(lambda: "registered" in seen)
         assert (ports(registry), registry.catalog.get_service(ORDERS).healthy, others) == ([81, 8080], 1, [])
@@ -74,7 +74,7 @@ async def test_a_removed_instance_returns_with_its_health_and_others_are_untouch
 async def test_an_instance_returns_after_its_address_was_fenced(registry):
     client = await registry.client()
     async with client.register(an_entry()):
-        seen, gone = reasons(registry), protocol.GonePod(uid="u", ips=["10.0.0.1"])
+        seen, gone = record_reasons(registry), protocol.GonePod(uid="u", ips=["10.0.0.1"])
         registry.core.apply(lambda c, now: c.pod_removal.fence_pods([gone], now))
         await until(lambda: seen == ["address_fenced", "registered"])
 
@@ -82,7 +82,7 @@ async def test_an_instance_returns_after_its_address_was_fenced(registry):
 async def test_an_instance_returns_after_it_expired_before_the_rest_of_its_lease(registry):
     client = await registry.client()
     async with client.register(an_entry(metadata={REMOVE_AFTER_KEY: "5000"}), an_entry(81)):
-        seen = reasons(registry)
+        seen = record_reasons(registry)
         registry.core.apply(lambda c, now: c.expiry.expire_leases([client.session.lease], now + 6))
         await until(lambda: seen == ["expired", "registered"])
 
@@ -130,7 +130,7 @@ async def test_any_replica_can_remove_an_instance_and_it_returns(three, query, r
     client = await three[0].client()
     async with client.register(an_entry(), an_entry(81)):
         await until(lambda: all(ports(replica) == [81, 8080] for replica in three))
-        seen, others = [reasons(replica) for replica in three], reasons(three[2], 81)
+        seen, others = [record_reasons(replica) for replica in three], record_reasons(three[2], 81)
         assert (await three[1].request("DELETE", INSTANCE + query))[0] == 204
         assert seen[1][0] == reason
         await until(lambda: seen == [[reason, "registered"]] * 3)
@@ -178,7 +178,7 @@ async def test_repeated_removals_spare_instances_that_were_registered_since(regi
         async with client.register(*old):
             pass
         async with client.register(an_entry(81, ip="orders.example"), old[1]), other.register(old[2]):
-            seen = reasons(registry)
+            seen = record_reasons(registry)
             assert (await registry.request("DELETE", INSTANCE))[0] == 204
             await until(lambda: "registered" in seen)
             await client.barrier(ORDERS, timeout=10)

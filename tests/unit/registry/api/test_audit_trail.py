@@ -50,7 +50,7 @@ NAMES = {
 }
 ADDRESS = {"ip": "127.0.0.1", "port": 80}
 PERSISTENT = {**ADDRESS, "ephemeral": False, "check": {"type": "none"}}
-ONE = "/services/{service}/instances/{key}"
+INSTANCE_PATH = "/services/{service}/instances/{key}"
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
@@ -100,14 +100,14 @@ async def send_nacos(registry, line, token="", **parameters):
 
 NATIVE_WRITES = [
     ("POST /services/{service}/instances", PERSISTENT, "instance.register", INSTANCE),
-    (f"PATCH {ONE}", {"weight": 2}, "instance.update", INSTANCE),
-    (f"POST {ONE}/offline", {"reason": "hunter2"}, "instance.offline", INSTANCE),
-    (f"POST {ONE}/online", None, "instance.online", INSTANCE),
-    (f"PUT {ONE}/override", {"weight": 3}, "instance.override", INSTANCE),
-    (f"DELETE {ONE}/override", None, "instance.reset", INSTANCE),
-    (f"DELETE {ONE}/definition", None, "instance.remove", INSTANCE),
+    (f"PATCH {INSTANCE_PATH}", {"weight": 2}, "instance.update", INSTANCE),
+    (f"POST {INSTANCE_PATH}/offline", {"reason": "hunter2"}, "instance.offline", INSTANCE),
+    (f"POST {INSTANCE_PATH}/online", None, "instance.online", INSTANCE),
+    (f"PUT {INSTANCE_PATH}/override", {"weight": 3}, "instance.override", INSTANCE),
+    (f"DELETE {INSTANCE_PATH}/override", None, "instance.reset", INSTANCE),
+    (f"DELETE {INSTANCE_PATH}/definition", None, "instance.remove", INSTANCE),
     ("POST /services/{service}/instances", PERSISTENT, "instance.register", INSTANCE),
-    (f"DELETE {ONE}", None, "instance.remove", INSTANCE),
+    (f"DELETE {INSTANCE_PATH}", None, "instance.remove", INSTANCE),
     ("PUT /services/{service}/settings", {"protect_threshold": 0.5}, "service.write", SERVICE),
     ("DELETE /services/{service}/settings", None, "service.delete", SERVICE),
     ("DELETE /outages/{service}", None, "outage.dismiss", SERVICE),
@@ -132,7 +132,7 @@ NATIVE_WRITES = [
 async def test_every_native_write_route_is_audited(registry, trail):
     tested = {line.partition("?")[0].replace("beta", "{gray}") for line, *_ in NATIVE_WRITES}
     writes = {f"{r.method} {r.path}" for r in registry.server.routes() if r.method != "GET"}
-    assert writes - tested == {f"PUT {ONE}/beat", "POST /quotas/check"}
+    assert writes - tested == {f"PUT {INSTANCE_PATH}/beat", "POST /quotas/check"}
     for line, body, action, target in NATIVE_WRITES:
         assert action in ACTIONS
         assert await send(registry, line, body) == 401
@@ -312,7 +312,7 @@ async def test_routine_requests_and_dry_runs_are_not_audited(registry, trail):
 
 async def test_removing_another_clients_instance_is_audited(registry, trail):
     await send(registry, "POST /services/{service}/instances", ADDRESS, registry.ann)
-    await send(registry, f"DELETE {ONE}", None, registry.root)
+    await send(registry, f"DELETE {INSTANCE_PATH}", None, registry.root)
     assert trail.take() == [("root", "instance.remove", INSTANCE, "success")]
 
 
@@ -324,7 +324,7 @@ async def test_repeated_denials_are_limited_without_hiding_other_denials(registr
     assert trail.take() == [*repeats, ("ann", "role.delete", "team", "denied")]
 
 
-async def test_the_limits_are_bounded_and_report_what_they_omit(trail, monkeypatch):
+async def test_audit_events_are_rate_limited_and_omissions_are_reported(trail, monkeypatch):
     monkeypatch.setattr(audit, "LIMIT_INTERVAL", 0.01)
     for n in range(1000):
         audit.audit("login", identity=ANONYMOUS_CLIENT, address="::1", target=str(n), result="denied")

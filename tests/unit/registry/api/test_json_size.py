@@ -18,7 +18,7 @@ def check(value, max_values=json_size.MAX_JSON_VALUES):
 
 
 @given(st.lists(st.text('\\",:[{a'), min_size=2), st.integers(1, 9))
-def test_values_are_counted_wherever_a_step_ends(strings, step):
+def test_value_count_does_not_depend_on_chunk_boundaries(strings, step):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_size, "BYTES_PER_STEP", step)
         check(strings, len(strings))

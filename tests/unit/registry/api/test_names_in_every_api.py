@@ -23,13 +23,13 @@ from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.proxy.core import request_target
 from rollbook_sidecar.settings import SidecarSettings
 
-BEYOND_ASCII = "é订𝄞ß\u0301"
-ALPHABET = [c for c in [*map(chr, range(128)), *BEYOND_ASCII] if re.fullmatch(identifiers.SERVICE_REGEX, c)]
+NON_ASCII = "é订𝄞ß\u0301"
+ALPHABET = [c for c in [*map(chr, range(128)), *NON_ASCII] if re.fullmatch(identifiers.SERVICE_REGEX, c)]
 KEY = "10.0.0.1:8080:DEFAULT"
 
 
-def the_names():
-    """Names that have the whole alphabet between them, and some that URLs and templates could misread."""
+def make_unusual_names():
+    """Return names that cover every allowed character, plus some that are tricky in URLs or templates."""
     shuffled = [c for c in ALPHABET if c != "@"] * 2
     random.Random(12).shuffle(shuffled)
     mixed = ["".join(shuffled[at : at + 12]) for at in range(0, len(shuffled), 12)]
@@ -51,22 +51,22 @@ def the_names():
     ]
 
 
-def test_the_names_are_allowed_and_have_the_whole_alphabet():
-    found = [identifiers.check_service(name) for name in the_names()]
+def test_sample_names_are_valid_and_cover_every_allowed_character():
+    found = [identifiers.check_service(name) for name in make_unusual_names()]
     assert set("".join(found)) == set(ALPHABET)
 
 
-async def ask(http, method, url, *, body=None, encode=True):
-    """Send a request to just this URL; returns the status and the body, which may be empty."""
+async def send_request(http, method, url, *, body=None, encode=True):
+    """Send a request without re-encoding the URL, and return the status and the JSON body, if any."""
     data = None if body is None else json.dumps(body)
     async with http.request(method, URL(url, encoded=encode), data=data) as response:
         text = await response.text()
         return response.status, json.loads(text) if text else None
 
 
-async def test_every_native_route(registry):
+async def test_native_routes_accept_unusual_names(registry):
     async with aiohttp.ClientSession() as http:
-        for name in the_names():
+        for name in make_unusual_names():
             service = f"{registry.url}/services/{quote(name, safe='')}"
             one = f"{service}/instances/{quote(KEY, safe='')}"
             for method, url, body, status in (
@@ -85,18 +85,18 @@ async def test_every_native_route(registry):
                 ("DELETE", f"{service}/settings", None, 204),
                 ("DELETE", one, None, 204),
             ):
-                assert (await ask(http, method, url, body=body))[0] == status, (name, method, url)
+                assert (await send_request(http, method, url, body=body))[0] == status, (name, method, url)
 
 
 async def test_braces_need_not_be_encoded(registry):
     async with aiohttp.ClientSession() as http:
-        assert (await ask(http, "GET", f"{registry.url}/services/{{a}}"))[1]["service"] == "{a}"
+        assert (await send_request(http, "GET", f"{registry.url}/services/{{a}}"))[1]["service"] == "{a}"
 
 
 @pytest.mark.parametrize("form", ["{}", "DEFAULT_GROUP@@{}"])
-async def test_nacos_paths(registry, form):
+async def test_nacos_api_accepts_unusual_names(registry, form):
     nacos = Nacos(registry)
-    for name in the_names():
+    for name in make_unusual_names():
         named = {"serviceName": form.replace("{}", name)}
         await nacos.ok("POST", "/ns/instance", ip="10.0.0.2", port=80, **named)
         found = await nacos.ok("GET", "/ns/instance/list", **named)
@@ -105,23 +105,23 @@ async def test_nacos_paths(registry, form):
         assert (await nacos.ok("GET", "/ns/instance/list", **named))["hosts"] == [], name
 
 
-async def test_the_sdk_and_the_sidecar(registry):
+async def test_sdk_and_sidecar_accept_unusual_names(registry):
     client = await registry.client()
     settings = SidecarSettings(
         registry=(registry.address,), lookup_port=0, hooks_port=0, health_check="none", linger=0.0
     )
     sidecar = Sidecar(settings)
-    entries = [an_entry(service=name) for name in the_names()]
+    entries = [an_entry(service=name) for name in make_unusual_names()]
     async with client.register(*entries), sidecar.running(), aiohttp.ClientSession() as http:
-        for name in the_names():
+        for name in make_unusual_names():
             found = await client.subscribe(name)
             assert found.pick().port == 8080, name
             service = f"http://127.0.0.1:{sidecar.lookup_port}/services/{quote(name, safe='')}"
-            assert (await ask(http, "GET", service))[1]["service"] == name
-            status, picked = await ask(http, "GET", f"{service}/pick?report=true")
+            assert (await send_request(http, "GET", service))[1]["service"] == name
+            status, picked = await send_request(http, "GET", f"{service}/pick?report=true")
             assert status == 200, name
             report = {"key": picked["key"], "seconds": 0.1}
-            assert (await ask(http, "POST", f"{service}/report", body=report))[0] == 204, name
+            assert (await send_request(http, "POST", f"{service}/report", body=report))[0] == 204, name
             assert settings_formats.parse_service(f"shop/a@@{name}", "", "public") == ("shop", "a", name)
             assert (
                 request_target.parse_request_target(
@@ -131,12 +131,12 @@ async def test_the_sdk_and_the_sidecar(registry):
             )
 
 
-async def test_the_command_line(registry):
+async def test_cli_accepts_unusual_names(registry):
     speaker = await registry.speaker()
     await speaker.attach()
-    await speaker.register(*(an_entry(service=name) for name in the_names()))
+    await speaker.register(*(an_entry(service=name) for name in make_unusual_names()))
     with structlog.testing.capture_logs():
-        for name in the_names():
+        for name in make_unusual_names():
             for arguments in ("get",), ("explain", KEY), ("events",), ("offline", KEY), ("online", KEY):
                 command = ["--at", registry.url, arguments[0], "--", name, *arguments[1:]]
                 done = await asyncio.to_thread(CliRunner().invoke, main, command)
@@ -151,19 +151,21 @@ async def test_the_command_line(registry):
         ("10.0.0.1", "A" * 64, "8f.2_b-1", f"10.0.0.1:80:{'A' * 64}:8f.2_b-1"),
     ],
 )
-async def test_every_form_of_an_instances_key(registry, ip, cluster, owner, key):
+async def test_native_routes_accept_every_instance_key_format(registry, ip, cluster, owner, key):
     scope = urlencode({"namespace": "n-_9Z", "group": "a.b:c-d_E"})
     service = f"{registry.url}/services/%7Ba%7D"
     async with aiohttp.ClientSession() as http:
         body = {"ip": ip, "port": 80, "cluster": cluster, "owner": owner}
-        status, made = await ask(http, "POST", f"{service}/instances?{scope}", body=body)
+        status, made = await send_request(http, "POST", f"{service}/instances?{scope}", body=body)
         assert (status, made["instance"]["key"]) == (201, key)
         for one in (
             f"{service}/instances/{quote(key, safe='')}",
             f"{service}/instances/{quote(key, safe=':[]')}",
         ):
-            assert (await ask(http, "POST", f"{one}/offline?{scope}"))[1]["instance"]["enabled"] is False
-            assert (await ask(http, "POST", f"{one}/online?{scope}"))[0] == 204
-            assert (await ask(http, "GET", f"{one}/explain?{scope}"))[1]["key"] == key
-        assert (await ask(http, "DELETE", f"{one}?{scope}"))[0] == 204
-        assert (await ask(http, "GET", f"{service}?{scope}"))[1]["instances"] == []
+            assert (await send_request(http, "POST", f"{one}/offline?{scope}"))[1]["instance"][
+                "enabled"
+            ] is False
+            assert (await send_request(http, "POST", f"{one}/online?{scope}"))[0] == 204
+            assert (await send_request(http, "GET", f"{one}/explain?{scope}"))[1]["key"] == key
+        assert (await send_request(http, "DELETE", f"{one}?{scope}"))[0] == 204
+        assert (await send_request(http, "GET", f"{service}?{scope}"))[1]["instances"] == []

@@ -1,4 +1,4 @@
-"""``rollbook`` against a registry over real sockets: what it asks for, and what it says when that fails."""
+"""Tests for the output and errors of the ``rollbook`` CLI against a running registry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BODY = {"ip": "10.0.0.1", "port": 8080}
 
 @pytest.fixture(autouse=True)
 def quiet():
-    """Keep the registry's log, which is in this process too, out of the output of the command line."""
+    """Keep the log of the in-process registry out of the CLI's output."""
     with structlog.testing.capture_logs():
         yield
 
@@ -62,14 +62,14 @@ async def test_services_and_instances_are_listed(registry):
     assert found == (1, f"Service orders has no instances\n{hint}\n")
 
 
-async def test_services_are_listed_however_many_there_are(registry):
+async def test_services_are_listed_across_pages(registry):
     speaker = await registry.speaker()
     await speaker.attach()
     await speaker.register(*(an_entry(service=f"s{n}") for n in range(1001)))
     assert len((await output_of(registry, "services")).splitlines()) == 1002
 
 
-async def test_a_service_may_be_called_anything_that_is_allowed(registry):
+async def test_service_names_with_url_special_characters_are_supported(registry):
     speaker = await registry.speaker()
     await speaker.attach()
     await speaker.register(an_entry(service="a#b?c%20"))
@@ -96,7 +96,7 @@ async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(r
     speaker = await registry.speaker()
     await speaker.attach()
     await speaker.register(an_entry(instance_id="orders:8080:orders-7c9d"), an_entry(ip="fd00::1"))
-    for which, said_ in (
+    for which, message in (
         ("10.0.0.1:8081", f"instance 10.0.0.1:8081 not found in service orders. Did you mean {KEY}?"),
         ("orders:8080:orders-7c9b", f"Did you mean {KEY}"),
         ("x", "instance x not found in service orders. Run `rollbook get orders` to list its instances"),
@@ -107,7 +107,7 @@ async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(r
         ):
             status, output = await run_command(registry, command, "orders", which)
             assert status == 1
-            assert said_ in output
+            assert message in output
             assert more in output
     status, output = await run_command(registry, "offline", "ordres", KEY)
     assert (status, "ordres has no instances. Did you mean orders?" in output) == (1, True)
@@ -117,7 +117,7 @@ async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(r
     )
 
 
-async def test_overrides_are_listed_in_all_namespaces_with_those_of_absent_instances(registry):
+async def test_overrides_lists_all_namespaces_and_includes_absent_instances(registry):
     assert await output_of(registry, "overrides") == "No overrides found\n"
     await registry.request("POST", INSTANCES, json=BODY)
     await registry.request("PUT", f"{INSTANCES}/{KEY}/override", json={"weight": 2, "metadata": {"a": "b"}})
@@ -146,7 +146,7 @@ async def test_a_pods_name_is_enough_to_take_all_its_ports_offline(registry):
         "orders marked offline\n"
     ) == 2
     assert (await output_of(registry, "get", "orders")).count("offline") == 2
-    # A variable that is not set must not mean everybody.
+    # An unset shell variable expands to an empty string, which must not select every instance.
     status, output = await run_command(registry, "offline", "orders", "")
     assert (status, "not an empty string" in output) == (2, True)
     assert (await output_of(registry, "online", "orders", "orders-7c9d")).count(
@@ -170,7 +170,7 @@ async def test_an_explanation_shows_each_publishers_data_and_the_result(registry
     assert "it is not registered now" in await output_of(registry, "explain", "orders", "10.9.9.9:1")
 
 
-async def test_events_are_listed_the_newest_first(registry):
+async def test_events_are_listed_newest_first(registry):
     assert await output_of(registry, "events", "orders") == "No events found for service orders\n"
     for weight in (1, 2):
         await registry.request("POST", INSTANCES, json={**BODY, "weight": weight})
@@ -202,7 +202,7 @@ async def test_disagreements_are_reported(registry):
     assert 0 <= int(age) <= time.monotonic() - began + 1
 
 
-async def test_what_cannot_be_done_says_why_and_fails(registry):
+async def test_failed_command_prints_the_reason_and_exits_with_status_1(registry):
     for arguments, text in (
         (
             ("explain", "orders", "10.0.0.1:x"),
@@ -228,8 +228,8 @@ async def test_what_cannot_be_done_says_why_and_fails(registry):
     assert f"cannot reach http://{closed}" in result.output
 
 
-async def test_what_a_sidecar_does_not_know_is_sent_to_a_registry(registry):
-    # What it answers is what a registry answers of paths that it does not have.
+async def test_command_unsupported_by_a_sidecar_suggests_using_a_registry(registry):
+    # For an unknown path, the registry returns the same error as a sidecar would.
     result = await asyncio.to_thread(
         CliRunner().invoke, main, ["--at", f"{registry.url}/elsewhere", "disagreements"]
     )
@@ -238,7 +238,7 @@ async def test_what_a_sidecar_does_not_know_is_sent_to_a_registry(registry):
 
 
 @pytest.fixture
-async def guarded(start):
+async def auth_registry(start):
     key = Key("k1")
     async with ApiServer(key).server as server:
         api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
@@ -246,8 +246,8 @@ async def guarded(start):
         yield registry, key.token(uid="", account="ops/admin")
 
 
-async def test_taking_an_instance_offline_requires_a_token_with_auth(guarded, tmp_path):
-    registry, token = guarded
+async def test_taking_an_instance_offline_requires_a_token_with_auth(auth_registry, tmp_path):
+    registry, token = auth_registry
     file = tmp_path / "token"
     file.write_text("")
     status, output = await run_command(registry, "--token-file", str(file), "offline", "orders", KEY)
@@ -272,7 +272,7 @@ async def test_taking_an_instance_offline_requires_a_token_with_auth(guarded, tm
 
 async def test_replicas_are_shown_side_by_side(tmp_path):
     port, sessions = free_port(), free_port()
-    # The same port on each, as in pods; all of 127.0.0.0/8 is this machine.
+    # All replicas use the same port, as they do in Kubernetes. Every address in 127.0.0.0/8 is local.
     hosts = [f"127.0.1.{n}" for n in range(3)]
     peers = ",".join(f"{n}={host}:{sessions}" for n, host in enumerate(hosts))
     async with replicas(tmp_path, peers=peers, http_port=port, session_port=sessions) as cluster:
@@ -282,7 +282,8 @@ async def test_replicas_are_shown_side_by_side(tmp_path):
         three[2].url = f"http://{hosts[2]}:{port}"
         assert (await three[2].request("POST", INSTANCES, json=BODY))[0] == 201
         await cluster.equal()
-        # The last one has dialled the others, so it knows where they are. (In pods all do.)
+        # Query the last replica, which dialed the others and knows their addresses. In Kubernetes, any
+        # replica would work.
         output = await asyncio.to_thread(
             CliRunner().invoke, main, ["--at", f"{hosts[2]}:{port}", "cluster"], catch_exceptions=False
         )
@@ -308,14 +309,14 @@ async def test_replicas_are_shown_side_by_side(tmp_path):
         assert "Replicas that are unreachable from this machine: 0." in output.output
 
 
-async def test_a_registry_that_is_alone_says_so(registry):
+async def test_cluster_command_reports_standalone_mode(registry):
     assert await output_of(registry, "cluster") == "Standalone mode: ready\n"
 
 
 # --- get, explain and diff ---------------------------------------------------------------------------------
 
 
-async def test_get_lists_services_and_instances_for_people_and_programs(registry):
+async def test_get_lists_services_and_instances_as_tables_and_json(registry):
     speaker = await registry.speaker()
     await speaker.attach()
     await speaker.register(an_entry(), an_entry(service="stock"))
@@ -329,15 +330,15 @@ async def test_get_lists_services_and_instances_for_people_and_programs(registry
     assert found["instances"][0]["ip"] == "10.0.0.1"
 
 
-async def test_explain_knows_whom_one_means(registry):
+async def test_explain_finds_an_instance_by_pod_address_key_or_id(registry):
     speaker = await registry.speaker()
     await speaker.attach()
     await speaker.register(
         an_entry(instance_id="orders:8080:orders-7c9d"),
         an_entry(8081, ip="10.0.0.2", instance_id="orders:8081:orders-8d0e"),
     )
-    for meant in ("orders-7c9d", "10.0.0.1", "10.0.0.1:8080", KEY, "orders:8080:orders-7c9d"):
-        output = await output_of(registry, "explain", "orders", meant)
+    for identifier in ("orders-7c9d", "10.0.0.1", "10.0.0.1:8080", KEY, "orders:8080:orders-7c9d"):
+        output = await output_of(registry, "explain", "orders", identifier)
         assert output.startswith(f"{KEY}: ")
         assert "10.0.0.2" not in output
     assert "10.0.0.2:8081" in await output_of(registry, "explain", "orders")
@@ -348,17 +349,17 @@ async def test_explain_knows_whom_one_means(registry):
 
 @pytest.fixture
 async def kubernetes(tmp_path):
-    """An API server that lists pods, page by page, and the kubeconfig that leads to it."""
+    """Start a fake API server with a paginated pod list. Yield the list and the ``diff`` arguments."""
     pods = []
 
-    async def listed(request):
+    async def list_pods(request):
         assert request.headers["Authorization"] == "Bearer from-a-program"
         start = int(request.query.get("continue", 0))
         more = {"continue": str(start + 1)} if start + 1 < len(pods) else {}
         return web.json_response({"metadata": more, "items": pods[start : start + 1]})
 
     app = web.Application()
-    app.router.add_get("/api/v1/pods", listed)
+    app.router.add_get("/api/v1/pods", list_pods)
     credential = json.dumps({"status": {"token": "from-a-program"}})
     plugin = {"apiVersion": "client.authentication.k8s.io/v1", "command": "echo", "args": [credential]}
     async with TestServer(app, host="127.0.0.1") as server:
@@ -373,7 +374,7 @@ async def kubernetes(tmp_path):
         yield pods, ("diff", "--kubeconfig", str(path), "--again-after", "0.1")
 
 
-def a_pod(name, ip):
+def make_pod(name, ip):
     return {
         "metadata": {
             "uid": f"uid-{name}",
@@ -392,22 +393,22 @@ def a_pod(name, ip):
 
 async def test_diff_reports_drift_by_its_exit_status(start, kubernetes, tmp_path):
     pods, command = kubernetes
-    pods += [a_pod("orders-1", "10.0.0.1"), a_pod("stock-1", "10.0.0.2")]
+    pods += [make_pod("orders-1", "10.0.0.1"), make_pod("stock-1", "10.0.0.2")]
     status, output = await run_command(await start(), *command, "--wait", "0")
-    # Until it is settled an absence proves nothing.
+    # Until the initial sync completes, a missing instance does not indicate drift.
     assert (status, "not_ready" in output) == (2, True)
     registry = await start(data_dir=tmp_path / "other")
     registry.core.complete_initial_sync()
     speaker = await registry.speaker()
     await speaker.attach(kind="operator", epoch=1)
-    # In namespaces of the registry that no option names.
-    entered = [
+    # The command covers every Rollbook namespace by default.
+    entries = [
         an_entry(owner="uid-orders-1"),
         an_entry(ip="10.0.0.2", owner="uid-stock-1", namespace="other"),
     ]
-    await speaker.register(*entered)
+    await speaker.register(*entries)
     assert await run_command(registry, *command) == (0, "No differences found in 2 pods.\n")
-    pods[1] = a_pod("stock-2", "10.0.0.3")
+    pods[1] = make_pod("stock-2", "10.0.0.3")
     status, output = await run_command(registry, *command)
     assert status == 1
     assert [line.split()[0] for line in output.splitlines()[:3]] == ["DIFFERENCE", "stale", "missing"]
@@ -432,9 +433,9 @@ async def test_diff_waits_for_a_registry_that_has_just_started(start, kubernetes
     assert verdict == "Nothing to compare: no pod is registered or requests registration."
 
 
-async def test_diff_says_why_a_pod_is_missing(start, kubernetes):
+async def test_diff_explains_why_a_pod_is_missing(start, kubernetes):
     pods, command = kubernetes
-    pods += [a_pod(f"p-{n}", f"10.0.0.{n}") for n in range(3)]
+    pods += [make_pod(f"p-{n}", f"10.0.0.{n}") for n in range(3)]
     del pods[0]["metadata"]["labels"]["app"]
     del pods[1]["metadata"]["annotations"]["rollbook.io/port"]
     registry = await start()

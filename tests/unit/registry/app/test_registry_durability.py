@@ -1,4 +1,4 @@
-"""Two of the many rounds of ``tests/integration/test_durability.py``."""
+"""A two-round version of the crash test in ``tests/integration/test_durability.py``."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from tests.support.storage.crash_recovery import killed_and_back
 
 
 @pytest.mark.thorough
-async def test_what_was_acknowledged_is_there_after_a_kill(tmp_path):
+async def test_acknowledged_writes_survive_a_kill(tmp_path):
     assert await killed_and_back(tmp_path, rounds=2, seed=4) > 0

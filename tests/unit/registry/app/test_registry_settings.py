@@ -17,7 +17,7 @@ def run():
         program = settings_command("rollbook-registry", RegistrySettings, summary="s", version="0")(
             seen.append
         )
-        # Tests run as outside a cluster unless they set this.
+        # Simulate running outside Kubernetes, unless the test sets this variable.
         outside = {"KUBERNETES_SERVICE_HOST": None}
         outside.update(dict.fromkeys(d.variable for d in list_settings(RegistrySettings)))
         result = CliRunner().invoke(program, arguments, env={**outside, **environment})
@@ -26,7 +26,7 @@ def run():
     return run
 
 
-def test_the_defaults_are_the_contracts(run):
+def test_defaults_match_the_documented_values(run):
     result, settings = run()
     assert result.exit_code == 0
     assert (settings.host, settings.http_port, settings.session_port) == ("127.0.0.1", 8848, 7848)
@@ -36,7 +36,7 @@ def test_the_defaults_are_the_contracts(run):
     assert not settings.needs_identity
 
 
-def test_all_addresses_are_ipv6_ones_in_a_cluster_of_ipv6(run):
+def test_wildcard_host_becomes_ipv6_in_an_ipv6_kubernetes_cluster(run):
     everywhere = ("--host", "0.0.0.0", "--auth", "kubernetes")
     assert run(*everywhere)[1].host == "0.0.0.0"
     assert run(*everywhere, KUBERNETES_SERVICE_HOST="10.96.0.1")[1].host == "0.0.0.0"
@@ -44,7 +44,7 @@ def test_all_addresses_are_ipv6_ones_in_a_cluster_of_ipv6(run):
     assert run(KUBERNETES_SERVICE_HOST="fd00:10:96::1")[1].host == "127.0.0.1"
 
 
-def test_the_environment_says_the_same_as_flags(run):
+def test_environment_variables_are_equivalent_to_flags(run):
     timings = ["--unhealthy-after", "2s", "--remove-after", "4s", "--beat-interval", "500ms"]
     by_flags = run(*timings, "--data-dir", "/d")[1]
     assert by_flags.unhealthy_after == 2.0
@@ -79,14 +79,14 @@ def test_the_environment_says_the_same_as_flags(run):
         ),
     ],
 )
-def test_a_bad_value_names_its_flag_and_ends_with_status_2(run, flags, flag, accepted):
+def test_invalid_value_names_its_flag_and_exits_with_status_2(run, flags, flag, accepted):
     result, settings = run(*flags)
     assert (result.exit_code, settings) == (2, None)
     assert flag in result.output
     assert accepted in result.output
 
 
-def test_a_bad_variable_is_named_too(run):
+def test_invalid_value_names_its_environment_variable(run):
     result, _ = run(ROLLBOOK_HTTP_PORT="x")
     assert result.exit_code == 2
     assert "ROLLBOOK_HTTP_PORT" in result.output
@@ -114,16 +114,16 @@ def test_an_identity_is_required_in_a_cluster_or_by_option(run, monkeypatch, fla
     assert settings.needs_identity is needed
 
 
-def test_settings_made_in_code_are_checked_alike():
+def test_settings_created_in_code_are_validated():
     with pytest.raises(Problem) as refused:
         RegistrySettings(unhealthy_after=31.0)
     assert refused.value.field == "--unhealthy-after"
 
 
-def test_every_setting_says_what_it_is_for():
+def test_every_setting_has_help_text_and_an_unreserved_variable_name():
     for setting in list_settings(RegistrySettings):
         assert setting.meta.help.endswith(".")
-        # Kubernetes sets ROLLBOOK_PORT, ROLLBOOK_SERVICE_HOST and the like for Services of these names.
+        # Kubernetes injects variables with these prefixes for Services named rollbook and rollbook-registry.
         assert not setting.variable.startswith(
             ("ROLLBOOK_PORT", "ROLLBOOK_SERVICE_HOST", "ROLLBOOK_SERVICE_PORT", "ROLLBOOK_REGISTRY_")
         )

@@ -1,4 +1,4 @@
-"""Authorization: which identity may do what."""
+"""Tests for the permissions of each kind of identity."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ ACCOUNT = ClientIdentity(Role.ACCOUNT, "shop/default")
 USER = make_user_identity("u", admin=False)
 ADMIN = make_user_identity("nacos", admin=True)
 
-ABOVE = {OPERATOR, UNRESTRICTED_CLIENT, ADMIN}
+PRIVILEGED = {OPERATOR, UNRESTRICTED_CLIENT, ADMIN}
 NACOS = {USER, ANONYMOUS_NACOS_CLIENT}
 
 ALLOWED = {
-    permissions.check_can_open_session: {POD, ACCOUNT} | ABOVE | NACOS,
-    permissions.check_can_write: {POD} | ABOVE | NACOS,
+    permissions.check_can_open_session: {POD, ACCOUNT} | PRIVILEGED | NACOS,
+    permissions.check_can_write: {POD} | PRIVILEGED | NACOS,
     lambda who: permissions.check_is_operator(who, "close pods"): {OPERATOR, UNRESTRICTED_CLIENT},
-    lambda who: permissions.check_is_administrator(who, "lay something down"): ABOVE,
-    lambda who: permissions.check_can_act_for_owner(who, "u"): {POD} | ABOVE,
-    lambda who: permissions.check_can_act_for_owner(who, "v"): ABOVE,
-    lambda who: permissions.check_can_act_for_owner(who, ""): ABOVE | NACOS,
-    lambda who: permissions.check_can_register_entries(who, [an_entry()], operator=False): ABOVE | NACOS,
+    lambda who: permissions.check_is_administrator(who, "lay something down"): PRIVILEGED,
+    lambda who: permissions.check_can_act_for_owner(who, "u"): {POD} | PRIVILEGED,
+    lambda who: permissions.check_can_act_for_owner(who, "v"): PRIVILEGED,
+    lambda who: permissions.check_can_act_for_owner(who, ""): PRIVILEGED | NACOS,
+    lambda who: permissions.check_can_register_entries(who, [an_entry()], operator=False): PRIVILEGED | NACOS,
     lambda who: permissions.check_can_register_entries(
         who, [an_entry(), an_entry(owner="u")], operator=False
-    ): ABOVE,
-    lambda who: permissions.check_can_write_record(who, "set a service up"): ABOVE | NACOS,
-    lambda who: permissions.check_can_write_record(who, "take an instance offline", "u"): ABOVE,
-    permissions.check_can_manage_users: ABOVE,
-    lambda who: permissions.check_can_set_password(who, "u"): ABOVE | {USER},
-    lambda who: permissions.check_can_set_password(who, "v"): ABOVE,
+    ): PRIVILEGED,
+    lambda who: permissions.check_can_write_record(who, "set a service up"): PRIVILEGED | NACOS,
+    lambda who: permissions.check_can_write_record(who, "take an instance offline", "u"): PRIVILEGED,
+    permissions.check_can_manage_users: PRIVILEGED,
+    lambda who: permissions.check_can_set_password(who, "u"): PRIVILEGED | {USER},
+    lambda who: permissions.check_can_set_password(who, "v"): PRIVILEGED,
 }
 
 
@@ -72,7 +72,7 @@ def test_each_role_has_exactly_its_permissions(who, rule):
 )
 def test_entries_of_operators_can_be_changed_by_operators_and_administrators(who):
     assert not permissions.can_remove_operator_entries(who)
-    assert all(permissions.can_remove_operator_entries(above) for above in ABOVE)
+    assert all(permissions.can_remove_operator_entries(identity) for identity in PRIVILEGED)
 
 
 @pytest.mark.parametrize("who", [USER, ANONYMOUS_NACOS_CLIENT], ids=lambda who: who.role.value)
@@ -85,7 +85,7 @@ def test_nacos_client_cannot_change_the_entry_of_a_pod(who):
     )
 
 
-def test_pod_that_registers_another_pod_is_refused_with_its_own_identity():
+def test_pod_cannot_register_an_instance_of_another_pod():
     with pytest.raises(Problem) as refused:
         permissions.check_can_register_entries(
             POD, [an_entry(owner="u"), an_entry(owner="v")], operator=False
@@ -125,11 +125,11 @@ def test_token_claims_identify_pod_account_and_operator():
     assert make_identity_from_claims(CLAIMS, PrivilegedAccounts("shop/other")).role is Role.POD
     unbound = {"exp": 99, "kubernetes.io": {**CLAIMS["kubernetes.io"], "pod": {}}}
     assert make_identity_from_claims(unbound, PrivilegedAccounts()).role is Role.ACCOUNT
-    # No account at all is never the operator's, even if none was configured.
+    # A token without an account must not match an unset operator account.
     assert make_identity_from_claims({}, PrivilegedAccounts()).role is Role.ACCOUNT
 
 
-def test_token_review_identifies_the_same():
+def test_token_review_yields_the_same_identity_as_token_claims():
     status = {
         "user": {
             "username": "system:serviceaccount:shop:default",
@@ -157,14 +157,14 @@ def test_token_review_identifies_the_same():
     )
 
 
-def test_administrators_may_write_records_but_are_no_operators():
-    boss = make_identity_from_claims(CLAIMS, PrivilegedAccounts("", frozenset({"shop/default"})))
-    assert boss.role is Role.ADMINISTRATOR
-    permissions.check_is_administrator(boss, "take an instance offline")
+def test_administrator_can_write_records_but_cannot_act_as_the_operator():
+    admin = make_identity_from_claims(CLAIMS, PrivilegedAccounts("", frozenset({"shop/default"})))
+    assert admin.role is Role.ADMINISTRATOR
+    permissions.check_is_administrator(admin, "take an instance offline")
     permissions.check_is_administrator(UNRESTRICTED_CLIENT, "take an instance offline")
-    permissions.check_can_act_for_owner(boss, "another pod")
+    permissions.check_can_act_for_owner(admin, "another pod")
     with pytest.raises(Problem, match="only the operator"):
-        permissions.check_is_operator(boss, "fence pods")
+        permissions.check_is_operator(admin, "fence pods")
     pod = make_identity_from_claims(CLAIMS, PrivilegedAccounts())
     with pytest.raises(Problem, match="only administrators can do this") as refused:
         permissions.check_is_administrator(pod, "take an instance offline")
@@ -191,17 +191,15 @@ SCOPES = NamespaceRules.parse_rules(
         ("", "public", "stock", False),
     ],
 )
-def test_pods_register_what_the_rules_of_their_kubernetes_namespace_allow(
-    kubernetes, namespace, service, allowed
-):
-    def enter(who, *, operator, **more):
+def test_namespace_rules_restrict_where_pods_can_register(kubernetes, namespace, service, allowed):
+    def register(who, *, operator, **more):
         entry = an_entry(owner="u", service=service, namespace=namespace, **more)
         permissions.check_can_register_entries(who, [entry], operator=operator, namespace_rules=SCOPES)
 
     pod = ClientIdentity(Role.POD, f"{kubernetes}/default (x-1)", "u")
     for attempt in (
-        lambda: enter(pod, operator=False),
-        lambda: enter(OPERATOR, operator=True, kubernetes=f"{kubernetes}/node-1"),
+        lambda: register(pod, operator=False),
+        lambda: register(OPERATOR, operator=True, kubernetes=f"{kubernetes}/node-1"),
     ):
         if allowed:
             attempt()
@@ -216,7 +214,7 @@ def test_pod_cannot_claim_another_kubernetes_namespace():
         permissions.check_can_register_entries(POD, [an_entry(owner="u", kubernetes="pay")], operator=False)
 
 
-def test_without_rules_everything_is_allowed_and_refusals_are_explained():
+def test_without_rules_everything_is_allowed_and_rejections_are_explained():
     permissions.check_can_register_entries(POD, [an_entry(owner="u")], operator=False)
     with pytest.raises(Problem) as caught:
         SCOPES.check_registration("shop", ServiceKey("public", "DEFAULT_GROUP", "payments"))
@@ -238,7 +236,7 @@ def test_without_rules_everything_is_allowed_and_refusals_are_explained():
         (["pay=money/*"], "shop", "public"),
     ],
 )
-def test_pod_without_namespace_gets_that_of_the_first_rule(rules, kubernetes, home):
+def test_default_namespace_comes_from_the_first_matching_rule(rules, kubernetes, home):
     assert (
         NamespaceRules.parse_rules(rules, "--kubernetes-namespaces").default_registry_namespace(kubernetes)
         == home
@@ -246,6 +244,6 @@ def test_pod_without_namespace_gets_that_of_the_first_rule(rules, kubernetes, ho
 
 
 @pytest.mark.parametrize("rule", ["shop", "shop=public", "shop=pub lic/x", "Shop=public/x", "shop=public/"])
-def test_invalid_rules_are_refused_with_the_accepted_form(rule):
+def test_invalid_rules_are_rejected_with_the_accepted_form(rule):
     with pytest.raises(Problem, match="KUBERNETES=NAMESPACE/SERVICE"):
         RegistrySettings(kubernetes_namespaces=(rule,))

@@ -40,7 +40,7 @@ async def registry(start, key, request):
         )
 
 
-async def test_it_reads_services_and_registers_copies_unless_the_service_is_reserved(registry, token):
+async def test_bridge_reads_services_and_registers_copies_in_unreserved_services(registry, token):
     assert (await registry.request("GET", "/services/pay-cards", token=token))[0] == 200
     bridge = await registry.speaker(token=token)
     attached = await bridge.attach("b")
@@ -56,7 +56,7 @@ async def test_it_reads_services_and_registers_copies_unless_the_service_is_rese
     assert len(registry.catalog.get_lease("b").entries) == 3
 
 
-async def test_it_cannot_change_the_instances_of_pods_or_other_clients(registry, key, token):
+async def test_bridge_cannot_change_instances_of_pods_or_other_clients(registry, key, token):
     pod = await registry.speaker(token=key.token(uid="u", account="shop/default"))
     await pod.attach("a")
     await pod.register(an_entry(owner="u"))
@@ -87,7 +87,7 @@ async def test_it_cannot_change_the_instances_of_pods_or_other_clients(registry,
     assert registry.catalog.get_service(ORDERS).instances == before
 
 
-async def test_it_cannot_write_durable_records_users_or_roles(registry, token):
+async def test_bridge_cannot_write_durable_records_users_or_roles(registry, token):
     for method, path, body in (
         ("POST", INSTANCES, ADDRESS | {"ephemeral": False}),
         ("PUT", "/services/orders/settings", {}),
@@ -105,7 +105,9 @@ async def test_it_cannot_write_durable_records_users_or_roles(registry, token):
     ("query", "statuses"),
     [("namespace=shop", (201, 200)), ("group=mapping", (201, 200)), ("namespace=public", (403, 403))],
 )
-async def test_it_accesses_only_its_namespaces_and_dubbos_mappings(registry, token, query, statuses):
+async def test_bridge_accesses_only_its_config_namespaces_and_dubbo_mappings(
+    registry, token, query, statuses
+):
     path = f"/configs/shop.Greeter?{query}"
     written = await registry.request("PUT", path, data="{}", token=token)
     assert (written[0], (await registry.request("GET", path, token=token))[0]) == statuses

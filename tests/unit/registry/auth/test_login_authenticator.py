@@ -1,4 +1,4 @@
-"""``--auth users``: logins over HTTP, and of the SDK, the command line and the sidecar."""
+"""Tests for logging in with ``--auth users`` from HTTP clients, the SDK, the CLI, and the sidecar."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.naming.events import ServiceChanged
 
 PASSWORD = "correct horse"
-HERE = {"ip": "10.0.0.1", "port": 8080}
+ADDRESS = {"ip": "10.0.0.1", "port": 8080}
 INSTANCES = "/services/orders/instances"
 READS = ("/services", "/services/orders", "/definitions", "/settings", "/events", "/openapi.json")
 
@@ -38,11 +38,11 @@ async def test_reads_and_writes_need_a_login(registry):
     for path in READS:
         problem = await registry.problem("GET", path)
         assert (problem["status"], problem["code"]) == (401, "unauthenticated"), path
-    assert (await registry.request("POST", INSTANCES, json=HERE))[0] == 401
+    assert (await registry.request("POST", INSTANCES, json=ADDRESS))[0] == 401
     with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
         await registry.speaker()
     assert (await Nacos(registry).ask("GET", "/ns/instance/list", serviceName="orders")).status == 403
-    # Probes and Prometheus go on.
+    # Health probes and metrics do not require a login.
     for path in ("/healthz", "/readyz", "/metrics"):
         await registry.text(path)
 
@@ -59,12 +59,12 @@ async def test_reads_and_writes_need_a_login(registry):
     ],
     ids=str,
 )
-async def test_wrong_login_is_refused(registry, headers):
+async def test_wrong_login_is_rejected(registry, headers):
     assert (await registry.problem("GET", "/services", headers=headers))["status"] == 401
 
 
 async def test_user_registers_with_password_and_token(registry):
-    assert (await registry.request("POST", INSTANCES, json=HERE, headers=basic()))[0] == 201
+    assert (await registry.request("POST", INSTANCES, json=ADDRESS, headers=basic()))[0] == 201
     login = await Nacos(registry).ok(
         "POST", "/auth/users/login", form={"username": "ann", "password": PASSWORD}
     )
@@ -76,7 +76,7 @@ async def test_user_registers_with_password_and_token(registry):
 
 
 async def test_heartbeats_and_deregistrations_need_a_login(registry):
-    nacos, named = Nacos(registry), {"serviceName": "orders", **HERE}
+    nacos, named = Nacos(registry), {"serviceName": "orders", **ADDRESS}
     login = await nacos.ok("POST", "/auth/users/login", form={"username": "ann", "password": PASSWORD})
     token = login["accessToken"]
     await nacos.ok("POST", "/ns/instance", accessToken=token, **named)
@@ -94,7 +94,7 @@ async def test_a_user_can_write_service_settings_but_not_a_pods_instances(regist
     for name in ("ann", "root"):
         answer = await registry.request("PUT", path, json={"protect_threshold": 0.5}, headers=basic(name))
         assert answer[0] == 200
-    owned = await registry.request("POST", INSTANCES, json={**HERE, "owner": "u"}, headers=basic())
+    owned = await registry.request("POST", INSTANCES, json={**ADDRESS, "owner": "u"}, headers=basic())
     assert owned[0] == 403
 
 
@@ -146,13 +146,13 @@ async def test_command_line_logs_in_with_a_file(registry, login):
     assert (process.returncode, errors) == (0, b"")
 
 
-async def test_deleted_user_is_refused(registry):
+async def test_deleted_user_is_rejected(registry):
     assert (await registry.request("GET", "/services", headers=basic()))[0] == 200
     await registry.server.logins.users.delete_user("ann", by=UNRESTRICTED_CLIENT)
     assert (await registry.request("GET", "/services", headers=basic()))[0] == 401
 
 
-async def test_warning_if_only_nacos_clients_log_in(start):
+async def test_startup_warns_if_only_the_nacos_api_requires_a_login(start):
     with structlog.testing.capture_logs() as logged:
         await start(nacos_auth=True)
     (warning,) = [line for line in logged if line["event"] == "native_api_open"]

@@ -1,4 +1,4 @@
-"""Logins, tokens and users, on a real store: what outlives a restart, what ends a token, who may do what."""
+"""Tests for logins, tokens, and user management, backed by a real store."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ ROOT = make_user_identity("root", admin=True)
 
 @pytest.fixture
 async def start(tmp_path):
-    """Open logins, those of one directory one after the other."""
+    """Return a function that starts the login service. Each later call restarts it on the same data."""
     opened = []
 
     async def start(password_file=None, **options):
@@ -64,13 +64,13 @@ async def rig(start):
     return rig
 
 
-async def refusal(awaitable) -> Problem:
+async def expect_problem(awaitable) -> Problem:
     with pytest.raises(Problem) as caught:
         await awaitable
     return caught.value
 
 
-def no(rig, token) -> Problem:
+def expect_token_error(rig, token) -> Problem:
     with pytest.raises(Problem) as caught:
         rig.logins.verify_token(token)
     return caught.value
@@ -78,7 +78,7 @@ def no(rig, token) -> Problem:
 
 @pytest.fixture
 def hashes(monkeypatch):
-    """With what passwords are compared, at which cost."""
+    """Record the password and the scrypt cost of every hash comparison."""
     compared = []
     real = password_rules.compare_password_hash
 
@@ -100,7 +100,7 @@ async def test_a_login_returns_a_token_for_the_user(rig):
     assert user[:4] == (Role.USER, "ann", "", rig.wall + 18000)
 
 
-async def test_an_administrators_token_says_so(rig):
+async def test_administrator_token_has_the_administrator_role(rig):
     login = await rig.login("root")
     assert login.global_admin
     user = rig.logins.verify_token(login.access_token)
@@ -111,19 +111,19 @@ async def test_an_administrators_token_says_so(rig):
     "password",
     ["gr\u00fc\u00dfe aus K\u00f6ln", "\u5bc6\u7801\u5bc6\u7801\u5bc6\u7801\u5bc6\u7801", "\U0001f511" * 8],
 )
-async def test_passwords_may_be_in_any_script(rig, password):
+async def test_passwords_can_contain_non_ascii_characters(rig, password):
     await rig.logins.users.create_user("bob", password, by=ROOT)
     await rig.login("bob", password)
-    assert (await refusal(rig.login("bob", password[:-1]))).code == "unauthenticated"
+    assert (await expect_problem(rig.login("bob", password[:-1]))).code == "unauthenticated"
 
 
 async def test_an_unknown_user_and_a_wrong_password_get_the_same_error_at_the_same_cost(rig, hashes):
     problems = [
-        await refusal(rig.login("ann", "wrong")),
-        await refusal(rig.login("nobody", "wrong")),
-        await refusal(rig.login("n\u00f6/body", "wrong")),
-        await refusal(rig.login("", "wrong")),
-        await refusal(rig.login("ann", "")),
+        await expect_problem(rig.login("ann", "wrong")),
+        await expect_problem(rig.login("nobody", "wrong")),
+        await expect_problem(rig.login("n\u00f6/body", "wrong")),
+        await expect_problem(rig.login("", "wrong")),
+        await expect_problem(rig.login("ann", "")),
     ]
     assert {(p.status, p.detail, p.field, p.accepted) for p in problems} == {
         (
@@ -136,8 +136,8 @@ async def test_an_unknown_user_and_a_wrong_password_get_the_same_error_at_the_sa
     assert [cost for _, cost in hashes] == [CHEAP] * 5
 
 
-async def test_an_impossible_password_is_refused_without_hashing(rig, hashes):
-    problem = await refusal(rig.login("ann", "x" * 1_000_000))
+async def test_oversized_password_is_rejected_without_hashing(rig, hashes):
+    problem = await expect_problem(rig.login("ann", "x" * 1_000_000))
     assert (problem.code, problem.field) == ("bad_value", "password")
     assert hashes == []
 
@@ -147,14 +147,14 @@ async def test_a_verified_password_is_recognized_without_another_hash(rig, hashe
         await rig.login()
     await asyncio.gather(*(rig.login() for _ in range(20)))
     assert len(hashes) == 1
-    await refusal(rig.login("ann", "wrong"))
+    await expect_problem(rig.login("ann", "wrong"))
     assert len(hashes) == 2
 
 
 async def test_a_verified_password_is_invalid_after_a_change(rig):
     await rig.login()
     await rig.logins.users.update_user("ann", password="another password", by=ROOT)
-    assert (await refusal(rig.login())).code == "unauthenticated"
+    assert (await expect_problem(rig.login())).code == "unauthenticated"
     await rig.login("ann", "another password")
 
 
@@ -162,7 +162,7 @@ async def test_logs_contain_neither_passwords_nor_tokens(rig):
     with capture_logs() as logs:
         await rig.logins.users.create_user("bob", "bob's password", by=ROOT)
         token = (await rig.login("bob", "bob's password")).access_token
-        await refusal(rig.login("bob", "wrong password"))
+        await expect_problem(rig.login("bob", "wrong password"))
         await rig.logins.users.update_user("bob", password="newer password", by=ROOT)
     assert [entry["event"] for entry in logs] == [
         "user_created",
@@ -178,47 +178,47 @@ async def test_logs_contain_neither_passwords_nor_tokens(rig):
     assert token not in text
 
 
-# --- a few at a time ------------------------------------------------------------------------------------
+# --- hashing concurrency --------------------------------------------------------------------------------
 
 
-class Slow:
-    """Hashes that are under way until a test lets them end."""
+class BlockingHasher:
+    """A fake hash comparison that blocks until the test releases it."""
 
     def __init__(self) -> None:
-        self.under_way = 0
-        self.begun = asyncio.Event()
-        self._end = threading.Event()
+        self.in_flight = 0
+        self.started = asyncio.Event()
+        self._released = threading.Event()
         self._loop = asyncio.get_running_loop()
 
     def matches(self, password, known):
         self._loop.call_soon_threadsafe(self._begin)
-        self._end.wait(30)
+        self._released.wait(30)
         return False
 
     def _begin(self):
-        self.under_way += 1
-        self.begun.set()
+        self.in_flight += 1
+        self.started.set()
 
-    def end(self):
-        self._end.set()
+    def release(self):
+        self._released.set()
 
 
 @pytest.fixture
-async def slow(monkeypatch):
-    slow = Slow()
-    monkeypatch.setattr(password_rules, "compare_password_hash", slow.matches)
-    yield slow
-    slow.end()
+async def hasher(monkeypatch):
+    hasher = BlockingHasher()
+    monkeypatch.setattr(password_rules, "compare_password_hash", hasher.matches)
+    yield hasher
+    hasher.release()
 
 
-async def test_concurrent_and_waiting_hashes_are_limited(start, slow):
+async def test_concurrent_and_waiting_hashes_are_limited(start, hasher):
     rig = await start(concurrency=1, max_waiting=1)
-    tries = [asyncio.create_task(refusal(rig.login(f"u{n}"))) for n in range(3)]
+    tries = [asyncio.create_task(expect_problem(rig.login(f"u{n}"))) for n in range(3)]
     done, _ = await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
     assert [task.result().code for task in done] == ["registry_full"]
-    await slow.begun.wait()
-    assert slow.under_way == 1
-    slow.end()
+    await hasher.started.wait()
+    assert hasher.in_flight == 1
+    hasher.release()
     assert sorted([(await task).code for task in tries]) == [
         "registry_full",
         "unauthenticated",
@@ -226,84 +226,84 @@ async def test_concurrent_and_waiting_hashes_are_limited(start, slow):
     ]
 
 
-async def test_a_cancelled_login_counts_and_keeps_its_slot_until_its_hash_is_done(start, slow):
+async def test_a_canceled_login_counts_and_keeps_its_slot_until_its_hash_is_done(start, hasher):
     rig = await start(concurrency=1, max_failures=1)
     first = asyncio.create_task(rig.login("ann", "wrong"))
-    await slow.begun.wait()
+    await hasher.started.wait()
     first.cancel()
     with pytest.raises(asyncio.CancelledError):
         await first
-    second = asyncio.create_task(refusal(rig.login("ann", "wrong")))
+    second = asyncio.create_task(expect_problem(rig.login("ann", "wrong")))
     for _ in range(5):
         await asyncio.sleep(0)
-    assert slow.under_way == 1
-    slow.end()
+    assert hasher.in_flight == 1
+    hasher.release()
     assert (await second).code == "limit_reached"
-    assert slow.under_way == 1
+    assert hasher.in_flight == 1
 
 
 @pytest.fixture
-async def proven(start, monkeypatch):
-    """A registry that knows ann's password, with hashes that do not end by themselves from then on."""
+async def cached_login(start, monkeypatch):
+    """Yield a login service that has cached ann's password and blocks on every further hash."""
     rig = await start(concurrency=2, max_failures=3)
     await rig.enroll("ann")
     await rig.prove()
-    slow = Slow()
-    monkeypatch.setattr(password_rules, "compare_password_hash", slow.matches)
-    yield rig, slow
-    slow.end()
+    hasher = BlockingHasher()
+    monkeypatch.setattr(password_rules, "compare_password_hash", hasher.matches)
+    yield rig, hasher
+    hasher.release()
 
 
-async def test_a_verified_password_waits_for_no_hash(proven):
-    rig, slow = proven
-    tries = [asyncio.create_task(refusal(rig.prove(f"u{n}", "wrong"))) for n in range(20)]
-    await slow.begun.wait()
+async def test_cached_password_does_not_wait_for_pending_hashes(cached_login):
+    rig, hasher = cached_login
+    tries = [asyncio.create_task(expect_problem(rig.prove(f"u{n}", "wrong"))) for n in range(20)]
+    await hasher.started.wait()
     assert (await rig.prove()).name == "ann"
     assert (await rig.login()).username == "ann"
     assert not any(task.done() for task in tries)
-    slow.end()
+    hasher.release()
     assert {(await task).code for task in tries} == {"unauthenticated"}
 
 
-async def test_a_known_wrong_password_counts_at_once_and_takes_as_long(proven):
-    rig, slow = proven
-    tries = [asyncio.create_task(refusal(rig.login("ann", f"wrong{n}"))) for n in range(20)]
+async def test_mismatch_with_a_cached_password_counts_immediately_but_still_hashes(cached_login):
+    rig, hasher = cached_login
+    tries = [asyncio.create_task(expect_problem(rig.login("ann", f"wrong{n}"))) for n in range(20)]
     done, waiting = set(), set(tries)
     while len(done) < 17:
         more, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         done |= more
     assert {task.result().code for task in done} == {"limit_reached"}
-    await slow.begun.wait()
-    assert (await refusal(rig.login())).code == "limit_reached"
+    await hasher.started.wait()
+    assert (await expect_problem(rig.login())).code == "limit_reached"
     assert not any(task.done() for task in waiting)
-    slow.end()
+    hasher.release()
     assert {(await task).code for task in waiting} == {"unauthenticated"}
 
 
-async def test_waiting_logins_of_one_address_are_limited_like_failures(start, slow):
+async def test_waiting_logins_of_one_address_are_limited_like_failures(start, hasher):
     rig = await start(concurrency=1, max_failures=3)
-    tries = [asyncio.create_task(refusal(rig.login(f"u{n}", "wrong"))) for n in range(40)]
+    tries = [asyncio.create_task(expect_problem(rig.login(f"u{n}", "wrong"))) for n in range(40)]
     done, waiting = set(), set(tries)
     while len(done) < 10:
         more, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         done |= more
     assert {task.result().code for task in done} == {"limit_reached"}
-    await slow.begun.wait()
-    elsewhere = asyncio.create_task(refusal(rig.login("ann", "wrong", peer="10.0.0.2")))
-    slow.end()
+    await hasher.started.wait()
+    elsewhere = asyncio.create_task(expect_problem(rig.login("ann", "wrong", peer="10.0.0.2")))
+    hasher.release()
     assert (await elsewhere).code == "unauthenticated"
     assert {(await task).code for task in waiting} == {"unauthenticated"}
 
 
-# --- how many may fail ----------------------------------------------------------------------------------
+# --- throttling -----------------------------------------------------------------------------------------
 
 
-async def test_after_too_many_failures_the_right_password_is_refused_too(start):
+async def test_after_too_many_failures_the_right_password_is_rejected_too(start):
     rig = await start(max_failures=3)
     await rig.enroll("ann", "bob")
     for _ in range(3):
-        assert (await refusal(rig.login("ann", "wrong"))).code == "unauthenticated"
-    problem = await refusal(rig.login())
+        assert (await expect_problem(rig.login("ann", "wrong"))).code == "unauthenticated"
+    problem = await expect_problem(rig.login())
     assert (problem.code, problem.status) == ("limit_reached", 429)
     await rig.login("bob")
     await rig.login(peer="10.0.0.2")
@@ -311,89 +311,89 @@ async def test_after_too_many_failures_the_right_password_is_refused_too(start):
     await rig.login()
 
 
-async def test_a_client_can_renew_its_token_despite_the_failures_of_its_neighbors(start, hashes):
+async def test_known_client_can_renew_its_token_while_its_address_is_throttled(start, hashes):
     rig = await start(max_failures=1)
     await rig.enroll("ann")
     await rig.login()
-    await refusal(rig.login("ann", "wrong"))
+    await expect_problem(rig.login("ann", "wrong"))
     for _ in range(20):
         await rig.login()
 
 
-async def test_clients_that_send_their_password_each_time_continue_despite_failures_of_others(start, hashes):
+async def test_known_client_can_use_its_password_while_its_address_is_throttled(start, hashes):
     rig = await start(max_failures=2)
     await rig.enroll("ann", "bob")
     await rig.prove()
     for _ in range(5):
-        await refusal(rig.prove("ann", "an old one"))
+        await expect_problem(rig.prove("ann", "an old one"))
     before = len(hashes)
     assert (await rig.prove()).name == "ann"
     for login in (rig.login("ann", "wrong"), rig.prove("ann", "wrong"), rig.prove("ann", "x")):
-        assert (await refusal(login)).code == "limit_reached"
+        assert (await expect_problem(login)).code == "limit_reached"
     assert len(hashes) == before
 
 
-async def test_clients_without_an_earlier_success_are_delayed_with_the_others(start):
+async def test_client_without_a_previous_login_from_its_address_is_throttled(start):
     rig = await start(max_failures=2)
     await rig.enroll("ann")
     await rig.prove(peer="10.0.0.2")
     for _ in range(3):
-        await refusal(rig.prove("ann", "an old one"))
-    assert (await refusal(rig.prove())).code == "limit_reached"
+        await expect_problem(rig.prove("ann", "an old one"))
+    assert (await expect_problem(rig.prove())).code == "limit_reached"
     await rig.prove(peer="10.0.0.2")
     rig.clock = FAILURE_WINDOW
     await rig.prove()
 
 
-async def test_an_earlier_success_ends_with_a_new_password_or_a_deleted_user(start):
+async def test_password_change_or_user_deletion_revokes_the_throttle_exemption(start):
     rig = await start(max_failures=2)
     await rig.enroll("root", admin=True)
     await rig.enroll("ann", "bob")
     for name in ("ann", "bob"):
         await rig.prove(name)
         for _ in range(2):
-            await refusal(rig.prove(name, "wrong"))
+            await expect_problem(rig.prove(name, "wrong"))
         await rig.prove(name)
     await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     await rig.logins.users.delete_user("bob", by=ROOT)
     for name in ("ann", "bob"):
-        assert (await refusal(rig.prove(name))).code == "limit_reached"
+        assert (await expect_problem(rig.prove(name))).code == "limit_reached"
 
 
-async def test_a_former_password_is_refused_while_others_are_delayed(start):
+async def test_previous_password_does_not_bypass_the_throttle(start):
     rig = await start(max_failures=2)
     await rig.enroll("ann")
     await rig.prove()
     await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     await rig.prove("ann", "another password", peer="10.0.0.2")
     for n in range(2):
-        await refusal(rig.prove("ann", f"wrong{n}"))
-    assert (await refusal(rig.prove())).code == "limit_reached"
+        await expect_problem(rig.prove("ann", f"wrong{n}"))
+    assert (await expect_problem(rig.prove())).code == "limit_reached"
 
 
-async def test_nobody_can_guess_on_during_a_delay(start):
+async def test_throttle_exemption_does_not_allow_unlimited_guesses(start):
     rig = await start(max_failures=3)
     await rig.enroll("ann")
     await rig.prove()
     for n in range(6):
-        await refusal(rig.prove("ann", f"wrong{n}"))
-    assert (await refusal(rig.prove())).code == "limit_reached", "too many were tried in its place"
+        await expect_problem(rig.prove("ann", f"wrong{n}"))
+    assert (await expect_problem(rig.prove())).code == "limit_reached", "the exemption should be revoked"
     rig.clock = FAILURE_WINDOW
     await rig.prove()
 
 
 async def test_concurrent_attempts_are_limited_like_successive_ones(start, hashes):
     rig = await start(max_failures=3, concurrency=2)
-    problems = await asyncio.gather(*(refusal(rig.login("ann", f"wrong{n}")) for n in range(20)))
+    problems = await asyncio.gather(*(expect_problem(rig.login("ann", f"wrong{n}")) for n in range(20)))
     assert len(hashes) <= 4
     assert {problem.code for problem in problems} == {"unauthenticated", "limit_reached"}
 
 
-async def test_the_limit_takes_no_hash(start, hashes):
+async def test_throttled_login_is_rejected_without_hashing(start, hashes):
     rig = await start(max_failures=1)
-    await refusal(rig.login("ann", "wrong"))
+    await expect_problem(rig.login("ann", "wrong"))
     for _ in range(10):
-        await refusal(rig.login("ann", "wrong"))
+        await expect_problem(rig.login("ann", "wrong"))
     assert len(hashes) == 1
 
 
@@ -406,12 +406,12 @@ async def test_successful_logins_are_not_limited(start):
 # --- tokens ---------------------------------------------------------------------------------------------
 
 
-async def test_a_token_expires_by_the_clock(rig):
+async def test_token_expires_after_its_lifetime(rig):
     token = (await rig.login()).access_token
     rig.wall += 17_999
     rig.logins.verify_token(token)
     rig.wall += 1
-    problem = no(rig, token)
+    problem = expect_token_error(rig, token)
     assert (problem.code, problem.field) == ("token_expired", "accessToken")
     again = (await rig.login()).access_token
     assert again != token
@@ -424,7 +424,7 @@ async def test_a_tokens_lifetime_can_be_set(start):
     login = await rig.login()
     assert login.token_ttl == 10
     rig.wall += 10
-    assert no(rig, login.access_token).code == "token_expired"
+    assert expect_token_error(rig, login.access_token).code == "token_expired"
 
 
 async def test_a_token_is_a_jwt_that_shows_user_and_expiry(rig):
@@ -456,19 +456,19 @@ async def test_a_new_password_invalidates_all_tokens(rig):
     rig.logins.verify_token(tokens[0])
     await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     for token in tokens:
-        problem = no(rig, token)
+        problem = expect_token_error(rig, token)
         assert problem.code == "unauthenticated"
-        assert "the password has changed" in problem.detail, "says why"
+        assert "the password has changed" in problem.detail, "the error should give the reason"
     rig.logins.verify_token(other)
 
 
-async def test_deleting_a_user_invalidates_its_tokens_also_for_a_new_user_of_that_name(rig):
+async def test_tokens_of_a_deleted_user_stay_invalid_if_the_name_is_reused(rig):
     token = (await rig.login()).access_token
     rig.logins.verify_token(token)
     assert await rig.logins.users.delete_user("ann", by=ROOT)
-    assert no(rig, token).code == "unauthenticated"
+    assert expect_token_error(rig, token).code == "unauthenticated"
     await rig.enroll("ann")
-    assert no(rig, token).code == "unauthenticated"
+    assert expect_token_error(rig, token).code == "unauthenticated"
 
 
 async def test_a_change_of_permissions_applies_to_existing_tokens(rig):
@@ -486,15 +486,15 @@ def _unsigned(payload):
     return f"{text}."
 
 
-@pytest.mark.filterwarnings("ignore:The HMAC key")  # that of another algorithm
-async def test_forged_tokens_are_refused(rig):
+@pytest.mark.filterwarnings("ignore:The HMAC key")  # the key is too short for HS512
+async def test_forged_tokens_are_rejected(rig):
     token = (await rig.login()).access_token
     claims = jwt.decode(token, options={"verify_signature": False})
     head, payload, signature = token.split(".")
-    nobodys = jwt.encode(claims, "k" * 32, algorithm="HS256")
+    wrongly_signed = jwt.encode(claims, "k" * 32, algorithm="HS256")
     secret = rig.records.signing_keys[SIGNING_KEY_NAME].secret
-    made_up = [
-        nobodys,
+    forged = [
+        wrongly_signed,
         _unsigned(claims),
         f"{head}.{payload}.",
         f"{head}.{payload[:-2]}AA.{signature}",
@@ -510,23 +510,23 @@ async def test_forged_tokens_are_refused(rig):
         "x" * 100_000,
         PLACEHOLDER_TOKEN,
     ]
-    for one in made_up:
-        problem = no(rig, one)
+    for one in forged:
+        problem = expect_token_error(rig, one)
         assert (problem.code, problem.field) == ("unauthenticated", "accessToken"), one[:40]
     rig.logins.verify_token(token)
 
 
-async def test_without_a_token_the_error_says_how_to_get_one(rig):
-    problem = no(rig, "")
+async def test_missing_token_error_names_the_login_endpoint(rig):
+    problem = expect_token_error(rig, "")
     assert problem.status == 401
     assert "/nacos/v1/auth/users/login" in problem.accepted
 
 
 async def test_before_the_first_login_no_token_is_valid(rig):
-    assert "has not issued any tokens yet" in no(rig, "a.b.c").detail
+    assert "has not issued any tokens yet" in expect_token_error(rig, "a.b.c").detail
 
 
-# --- what outlives the process --------------------------------------------------------------------------
+# --- persistence ----------------------------------------------------------------------------------------
 
 
 async def test_users_and_tokens_survive_a_restart(rig, start):
@@ -541,7 +541,7 @@ async def test_invalidated_tokens_stay_invalid_after_a_restart(rig, start):
     token = (await rig.login()).access_token
     await rig.logins.users.update_user("ann", password="another password", by=ROOT)
     again = await start()
-    assert no(again, token).code == "unauthenticated"
+    assert expect_token_error(again, token).code == "unauthenticated"
 
 
 async def test_each_registry_has_its_own_key(start, tmp_path_factory, rig):
@@ -551,7 +551,7 @@ async def test_each_registry_has_its_own_key(start, tmp_path_factory, rig):
     try:
         await other.enroll("ann")
         await other.login()
-        assert no(other, token).code == "unauthenticated"
+        assert expect_token_error(other, token).code == "unauthenticated"
     finally:
         await other.close()
 
@@ -577,9 +577,9 @@ async def test_deleting_the_key_invalidates_all_tokens(rig):
     token = (await rig.login()).access_token
     rig.logins.verify_token(token)
     await rig.record_service.write_records(SigningKeyChange(SIGNING_KEY_NAME, None))
-    assert no(rig, token).code == "unauthenticated"
+    assert expect_token_error(rig, token).code == "unauthenticated"
     rig.logins.verify_token((await rig.login()).access_token)
-    assert no(rig, token).code == "unauthenticated"
+    assert expect_token_error(rig, token).code == "unauthenticated"
 
 
 async def test_a_damaged_user_cannot_log_in_and_can_be_created_again_or_deleted(rig, start):
@@ -590,7 +590,7 @@ async def test_a_damaged_user_cannot_log_in_and_can_be_created_again_or_deleted(
         "user/ann",
         "user/bob",
     }
-    assert (await refusal(again.login())).code == "unauthenticated"
+    assert (await expect_problem(again.login())).code == "unauthenticated"
     assert [user.username for user in again.logins.users.list_users(by=ROOT)] == ["root"]
     await again.enroll("ann")
     await again.login()
@@ -613,19 +613,19 @@ async def test_the_first_administrator_is_created_once(start):
         assert await rig.logins.users.first_administrator.claim(SECRET, peer=HERE) == SECRET
     assert {"event": "first_administrator", "peer": HERE, "username": "nacos"}.items() <= logs[-1].items()
     assert (await rig.login("nacos")).global_admin
-    problem = await refusal(rig.logins.users.first_administrator.claim("another password", peer=HERE))
+    problem = await expect_problem(rig.logins.users.first_administrator.claim("another password", peer=HERE))
     assert (problem.code, problem.status) == ("conflict", 409)
     await rig.login("nacos")
 
 
-async def test_its_password_is_generated_if_none_is_given(start):
+async def test_first_administrator_password_is_generated_if_omitted(start):
     rig = await start()
     password = await rig.logins.users.first_administrator.claim(peer=HERE)
     assert len(password) >= 24
     await rig.login("nacos", password)
 
 
-async def test_one_of_many_concurrent_requests_creates_it(start):
+async def test_only_one_concurrent_claim_creates_the_first_administrator(start):
     rig = await start()
     results = await asyncio.gather(
         *(rig.logins.users.first_administrator.claim(f"password of {n}", peer=HERE) for n in range(10)),
@@ -636,19 +636,21 @@ async def test_one_of_many_concurrent_requests_creates_it(start):
     await rig.login("nacos", first)
 
 
-async def test_it_is_not_created_while_a_users_record_is_unreadable(start):
+async def test_first_administrator_is_not_created_if_a_user_record_is_unreadable(start):
     rig = await start()
     await rig.logins.users.first_administrator.claim(SECRET, peer=HERE)
     await rig.store.write_batch([KeyChange("user/nacos", b"{}")])
     again = await start()
     assert (
-        await refusal(again.logins.users.first_administrator.claim("another password", peer=HERE))
+        await expect_problem(again.logins.users.first_administrator.claim("another password", peer=HERE))
     ).code == "conflict"
 
 
 async def test_an_unacceptable_password_creates_no_user(start):
     rig = await start()
-    assert (await refusal(rig.logins.users.first_administrator.claim("short", peer=HERE))).code == "bad_value"
+    assert (
+        await expect_problem(rig.logins.users.first_administrator.claim("short", peer=HERE))
+    ).code == "bad_value"
     await rig.logins.users.first_administrator.claim(SECRET, peer=HERE)
 
 
@@ -661,10 +663,10 @@ async def test_a_lost_password_is_reset_as_documented(rig, start, tmp_path):
     again = await start()
     await again.logins.users.first_administrator.claim(SECRET, peer=HERE)
     await again.login("nacos")
-    assert no(again, token).code == "unauthenticated"
+    assert expect_token_error(again, token).code == "unauthenticated"
 
 
-async def test_a_file_creates_the_first_administrator_and_this_is_logged(start, tmp_path):
+async def test_password_file_creates_the_first_administrator(start, tmp_path):
     file = tmp_path / "password"
     file.write_text("fr\u00fch am Morgen\r\n")
     with capture_logs() as logs:
@@ -674,19 +676,19 @@ async def test_a_file_creates_the_first_administrator_and_this_is_logged(start, 
     assert (await rig.login("nacos", "fr\u00fch am Morgen")).global_admin
 
 
-async def test_afterwards_the_file_is_ignored_and_may_be_deleted(rig, start, tmp_path):
+async def test_password_file_is_not_required_once_users_exist(rig, start, tmp_path):
     again = await start(tmp_path / "gone")
     assert [user.username for user in again.logins.users.list_users(by=ROOT)] == ["ann", "root"]
 
 
-def unused(logs):
+def unused_file_warnings(logs):
     return [
         (entry["log_level"], entry["setting"]) for entry in logs if entry["event"] == "password_file_unused"
     ]
 
 
 @pytest.mark.parametrize("content", [SECRET + "\n", None])
-async def test_a_file_that_is_ignored_because_of_an_earlier_administrator_is_logged(start, tmp_path, content):
+async def test_password_file_is_ignored_with_a_warning_if_the_administrator_exists(start, tmp_path, content):
     rig = await start()
     await rig.logins.users.first_administrator.claim("somebody else's", peer=HERE)
     file = tmp_path / "password"
@@ -694,17 +696,17 @@ async def test_a_file_that_is_ignored_because_of_an_earlier_administrator_is_log
         file.write_text(content)
     with capture_logs() as logs:
         again = await start(file)
-    assert unused(logs) == [("warning", "--nacos-admin-password-file")]
+    assert unused_file_warnings(logs) == [("warning", "--nacos-admin-password-file")]
     assert SECRET not in str(logs)
     await again.login("nacos", "somebody else's")
 
 
-async def test_a_file_is_also_ignored_if_there_are_only_other_users(rig, start, tmp_path):
+async def test_password_file_is_ignored_with_a_warning_if_other_users_exist(rig, start, tmp_path):
     file = tmp_path / "password"
     file.write_text(SECRET)
     with capture_logs() as logs:
         await start(file)
-    assert len(unused(logs)) == 1
+    assert len(unused_file_warnings(logs)) == 1
 
 
 async def test_the_file_that_created_the_administrator_causes_no_warning_later(start, tmp_path):
@@ -713,7 +715,7 @@ async def test_the_file_that_created_the_administrator_causes_no_warning_later(s
     with capture_logs() as logs:
         await start(file)
         await start(file)
-    assert unused(logs) == []
+    assert unused_file_warnings(logs) == []
 
 
 @pytest.mark.parametrize(
@@ -727,7 +729,7 @@ async def test_the_file_that_created_the_administrator_causes_no_warning_later(s
         (b"two\nlines of it", "control characters"),
     ],
 )
-async def test_a_file_without_a_password_stops_the_start_and_is_named(start, tmp_path, content, why):
+async def test_invalid_password_file_prevents_startup(start, tmp_path, content, why):
     file = tmp_path / "password"
     if content is not None:
         file.write_bytes(content)
@@ -737,7 +739,7 @@ async def test_a_file_without_a_password_stops_the_start_and_is_named(start, tmp
     assert str(refused.value).count(str(file)) == 1
 
 
-async def test_a_start_without_users_is_logged(start):
+async def test_startup_warns_if_logins_are_required_but_no_users_exist(start):
     with capture_logs() as logs:
         await start()
     assert [entry["event"] for entry in logs if entry["log_level"] == "warning"] == ["no_users"]
@@ -781,10 +783,10 @@ async def test_every_pattern_is_matched_quickly(rig):
     assert names("ann*n") == names("*nn*n*") == names("an*ann") == []
 
 
-async def test_existing_users_cannot_be_created_and_missing_ones_not_changed(rig):
-    problem = await refusal(rig.logins.users.create_user("ann", SECRET, by=ROOT))
+async def test_creating_an_existing_user_or_updating_a_missing_user_fails(rig):
+    problem = await expect_problem(rig.logins.users.create_user("ann", SECRET, by=ROOT))
     assert (problem.code, problem.field) == ("conflict", "username")
-    problem = await refusal(rig.logins.users.update_user("bob", password=SECRET, by=ROOT))
+    problem = await expect_problem(rig.logins.users.update_user("bob", password=SECRET, by=ROOT))
     assert (problem.code, problem.field) == ("not_found", "username")
     assert await rig.logins.users.delete_user("bob", by=ROOT) is False
 
@@ -805,19 +807,23 @@ async def test_an_unacceptable_value_names_its_field(rig):
         (rig.logins.users.update_user("a/b", password=SECRET, by=ROOT), "username"),
         (rig.logins.users.delete_user("", by=ROOT), "username"),
     ):
-        problem = await refusal(work)
+        problem = await expect_problem(work)
         assert (problem.code, problem.field) == ("bad_value", field)
         assert problem.accepted
 
 
 async def test_the_number_of_users_is_limited(rig, monkeypatch):
     monkeypatch.setattr(user_management, "MAX_USERS", 2)
-    assert (await refusal(rig.logins.users.create_user("bob", SECRET, by=ROOT))).code == "limit_reached"
+    assert (
+        await expect_problem(rig.logins.users.create_user("bob", SECRET, by=ROOT))
+    ).code == "limit_reached"
 
 
 async def test_the_last_administrator_cannot_be_removed(rig):
-    assert (await refusal(rig.logins.users.delete_user("root", by=ROOT))).code == "conflict"
-    assert (await refusal(rig.logins.users.update_user("root", admin=False, by=ROOT))).code == "conflict"
+    assert (await expect_problem(rig.logins.users.delete_user("root", by=ROOT))).code == "conflict"
+    assert (
+        await expect_problem(rig.logins.users.update_user("root", admin=False, by=ROOT))
+    ).code == "conflict"
     await rig.enroll("second", admin=True)
     results = await asyncio.gather(
         rig.logins.users.delete_user("root", by=ROOT),
@@ -842,7 +848,7 @@ async def test_only_administrators_manage_users(rig, who, code):
         rig.logins.users.update_user("ann", password=SECRET, admin=True, by=who),
         rig.logins.users.delete_user("root", by=who),
     ):
-        assert (await refusal(work)).code == code
+        assert (await expect_problem(work)).code == code
     with pytest.raises(Problem):
         rig.logins.users.list_users(by=who)
 
@@ -872,7 +878,7 @@ async def test_an_external_identity_is_not_the_local_user_of_the_same_name(rig):
     assert (identity.role, identity.name, identity.provider_roles) == (Role.USER, "sso:root", ("editor",))
     assert not identity.is_local_user
     assert (
-        await refusal(rig.logins.users.update_user("root", by=identity, password=SECRET))
+        await expect_problem(rig.logins.users.update_user("root", by=identity, password=SECRET))
     ).code == "forbidden"
     # Older replicas accept only this issuer.
     assert jwt.decode(token, options={"verify_signature": False})["iss"] != "rollbook/nacos"
@@ -884,10 +890,10 @@ async def test_an_external_token_is_revoked_by_new_settings_and_by_a_logout(star
     token = await issue_external_token(rig, session=session)
     for series in ("", "another provider"):
         rig.logins.external_series = series
-        assert no(rig, token).code == "unauthenticated"
+        assert expect_token_error(rig, token).code == "unauthenticated"
     rig.logins.external_series = "provider"
     await rig.logins.end_session(rig.logins.verify_token(token).subject, session)
-    assert no(rig, token).code == "unauthenticated"
+    assert expect_token_error(rig, token).code == "unauthenticated"
 
 
 async def test_a_token_cannot_be_exchanged_for_one_that_expires_later(rig):
@@ -942,8 +948,8 @@ async def test_restarting_a_container_does_not_prove_that_an_empty_dir_keeps_the
 async def test_a_known_login_passes_the_throttle_after_the_same_password_is_set_again(rig):
     await rig.login()
     for _ in range(10):
-        await refusal(rig.login(password="an outdated password"))
-    assert (await refusal(rig.login(password="an outdated password"))).status == 429
+        await expect_problem(rig.login(password="an outdated password"))
+    assert (await expect_problem(rig.login(password="an outdated password"))).status == 429
     await rig.logins.users.update_user("ann", by=ROOT, password=SECRET)
     assert (await rig.login()).username == "ann"
 
@@ -954,12 +960,12 @@ async def test_setting_the_same_password_again_keeps_tokens_valid(rig):
     assert rig.logins.verify_token(token).role is Role.ADMINISTRATOR
     for password in ("another horse", SECRET):
         await rig.logins.users.update_user("ann", by=ROOT, password=password)
-        assert no(rig, token).code == "unauthenticated"
+        assert expect_token_error(rig, token).code == "unauthenticated"
 
 
-async def test_without_logins_no_administrator_can_be_created_for_later(start):
+async def test_first_administrator_cannot_be_claimed_while_logins_are_off(start):
     rig = await start(login_required=False)
-    problem = await refusal(rig.logins.users.first_administrator.claim(SECRET, peer=HERE))
+    problem = await expect_problem(rig.logins.users.first_administrator.claim(SECRET, peer=HERE))
     assert (problem.status, problem.field) == (409, "--nacos-auth")
     again = await start()
     await again.logins.users.first_administrator.claim("whose it is", peer=HERE)
@@ -989,8 +995,8 @@ async def test_a_registry_applies_its_settings(registries, tmp_path):
     login = await found.log_in("nacos", SECRET, peer=HERE)
     assert (login.token_ttl, login.global_admin) == (20, True)
     assert found.verify_token(login.access_token).name == "nacos"
-    await refusal(found.log_in("nacos", "wrong", peer=HERE))
-    assert (await refusal(found.log_in("nacos", "wrong", peer=HERE))).code == "limit_reached"
+    await expect_problem(found.log_in("nacos", "wrong", peer=HERE))
+    assert (await expect_problem(found.log_in("nacos", "wrong", peer=HERE))).code == "limit_reached"
 
 
 def test_a_registry_without_logins_loads_no_cryptography():
@@ -999,17 +1005,17 @@ def test_a_registry_without_logins_loads_no_cryptography():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-async def test_a_byte_order_mark_is_no_part_of_the_password(start, tmp_path, encoding):
+async def test_byte_order_mark_in_the_password_file_is_ignored(start, tmp_path, encoding):
     file = tmp_path / "password"
     file.write_text(SECRET + "\r\n", encoding=encoding, newline="")
     rig = await start(file)
     await rig.login("nacos", SECRET)
     with capture_logs() as logs:
         await (await start(file)).login("nacos", SECRET)
-    assert unused(logs) == []
+    assert unused_file_warnings(logs) == []
 
 
-async def test_empty_lines_are_no_part_of_the_password_and_spaces_cause_a_warning(start, tmp_path):
+async def test_password_file_ignores_blank_lines_and_warns_about_spaces(start, tmp_path):
     file = tmp_path / "password"
     file.write_text(SECRET + " \n\n  \r\n")
     with capture_logs() as logs:
@@ -1018,7 +1024,7 @@ async def test_empty_lines_are_no_part_of_the_password_and_spaces_cause_a_warnin
     await rig.login("nacos", SECRET + " ")
 
 
-async def test_a_password_in_a_code_page_is_refused_with_the_cause(start, tmp_path):
+async def test_password_file_in_a_legacy_encoding_is_rejected(start, tmp_path):
     file = tmp_path / "password"
     file.write_text("fr\u00fch am Morgen", encoding="windows-1252")
     with pytest.raises(OSError, match=r"--nacos-admin-password-file.*line 1 is not valid UTF-8.*code page"):

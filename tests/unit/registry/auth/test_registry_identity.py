@@ -1,4 +1,4 @@
-"""A registry that asks for identities: real tokens, real sockets."""
+"""Tests for Kubernetes authentication in a running registry, with signed tokens and real sockets."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def tokens(key):
     }
 
 
-async def test_reading_needs_no_identity_but_a_bad_one_is_not_overlooked_where_one_is_needed(registry):
+async def test_reads_are_anonymous_but_writes_require_a_valid_token(registry):
     assert (await registry.request("GET", "/services"))[0] == 200
     assert (await registry.request("GET", "/services/orders"))[0] == 200
     problem = await registry.problem("POST", INSTANCES, json=BODY)
@@ -64,12 +64,12 @@ async def test_a_session_needs_an_identity(registry, key):
         assert refused.value.status == 401
 
 
-async def test_a_known_token_takes_the_direct_way_and_may_do_no_more_by_it(registry, tokens, connect):
+async def test_cached_token_uses_the_fast_path_with_the_same_permissions(registry, tokens, connect):
     await registry.request("POST", INSTANCES, json=BODY, token=tokens["mine"])
     raw = await connect(registry.server.http_port)
 
     async def send_heartbeat(who):
-        """Return the status, and how many requests aiohttp has had of this connection."""
+        """Return the status and the number of requests that aiohttp has handled on this connection."""
         head = (
             f"PUT {INSTANCES}/{MINE}/beat HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {tokens[who]}\r\n\r\n"
         )
@@ -79,7 +79,7 @@ async def test_a_known_token_takes_the_direct_way_and_may_do_no_more_by_it(regis
         return status, 0 if aiohttp_protocol is None else aiohttp_protocol._request_count
 
     assert await send_heartbeat("mine") == (202, 0)
-    # aiohttp handles requests with an unknown token, and refusals, which need an explanation.
+    # The fast path hands a request to aiohttp if its token is not cached or if it must be rejected.
     assert await send_heartbeat("another pod's") == (403, 1)
     assert await send_heartbeat("another pod's") == (403, 2)
     assert await send_heartbeat("unbound") == (403, 3)
@@ -113,7 +113,7 @@ async def test_another_pods_token_can_neither_register_renew_change_nor_deregist
     assert registry.catalog.lease_count == 1
 
 
-async def test_a_pods_token_enters_only_what_its_kubernetes_namespace_may(registry, key):
+async def test_namespace_rules_apply_to_pod_tokens_over_http_and_in_sessions(registry, key):
     vars(registry.server.settings)["namespace_rules"] = NamespaceRules.parse_rules(
         ["*=./*"], "--kubernetes-namespaces"
     )
@@ -160,7 +160,7 @@ async def test_another_pods_token_can_neither_attach_to_a_lease_nor_register_for
         protocol.Register(id=1, entries=[an_entry(owner="v", beats_required=True)]),
     ):
         assert (await theirs.refused(frame)).code == "forbidden"
-    # Its own lease is all that it can deregister from, and that changes nothing.
+    # These requests apply only to the sender's own lease, so they have no effect.
     await theirs.ask(protocol.Deregister(id=2, entries=[a_ref(owner="u")]), protocol.Done)
     await theirs.ask(protocol.Release(id=3), protocol.Done)
     (instance,) = registry.catalog.get_service(ORDERS).instances.values()
@@ -168,7 +168,7 @@ async def test_another_pods_token_can_neither_attach_to_a_lease_nor_register_for
     assert registry.catalog.get_lease("a").term == 1
 
 
-async def test_an_account_without_a_pod_may_only_follow(registry, tokens):
+async def test_account_without_a_pod_can_only_subscribe(registry, tokens):
     speaker = await registry.speaker(token=tokens["unbound"])
     await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     for frame in (protocol.Attach(lease="x"), protocol.Barrier(id=1, services=[])):
@@ -180,12 +180,12 @@ async def test_the_operators_account_may_register_for_any_pod(registry, tokens):
     await speaker.attach("op", kind="operator")
     await speaker.register(an_entry(owner="u", ready=True, beats_required=True), an_entry(81))
     await speaker.ask(protocol.Close(id=1, uids=["u"]), protocol.Done)
-    # A pod that is terminating hears so when it attaches.
+    # A terminating pod is rejected as soon as it tries to attach.
     pod = await registry.speaker(token=tokens["mine"])
     assert (await pod.refused(protocol.Attach(lease="a"))).code == "pod_terminating"
 
 
-async def test_a_session_ends_with_its_token_and_the_lease_goes_on(registry, key):
+async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key):
     speaker = await registry.speaker(token=key.token(uid="u", expires=2.0))
     await speaker.attach("a")
     await speaker.register(an_entry(owner="u"))
@@ -197,8 +197,8 @@ async def test_a_session_ends_with_its_token_and_the_lease_goes_on(registry, key
     assert (await fresh.attach("a", term=1)).resumed
 
 
-async def test_a_silent_session_ends_with_its_token_too(registry, key):
-    # The verifier bears ten seconds of difference between clocks; the session's end is the token's.
+async def test_token_expiry_closes_an_idle_session(registry, key):
+    # Token verification tolerates ten seconds of clock skew, but the session closes without that leeway.
     speaker = await registry.speaker(token=key.token(uid="u", expires=1.0))
     message = await speaker.ws.receive(timeout=10)
     assert (message.data, message.extra) == (4001, "token expired")

@@ -35,7 +35,7 @@ PUBLIC_NACOS = {
     "GET /v3/admin/core/state/liveness",
     "GET /v3/admin/core/state/readiness",
     "GET /v3/admin/core/ops/readiness",
-    # What clients and tools read before they log in, and totals that /metrics also reports
+    # Endpoints that clients and tools read before they log in, and totals that /metrics also reports
     "GET /serverlist",
     "GET /v1/console/server/state",
     "GET /v1/ns/operator/metrics",
@@ -67,7 +67,7 @@ async def find_public(registry, routes, *, rejected, prefix=""):
     return public
 
 
-async def test_native_routes(registry):
+async def test_native_routes_require_a_login(registry):
     registered = {
         f"{route.method} {route.resource.canonical}"
         for route in registry.server.application.router.routes()
@@ -84,7 +84,7 @@ async def test_wildcard_routes_belong_to_the_console_or_to_nacos(registry):
     }  # fmt: skip
 
 
-async def test_console_pages(registry):
+async def test_console_pages_require_a_login(registry):
     (route, *_) = (
         r for r in registry.server.application.router.routes() if r.resource.canonical == "/console"
     )
@@ -93,14 +93,14 @@ async def test_console_pages(registry):
     assert await find_public(registry, pages, rejected=401) == PUBLIC_CONSOLE
 
 
-async def test_nacos_http_calls(registry):
+async def test_nacos_http_calls_require_a_login(registry):
     api = registry.server.nacos_http
     calls = {*api._calls, *(pattern.pattern for pattern, _ in api._patterns)}
     assert len(calls) > 100
     assert await find_public(registry, calls, rejected=403, prefix="/nacos") == PUBLIC_NACOS
 
 
-async def test_nacos_grpc_requests(registry):
+async def test_nacos_grpc_requests_require_a_login(registry):
     body = {"serviceName": "a", "groupName": "b", "dataId": "c", "group": "b", "instance": an_instance()}
     async with connected(registry.server.grpc_port) as raw:
         codes = {

@@ -1,4 +1,4 @@
-"""Service account tokens with real signatures, and an API server with or without their keys."""
+"""Tests for verifying signed service account tokens, with published keys or with a TokenReview."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ async def server(key):
         yield server
 
 
-class Wall:
-    """Unix time that a test may move."""
+class WallClock:
+    """A wall clock that a test can move forward."""
 
     ahead = 0.0
 
@@ -55,12 +55,12 @@ class Wall:
 
 @pytest.fixture
 def wall():
-    return Wall()
+    return WallClock()
 
 
 @pytest.fixture
 async def launch(server, wall, tmp_path):
-    """Make verifiers as a registry does at its start; all keep their keys in the same file."""
+    """Return a factory for verifiers that share one key file, as across registry restarts."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def launch():
@@ -84,7 +84,7 @@ async def verifier(launch):
     return await launch()
 
 
-async def refusal(verifier, token):
+async def expect_rejection(verifier, token):
     with pytest.raises(Problem) as refused:
         await verifier.authenticate_service_account(token)
     return refused.value
@@ -101,10 +101,10 @@ async def test_valid_token_identifies_its_pod(verifier, key, server):
     assert (server.reads, server.reviewed) == (1, [])
 
 
-async def test_expired_token_is_refused(verifier, key):
-    problem = await refusal(verifier, key.token(expires=-60.0))
+async def test_expired_token_is_rejected(verifier, key):
+    problem = await expect_rejection(verifier, key.token(expires=-60.0))
     assert (problem.code, problem.status, problem.field) == ("token_expired", 401, "Authorization")
-    # Clocks may differ a little.
+    # A small amount of clock skew is tolerated.
     assert (
         await verifier.authenticate_service_account(key.token(expires=-CLOCK_LEEWAY / 2))
     ).role is Role.POD
@@ -114,13 +114,13 @@ async def test_cached_token_expires(verifier, key, wall):
     token = key.token(expires=-CLOCK_LEEWAY + 5.0)
     await verifier.authenticate_service_account(token)
     wall.ahead = 60.0
-    verifier._verify_service_account_token = nobody_is_asked = _Count()
+    verifier._verify_service_account_token = verify = _FailingVerifier()
     with pytest.raises(AssertionError):
         await verifier.authenticate_service_account(token)
-    assert nobody_is_asked.calls == 1
+    assert verify.calls == 1
 
 
-class _Count:
+class _FailingVerifier:
     calls = 0
 
     async def __call__(self, _):
@@ -131,7 +131,7 @@ class _Count:
 async def test_token_is_verified_once(verifier, key):
     token = key.token()
     first = await verifier.authenticate_service_account(token)
-    verifier._verify_service_account_token = _Count()
+    verifier._verify_service_account_token = _FailingVerifier()
     assert await verifier.authenticate_service_account(token) is first
 
 
@@ -146,38 +146,38 @@ async def test_token_is_verified_once(verifier, key):
     ],
     ids=str,
 )
-async def test_wrong_audience_and_missing_claims_are_refused(verifier, key, server, wrong):
-    problem = await refusal(verifier, key.token(**wrong))
+async def test_wrong_audience_and_missing_claims_are_rejected(verifier, key, server, wrong):
+    problem = await expect_rejection(verifier, key.token(**wrong))
     assert (problem.code, problem.status) == ("unauthenticated", 401)
     assert server.reviewed == []
 
 
-async def test_token_signed_with_another_key_is_refused(verifier, other):
-    assert (await refusal(verifier, other.token(kid="k1"))).code == "unauthenticated"
+async def test_token_signed_with_another_key_is_rejected(verifier, other):
+    assert (await expect_rejection(verifier, other.token(kid="k1"))).code == "unauthenticated"
 
 
-async def test_changed_token_is_refused(verifier, key):
+async def test_tampered_token_is_rejected(verifier, key):
     head, body, signature = key.token(uid="u").split(".")
     forged = base64.urlsafe_b64encode(base64.urlsafe_b64decode(body + "==").replace(b'"u"', b'"v"'))
     token = f"{head}.{forged.decode().rstrip('=')}.{signature}"
     assert jwt.decode(token, options={"verify_signature": False})["kubernetes.io"]["pod"]["uid"] == "v"
-    assert (await refusal(verifier, token)).code == "unauthenticated"
+    assert (await expect_rejection(verifier, token)).code == "unauthenticated"
 
 
-async def test_unsigned_and_hmac_tokens_are_refused(verifier, server):
-    await refusal(verifier, "garbage")
+async def test_unsigned_and_hmac_tokens_are_rejected(verifier, server):
+    await expect_rejection(verifier, "garbage")
     claims = {"aud": "rollbook", "iss": "x", "sub": "y", "exp": time.time() + 60}
     for token in (
         jwt.encode(claims, None, algorithm="none", headers={"kid": "k1"}),
         jwt.encode(claims, "x" * 64, algorithm="HS256", headers={"kid": "k1"}),
     ):
-        assert (await refusal(verifier, token)).code == "unauthenticated"
+        assert (await expect_rejection(verifier, token)).code == "unauthenticated"
     assert server.reviewed == []
 
 
 @pytest.mark.parametrize("token", ["", "a", "a.b", "a.b.c", "é", "{}.{}.{}", "x" * 20_000])
-async def test_malformed_token_is_refused_without_a_request(verifier, server, token):
-    assert (await refusal(verifier, token)).code == "unauthenticated"
+async def test_malformed_token_is_rejected_without_a_request(verifier, server, token):
+    assert (await expect_rejection(verifier, token)).code == "unauthenticated"
     assert (server.reads, server.reviewed) == (0, [])
 
 
@@ -194,8 +194,8 @@ async def test_unknown_key_refreshes_the_keys_then_reviews_the_token(verifier, s
     assert server.reads == 2
     (review,) = server.reviewed
     assert review["spec"] == {"token": token, "audiences": ["rollbook"]}
-    # Others with that key do not have them read at once again.
-    assert (await refusal(verifier, other.token(uid="v"))).code == "unauthenticated"
+    # Another token with the same unknown key does not trigger an immediate second refresh.
+    assert (await expect_rejection(verifier, other.token(uid="v"))).code == "unauthenticated"
     assert server.reads == 2
     assert len(server.reviewed) == 2
 
@@ -213,21 +213,21 @@ async def test_tokens_are_reviewed_without_readable_keys(verifier, server, key):
     token = key.token()
     server.known[token] = vouched(account="rollbook:operator")
     assert (await verifier.authenticate_service_account(token)).role is Role.OPERATOR
-    assert (await refusal(verifier, key.token(uid="v"))).code == "unauthenticated"
+    assert (await expect_rejection(verifier, key.token(uid="v"))).code == "unauthenticated"
 
 
-async def test_review_for_another_audience_is_refused(verifier, server, key):
+async def test_review_for_another_audience_is_rejected(verifier, server, key):
     server.keys_broken = True
     token = key.token()
     server.known[token] = vouched(audiences=["https://kubernetes.default.svc"])
-    assert (await refusal(verifier, token)).code == "unauthenticated"
+    assert (await expect_rejection(verifier, token)).code == "unauthenticated"
 
 
 async def test_unreachable_api_server_gives_503(verifier, server, key):
     server.keys_broken = server.reviews_broken = True
-    problem = await refusal(verifier, key.token())
+    problem = await expect_rejection(verifier, key.token())
     assert (problem.code, problem.status) == ("not_ready", 503)
-    # The API server gets another request later.
+    # The failure is not cached, so the next token is reviewed.
     server.reviews_broken = False
     token = key.token(uid="v")
     server.known[token] = vouched(uid="v")
@@ -250,7 +250,7 @@ async def test_old_and_new_issuer_are_accepted(verifier, server, key, wall):
     wall.ahead = KEYS_REFRESH_INTERVAL + 1
     assert (await verifier.authenticate_service_account(key.token(issuer=NEW))).role is Role.POD
     assert server.reviewed == []
-    # The old key is not published any more, but the API server still accepts it; it gets one request.
+    # The API server no longer advertises the old issuer but still accepts it. One review confirms this.
     for uid in "uvw":
         token = key.token(uid=uid)
         server.known[token] = vouched(uid=uid)
@@ -258,12 +258,12 @@ async def test_old_and_new_issuer_are_accepted(verifier, server, key, wall):
     assert len(server.reviewed) == 1
 
 
-async def test_unknown_issuer_is_refused(verifier, server, key):
-    assert (await refusal(verifier, key.token(issuer="https://elsewhere"))).code == "unauthenticated"
+async def test_unknown_issuer_is_rejected(verifier, server, key):
+    assert (await expect_rejection(verifier, key.token(issuer="https://elsewhere"))).code == "unauthenticated"
     assert len(server.reviewed) == 1
 
 
-# --- an API server that is away or silent ----------------------------------------------------------------
+# --- API server outages ----------------------------------------------------------------------------------
 
 
 async def test_keys_survive_a_restart_without_the_api_server(launch, server, key, tmp_path):
@@ -297,37 +297,37 @@ async def test_damaged_key_file_is_ignored(launch, key, tmp_path, data):
     assert (await (await launch()).authenticate_service_account(key.token())).role is Role.POD
 
 
-async def test_key_removed_during_a_restart_is_refused(launch, server, key, other):
+async def test_key_removed_during_a_restart_is_rejected(launch, server, key, other):
     await (await launch()).authenticate_service_account(key.token())
     server.keys = [other.public()]
-    assert (await refusal(await launch(), key.token())).code == "unauthenticated"
+    assert (await expect_rejection(await launch(), key.token())).code == "unauthenticated"
 
 
-async def test_removed_key_is_refused_after_a_while(verifier, server, key, other, wall):
+async def test_removed_key_is_rejected_after_the_next_refresh(verifier, server, key, other, wall):
     await verifier.authenticate_service_account(key.token())
     server.keys = [other.public()]
     wall.ahead = KEYS_MAX_AGE + 1
     await verifier.authenticate_service_account(key.token(uid="v", expires=2 * KEYS_MAX_AGE))
     await verifier._keys.refresh_issuer_keys()
-    assert (await refusal(verifier, key.token(uid="w", expires=2 * KEYS_MAX_AGE))).status == 401
+    assert (await expect_rejection(verifier, key.token(uid="w", expires=2 * KEYS_MAX_AGE))).status == 401
 
 
 async def test_clients_share_one_request_for_the_keys(verifier, server, key, monkeypatch):
     monkeypatch.setattr(service_account_tokens, "API_SERVER_TIMEOUT", 0.05)
     server.silent = True
     server.reviews_broken = True
-    problems = await asyncio.gather(*(refusal(verifier, key.token(uid=str(n))) for n in range(20)))
+    problems = await asyncio.gather(*(expect_rejection(verifier, key.token(uid=str(n))) for n in range(20)))
     assert {p.code for p in problems} == {"not_ready"}
     assert server.reads == 1
-    # Who comes next does not wait for another attempt.
-    assert (await refusal(verifier, key.token(uid="late"))).code == "not_ready"
+    # The next client fails immediately instead of waiting for another attempt.
+    assert (await expect_rejection(verifier, key.token(uid="late"))).code == "not_ready"
     assert server.reads == 1
 
 
-async def test_refused_token_is_cached(verifier, server, other, wall):
+async def test_rejected_token_is_cached(verifier, server, other, wall):
     token = other.token()
     for _ in range(3):
-        assert (await refusal(verifier, token)).code == "unauthenticated"
+        assert (await expect_rejection(verifier, token)).code == "unauthenticated"
     assert len(server.reviewed) == 1
     server.known[token] = vouched()
     wall.ahead = REJECTION_TTL + 1

@@ -156,7 +156,7 @@ def assert_hides_unreadable(user, request, text):
 
 
 @every_user
-async def test_native_routes(world, user):
+async def test_native_routes_enforce_service_roles(world, user):
     routes = [route for route in world.server.routes() if route.path != "/openapi.json"]
     assert sum("{service}" in route.path for route in routes) > 15
     for route, key in ((route, key) for route in routes for key in ADDRESSES):
@@ -174,7 +174,7 @@ async def test_native_routes(world, user):
 
 
 @every_user
-async def test_nacos_http_calls(world, user):
+async def test_nacos_http_calls_enforce_service_roles(world, user):
     api = world.server.nacos_http
     calls = api._calls | {pattern.pattern: call for pattern, call in api._patterns}
     assert sum("/ns/" in line for line in calls) > 50
@@ -199,7 +199,7 @@ async def test_nacos_http_calls(world, user):
 
 
 @every_user
-async def test_nacos_grpc_requests(world, user):
+async def test_nacos_grpc_requests_enforce_service_roles(world, user):
     needs = {
         "InstanceRequest": "w",
         "PersistentInstanceRequest": "w",
@@ -220,7 +220,7 @@ async def test_nacos_grpc_requests(world, user):
 
 
 @every_user
-async def test_console_pages(world, user):
+async def test_console_pages_enforce_service_roles(world, user):
     routes = world.server.application.router.routes()
     entrance = next(r for r in routes if r.resource.canonical == "/console").handler.__self__
     paths = [p.path for p in entrance._load_console()._pages if p.method == "GET" and "live" not in p.path]
@@ -237,7 +237,7 @@ async def test_console_pages(world, user):
 
 
 @every_user
-async def test_sessions(world, user):
+async def test_sessions_enforce_service_roles(world, user):
     for key, allowed in ALLOWED[user].items():
         session = await world.registry.speaker(token=world.tokens[user])
         await session.attach(key.name)
@@ -458,7 +458,7 @@ async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
         assert write[0] == 403
 
 
-async def test_without_the_setting_nothing_is_enforced_and_every_display_says_so(start):
+async def test_service_roles_are_shown_as_not_enforced_without_the_flag(start):
     world = await make_world(start)
     body = {"ip": "10.0.0.1", "port": 80}
     assert (await world.send("dev-reader", "POST", "/services/a/instances?namespace=prod", body))[0] == 201
@@ -468,7 +468,7 @@ async def test_without_the_setting_nothing_is_enforced_and_every_display_says_so
         assert "--service-roles" in text, path
 
 
-def test_the_setting_requires_authentication():
+def test_service_roles_flag_requires_authentication():
     with pytest.raises(Problem, match="--service-roles"):
         RegistrySettings(auth="none", service_roles=True)
 

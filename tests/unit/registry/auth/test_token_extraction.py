@@ -1,4 +1,4 @@
-"""Where requests carry tokens, and Nacos' texts for refusals."""
+"""Tests for extracting tokens from requests, and for Nacos-compatible authentication errors."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from rollbook_registry.auth.core.nacos_token_extraction import (
     "carriers",
     [
         ({}, {"accessToken": "t"}),  # the query or a form
-        (CIMultiDict({"accesstoken": "t"}), {}),  # a header of HTTP
+        (CIMultiDict({"accesstoken": "t"}), {}),  # an HTTP header
         (CIMultiDict({"ACCESSTOKEN": "t"}), {}),
         (CIMultiDict({"authorization": "Bearer t"}), {}),
-        ({"accessToken": "t", "app": "x"},),  # the metadata of gRPC
+        ({"accessToken": "t", "app": "x"},),  # gRPC metadata
         ({"authorization": "bearer  t "},),
         ({"Authorization": "Bearer t"}, {"accessToken": "other"}),
         ({"accessToken": "other"}, {"Authorization": "Bearer t"}),
@@ -61,5 +61,5 @@ def test_other_values_are_not_tokens(carriers):
         (Problem("limit_reached", "10 have failed"), "10 have failed"),
     ],
 )
-def test_auth_errors_have_nacos_texts(problem, words):
+def test_auth_errors_use_the_nacos_messages(problem, words):
     assert format_nacos_auth_error(problem) == words

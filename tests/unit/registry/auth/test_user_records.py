@@ -1,4 +1,4 @@
-"""Users' records, names and passwords: accepted values, and errors that reveal nothing."""
+"""Tests for validating user records, usernames, and passwords without leaking secrets in errors."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def test_a_password_matches_only_its_own_hash():
     assert not password_rules.compare_password_hash(b"", HASH)
 
 
-def test_hashes_are_those_of_the_rfc():
-    # RFC 7914, section 12, the second vector, of which the first 32 of 64 bytes are all that we keep.
+def test_hash_matches_the_rfc_7914_test_vector():
+    # This is the second vector in RFC 7914, section 12, truncated to the 32 bytes that are stored.
     made = password_rules.compute_password_hash(b"password", salt=b"NaCl", cost=ScryptCost(1024, 8, 16))
     assert made.hash.hex() == "fdbabe1c9d3472007856e7190d01e9fe7c6ad7cbc8237830e77376634b373162"
 
@@ -62,7 +62,7 @@ def test_the_default_cost_is_recommended_and_allowed_in_records():
     RECORD_CODEC.encode_record(UserChange("ann", User(password=password_rules.make_dummy_hash(), series="x")))
 
 
-def test_the_password_of_an_unknown_user_takes_the_default_cost():
+def test_dummy_hash_for_unknown_users_has_the_default_cost():
     dummy = password_rules.make_dummy_hash()
     assert (dummy.n, dummy.r, dummy.p, len(dummy.hash)) == (
         *password_rules.SCRYPT_COST,
@@ -73,7 +73,7 @@ def test_the_password_of_an_unknown_user_takes_the_default_cost():
 @pytest.mark.parametrize(
     ("typed", "same"),
     [
-        ("gr\u00fc\u00dfe-aus", "gru\u0308\u00dfe-aus"),  # one letter, or a letter and its dots
+        ("gr\u00fc\u00dfe-aus", "gru\u0308\u00dfe-aus"),  # precomposed and decomposed umlaut
         (
             "\ud55c\uad6d\uc5b4\ud328\uc2a4\uc6cc\ub4dc!",
             "\u1112\u1161\u11ab\uad6d\uc5b4\ud328\uc2a4\uc6cc\ub4dc!",
@@ -102,7 +102,7 @@ def test_letters_that_only_look_alike_are_different():
         ("lone-surrogate-\ud800", "UTF-8"),
     ],
 )
-def test_an_unacceptable_password_is_refused_without_being_shown(password, why):
+def test_an_unacceptable_password_is_rejected_without_being_shown(password, why):
     with pytest.raises(Problem) as refused:
         password_rules.check_new_password(password, "newPassword")
     problem = refused.value
@@ -128,7 +128,7 @@ def test_acceptable_usernames(name):
 @pytest.mark.parametrize(
     "name", ["", ".", "-x", "a b", "a/b", "\u00e4nn", "a\n", "x" * (MAX_USERNAME_LENGTH + 1), "a\x00"]
 )
-def test_an_unacceptable_username_is_refused_with_the_accepted_form(name):
+def test_an_unacceptable_username_is_rejected_with_the_accepted_form(name):
     with pytest.raises(Problem) as refused:
         check_username(name)
     assert (refused.value.code, refused.value.field) == ("bad_value", "username")
@@ -147,7 +147,7 @@ def test_an_unacceptable_username_is_refused_with_the_accepted_form(name):
         (SigningKeyChange("nacos-token", None), "key/nacos-token"),
     ],
 )
-def test_an_encoded_record_is_decoded_again(record_change, key):
+def test_records_survive_an_encoding_round_trip(record_change, key):
     change = RECORD_CODEC.encode_record(record_change)
     assert change.key == key
     assert RECORD_CODEC.decode_record(change) == record_change
@@ -226,7 +226,7 @@ def test_a_record_with_a_wrong_username_is_reported(key):
         SigningKeyChange("nacos-token", SigningKey(secret=b"short")),
     ],
 )
-def test_a_record_that_could_not_be_decoded_is_not_encoded(record_change):
+def test_invalid_record_cannot_be_encoded(record_change):
     with pytest.raises(Problem) as refused:
         RECORD_CODEC.encode_record(record_change)
     assert refused.value.code == "bad_value"

@@ -1,4 +1,4 @@
-"""Memory is returned after many instances have left, and nothing is lost by it."""
+"""Tests that memory is compacted after many instances are removed, without losing any data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rollbook_registry.naming.events import EntryEvent, EventReason
 from rollbook_registry.runtime.memory_compaction import MIN_DEPARTED, MemoryCompaction
 
 
-def test_it_is_due_some_time_after_many_instances_have_left():
+def test_compaction_is_due_after_a_delay_once_many_instances_are_removed():
     count = 0
     compaction = MemoryCompaction([], lambda: count, delay=60.0)
     assert not compaction.is_due(0.0)
@@ -26,7 +26,7 @@ def test_it_is_due_some_time_after_many_instances_have_left():
     assert not compaction.is_due(2000.0)
 
 
-def test_it_waits_for_the_last_of_several_waves():
+def test_compaction_waits_for_the_last_wave_of_removals():
     count = 2 * MIN_DEPARTED
     compaction = MemoryCompaction([], lambda: count, delay=60.0)
     compaction.is_due(0.0)
@@ -38,11 +38,11 @@ def test_it_waits_for_the_last_of_several_waves():
         assert not compaction.is_due(now + 45.0)
     count = 0
     assert not compaction.is_due(200.0)
-    count = 100  # a few may come
+    count = 100  # a few new instances do not postpone compaction
     assert compaction.is_due(260.0)
 
 
-def test_events_stay_as_they_were_and_caches_are_emptied():
+def test_compaction_preserves_events_and_clears_caches():
     @functools.cache
     def cached():
         return object()

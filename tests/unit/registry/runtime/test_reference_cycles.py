@@ -22,8 +22,8 @@ from rollbook_registry.transport.core.connection_limits import HttpPortKind
 CANCEL = bytes((0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 8))  # RST_STREAM of the first stream
 
 
-def ours(found):
-    """What is the registry's among what the collector found: its objects, and what holds a frame of its."""
+def describe_registry_garbage(found):
+    """Describe the registry objects, registry frames, generators, and coroutines in ``found``."""
     kinds = set()
     for thing in found:
         module = type(thing).__module__
@@ -42,36 +42,39 @@ async def registry(start):
 
 
 @pytest.fixture
-async def garbage(registry):
-    """Run something twice, for what only the first time makes; return what is left of the second time."""
+async def find_cycles(registry):
+    """Return a function that runs a workload twice and reports the cyclic garbage from the second run.
 
-    async def garbage(something):
+    The first run is a warm-up that triggers any one-time initialization.
+    """
+
+    async def find_cycles(workload):
         gc.disable()
         try:
-            await something(0)
+            await workload(0)
             await until(lambda: len(registry.server.sessions) == 0)
             await until(lambda: not registry.server.connection_monitor.limiter.counts[HttpPortKind.SESSION])
             gc.collect()
-            await something(1)
+            await workload(1)
             await until(lambda: len(registry.server.sessions) == 0)
             await until(lambda: not registry.server.connection_monitor.limiter.counts[HttpPortKind.SESSION])
-            # What has ended is let go of when the loop has come round.
+            # Closed connections are released only after a few more event loop iterations.
             for _ in range(5):
                 await asyncio.sleep(0)
             gc.set_debug(gc.DEBUG_SAVEALL)
             gc.collect()
-            return ours(gc.garbage)
+            return describe_registry_garbage(gc.garbage)
         finally:
             gc.set_debug(0)
             gc.garbage.clear()
             gc.enable()
 
-    return garbage
+    return find_cycles
 
 
-async def session(registry, turn, *, end):
+async def exercise_sessions(registry, run, *, end):
     one, two = await registry.speaker(), await registry.speaker()
-    await one.attach(f"a{turn}")
+    await one.attach(f"a{run}")
     await one.register(*(an_entry(port=8080 + n) for n in range(20)))
     await one.say(protocol.Beat(term=1), protocol.Beat(term=1, down=[an_entry(port=8080).ref]))
     snapshot = await two.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
@@ -93,18 +96,18 @@ async def session(registry, turn, *, end):
 
 
 @pytest.mark.parametrize("end", ["released", "closed", "broken"])
-async def test_sessions_leave_no_cycles(registry, garbage, end):
-    assert await garbage(lambda turn: session(registry, turn, end=end)) == set()
+async def test_sessions_leave_no_cycles(registry, find_cycles, end):
+    assert await find_cycles(lambda run: exercise_sessions(registry, run, end=end)) == set()
 
 
-async def test_requests_leave_no_cycles(registry, garbage):
-    async def requests(turn):
+async def test_requests_leave_no_cycles(registry, find_cycles):
+    async def requests(run):
         path = "/services/orders/instances"
         for n in range(10):
-            body = {"ip": f"10.0.{turn}.{n}", "port": 8080}
+            body = {"ip": f"10.0.{run}.{n}", "port": 8080}
             status, made, _ = await registry.request("POST", path, json=body)
             assert status == 201
-            key = f"10.0.{turn}.{n}:8080:DEFAULT"
+            key = f"10.0.{run}.{n}:8080:DEFAULT"
             assert (await registry.request("PUT", f"{path}/{key}/beat?term={made['term']}"))[0] == 202
             await registry.request("GET", f"{path}/{key}/explain")
             await registry.request("DELETE", f"{path}/{key}")
@@ -115,14 +118,14 @@ async def test_requests_leave_no_cycles(registry, garbage):
             await registry.request("GET", other)
         await registry.text("/metrics")
 
-    assert await garbage(requests) == set()
+    assert await find_cycles(requests) == set()
 
 
-async def test_nacos_requests_leave_no_cycles(registry, garbage):
+async def test_nacos_requests_leave_no_cycles(registry, find_cycles):
     nacos, v2 = Nacos(registry), Nacos(registry, "v2")
 
-    async def requests(turn):
-        here = {"serviceName": "orders", "ip": f"10.0.{turn}.1", "port": 80}
+    async def requests(run):
+        here = {"serviceName": "orders", "ip": f"10.0.{run}.1", "port": 80}
         for method, path in (
             ("PUT", "/ns/instance/beat"),
             ("POST", "/ns/instance"),
@@ -141,16 +144,16 @@ async def test_nacos_requests_leave_no_cycles(registry, garbage):
         await v2.ok("GET", "/ns/client/list")
         await nacos.ask("POST", "/ns/instance", form={"metadata": "x" * 2_000_000})
 
-    assert await garbage(requests) == set()
+    assert await find_cycles(requests) == set()
 
 
-async def test_grpc_connections_leave_no_cycles(registry, garbage):
-    async def connections(turn):
+async def test_grpc_connections_leave_no_cycles(registry, find_cycles):
+    async def connections(run):
         for end in ("closed", "cancelled", "broken"):
             client = await GrpcClient.connect(registry.server.grpc_port)
             client.write(wire("ConnectionSetupRequest", abilityTable={}))
             await client.read()
-            instance = an_instance(turn + 1)
+            instance = an_instance(run + 1)
             await client.request(
                 wire("InstanceRequest", serviceName="a", type="registerInstance", instance=instance)
             )
@@ -163,7 +166,7 @@ async def test_grpc_connections_leave_no_cycles(registry, garbage):
             client.close()
         await until(lambda: not registry.server.connection_monitor.limiter.counts[HttpPortKind.GRPC])
 
-    assert await garbage(connections) == set()
+    assert await find_cycles(connections) == set()
 
 
 async def test_expiry_leaves_no_cycles(start):
@@ -172,15 +175,15 @@ async def test_expiry_leaves_no_cycles(start):
     )
     gc.disable()
     try:
-        for turn in range(2):
+        for run in range(2):
             await registry.request(
-                "POST", "/services/orders/instances", json={"ip": f"10.0.0.{turn}", "port": 8080}
+                "POST", "/services/orders/instances", json={"ip": f"10.0.0.{run}", "port": 8080}
             )
             gc.collect()
             await until(lambda: not registry.catalog.services.instance_count)
         gc.set_debug(gc.DEBUG_SAVEALL)
         gc.collect()
-        assert ours(gc.garbage) == set()
+        assert describe_registry_garbage(gc.garbage) == set()
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
@@ -188,27 +191,29 @@ async def test_expiry_leaves_no_cycles(start):
 
 
 def test_cycles_are_detected():
-    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions  # noqa: PLC0415  # only here
+    from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions  # noqa: PLC0415  # only this test needs it
 
     one = UdpSubscriptions.__new__(UdpSubscriptions)
     one.itself = one
-    assert ours([one]) == {"rollbook_registry.discovery.subscriptions.udp_push.UdpSubscriptions"}
+    assert describe_registry_garbage([one]) == {
+        "rollbook_registry.discovery.subscriptions.udp_push.UdpSubscriptions"
+    }
 
 
-async def logins(rig, turn):
-    for username, password in (("root", SECRET), ("root", "wrong"), (f"nobody{turn}", "wrong")):
+async def exercise_logins(rig, run):
+    for username, password in (("root", SECRET), ("root", "wrong"), (f"nobody{run}", "wrong")):
         with contextlib.suppress(Problem):
             rig.logins.verify_token((await rig.login(username, password)).access_token)
     for token in ("", "x", "a.b.c"):
         with contextlib.suppress(Problem):
             rig.logins.verify_token(token)
     for work in (
-        lambda: rig.enroll(f"u{turn}"),
+        lambda: rig.enroll(f"u{run}"),
         lambda: rig.enroll("root"),
-        lambda: rig.logins.users.update_user(f"u{turn}", password=SECRET, by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.update_user(f"u{run}", password=SECRET, by=UNRESTRICTED_CLIENT),
         lambda: rig.logins.users.update_user("nobody", password=SECRET, by=UNRESTRICTED_CLIENT),
         lambda: rig.logins.users.update_user("root", admin=False, by=UNRESTRICTED_CLIENT),
-        lambda: rig.logins.users.delete_user(f"u{turn}", by=UNRESTRICTED_CLIENT),
+        lambda: rig.logins.users.delete_user(f"u{run}", by=UNRESTRICTED_CLIENT),
         lambda: rig.logins.users.delete_user("root", by=UNRESTRICTED_CLIENT),
         lambda: rig.logins.users.first_administrator.claim(SECRET, peer="10.0.0.1"),
     ):
@@ -222,14 +227,14 @@ async def test_logins_leave_no_cycles(tmp_path):
     gc.disable()
     try:
         await rig.enroll("root", admin=True)
-        await logins(rig, 0)
+        await exercise_logins(rig, 0)
         gc.collect()
-        await logins(rig, 1)
+        await exercise_logins(rig, 1)
         for _ in range(5):
             await asyncio.sleep(0)
         gc.set_debug(gc.DEBUG_SAVEALL)
         gc.collect()
-        assert ours(gc.garbage) == set()
+        assert describe_registry_garbage(gc.garbage) == set()
     finally:
         gc.set_debug(0)
         gc.garbage.clear()

@@ -27,38 +27,38 @@ from rollbook_registry.runtime.memory_compaction import MemoryCompaction
 from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 
-class Clock:
-    """A schedule for a process with a given CPU usage."""
+class ScheduleDriver:
+    """Drives a ``FullCollectionSchedule`` with simulated time and CPU usage."""
 
     def __init__(self, interval) -> None:
         self.now = self.cpu = 0.0
-        self.plan = FullCollectionSchedule(0.0, 0.0, interval=interval)
+        self.schedule = FullCollectionSchedule(0.0, 0.0, interval=interval)
 
     def due(self, seconds, *, busy=0.0):
         self.now += seconds
         self.cpu += seconds * busy
-        return self.plan.is_full_collection_due(self.now, self.cpu)
+        return self.schedule.is_full_collection_due(self.now, self.cpu)
 
 
 def test_full_collections_run_when_idle():
-    clock = Clock(interval=3600.0)
-    assert not clock.due(3500.0)
-    assert not clock.due(200.0, busy=0.8)
-    assert clock.due(2.0, busy=0.1)
-    assert not clock.due(2.0)
-    assert not clock.due(3590.0)
-    assert clock.due(10.0)
+    driver = ScheduleDriver(interval=3600.0)
+    assert not driver.due(3500.0)
+    assert not driver.due(200.0, busy=0.8)
+    assert driver.due(2.0, busy=0.1)
+    assert not driver.due(2.0)
+    assert not driver.due(3590.0)
+    assert driver.due(10.0)
 
 
 def test_a_busy_process_defers_full_collections_to_a_limit():
-    clock = Clock(interval=100.0)
-    looks = [clock.due(1.0, busy=1.0) for _ in range(int(100 * MAX_DEFERRED_INTERVALS))]
-    assert looks == [False] * (len(looks) - 1) + [True]
+    driver = ScheduleDriver(interval=100.0)
+    due = [driver.due(1.0, busy=1.0) for _ in range(int(100 * MAX_DEFERRED_INTERVALS))]
+    assert due == [False] * (len(due) - 1) + [True]
 
 
 def test_full_collections_can_be_turned_off():
-    clock = Clock(interval=0.0)
-    assert not any(clock.due(10_000.0) for _ in range(100))
+    driver = ScheduleDriver(interval=0.0)
+    assert not any(driver.due(10_000.0) for _ in range(100))
 
 
 @pytest.fixture
@@ -67,24 +67,26 @@ def metrics():
 
 
 @pytest.fixture
-def meter(metrics):
+def runtime_metrics(metrics):
     return RuntimeMetrics(metrics)
 
 
-def make_collector(meter, *, interval):
-    return GarbageCollector(meter, interval=interval, compaction=MemoryCompaction([], lambda: 0, delay=0.0))
+def make_collector(runtime_metrics, *, interval):
+    return GarbageCollector(
+        runtime_metrics, interval=interval, compaction=MemoryCompaction([], lambda: 0, delay=0.0)
+    )
 
 
-class Ring:
-    """A cycle."""
+class Cycle:
+    """An object that references itself."""
 
     def __init__(self) -> None:
         self.itself = self
 
 
-def test_pythons_own_full_collections_are_disabled_and_restored(meter):
+def test_pythons_own_full_collections_are_disabled_and_restored(runtime_metrics):
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
-    with make_collector(meter, interval=0.0):
+    with make_collector(runtime_metrics, interval=0.0):
         assert gc.isenabled()
         assert 0 < gc.get_threshold()[0] < 100_000
         assert gc.get_threshold()[2] > 10**9
@@ -94,45 +96,45 @@ def test_pythons_own_full_collections_are_disabled_and_restored(meter):
     assert gc.callbacks == [c for c in gc.callbacks if "Collector" not in repr(c)]
 
 
-def test_growth_triggers_no_full_collection(meter, metrics):
-    with make_collector(meter, interval=0.0) as collector:
+def test_growth_triggers_no_full_collection(runtime_metrics, metrics):
+    with make_collector(runtime_metrics, interval=0.0) as collector:
         kept = [[] for _ in range(200_000)]
-    looks = [
+    collections = [
         metrics.get_sample_value("rollbook_collector_pause_seconds_count", {"generation": str(n)})
         for n in range(3)
     ]
     assert len(kept) == 200_000
-    assert looks[0] >= 5
-    assert looks[2] == 0
+    assert collections[0] >= 5
+    assert collections[2] == 0
     assert collector.pause_seconds > 0
 
 
-def test_young_cycles_are_collected_and_counted(meter, metrics):
-    with make_collector(meter, interval=0.0):
+def test_young_cycles_are_collected_and_counted(runtime_metrics, metrics):
+    with make_collector(runtime_metrics, interval=0.0):
         for _ in range(50_000):
-            Ring()
+            Cycle()
     assert metrics.get_sample_value("rollbook_collector_found_total") > 10_000
 
 
-def test_old_cycles_are_collected_by_full_collections(meter):
+def test_old_cycles_are_collected_by_full_collections(runtime_metrics):
     gone = []
-    with make_collector(meter, interval=1e-9) as collector:
-        rings = [Ring() for _ in range(10)]
-        for ring in rings:
-            ring.finalizer = type("Finalizer", (), {"__del__": lambda self: gone.append(1)})()
+    with make_collector(runtime_metrics, interval=1e-9) as collector:
+        cycles = [Cycle() for _ in range(10)]
+        for cycle in cycles:
+            cycle.finalizer = type("Finalizer", (), {"__del__": lambda self: gone.append(1)})()
         gc.collect(1)
         gc.collect(1)
-        del ring
-        rings.clear()
+        del cycle
+        cycles.clear()
         gc.collect(1)
         assert not gone
         collector.collect_garbage()
         assert len(gone) == 10
 
 
-def hold(seconds):
+def block_event_loop(seconds):
     """Block the event loop from a function of the registry."""
-    from rollbook_registry.naming import timer_wheel  # noqa: PLC0415  # whose file it is to look like
+    from rollbook_registry.naming import timer_wheel  # noqa: PLC0415  # provides the file name for the code below
 
     code = "import time\ndef turn():\n end = time.monotonic() + seconds\n while time.monotonic() < end: pass"
     space = {"seconds": seconds}
@@ -141,7 +143,7 @@ def hold(seconds):
 
 
 def test_a_blocking_step_is_counted_and_logged_with_its_function():
-    # In a separate process: the tests use the kernel timer themselves.
+    # Run in a subprocess, because the test runner also uses the interval timer.
     code = textwrap.dedent(
         f"""
         import asyncio, sys
@@ -150,16 +152,16 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
         from rollbook_common.program import logs
         from rollbook_registry.runtime.metrics import RuntimeMetrics
         from rollbook_registry.runtime import loop_monitor
-        from test_runtime import hold
+        from test_runtime import block_event_loop
 
         async def main():
             registry = CollectorRegistry()
-            # Steps that the system delays are late too; all are logged, including the expected one.
+            # Log every slow step, so that one caused by system load cannot suppress the expected one.
             loop_monitor.SLOW_STEP_LOG_INTERVAL = 0.0
             with loop_monitor.EventLoopMonitor(RuntimeMetrics(registry), max_step=0.05):
                 for _ in range(5):
                     await asyncio.sleep(0.1)
-                    hold(0.5)
+                    block_event_loop(0.5)
                 await asyncio.sleep(0.1)
             assert registry.get_sample_value("rollbook_loop_held_total") >= 5
             assert registry.get_sample_value("rollbook_loop_lateness_seconds_count") >= 5
@@ -180,10 +182,10 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
     assert any("naming/timer_wheel.py:" in step and " turn" in step for step in steps), steps
 
 
-def test_blocking_steps_are_logged_once_a_minute_with_the_omitted_number(meter, monkeypatch):
+def test_blocking_steps_are_logged_once_a_minute_with_a_suppressed_count(runtime_metrics, monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    watch = EventLoopMonitor(meter, max_step=0.1)
+    watch = EventLoopMonitor(runtime_metrics, max_step=0.1)
     with capture_logs() as logs:
         for seconds in (0.0, 1.0, 58.0, 1.0, 59.0, 1.0):
             now[0] += seconds
@@ -192,33 +194,33 @@ def test_blocking_steps_are_logged_once_a_minute_with_the_omitted_number(meter, 
     assert logs[0] | {"seconds": 0.3, "cpu": 0.2, "collector": 0.1, "step": "unknown"} == logs[0]
 
 
-async def test_the_monitor_leaves_no_timer_behind(meter, metrics, monkeypatch):
-    wound, looks = [], []
-    monkeypatch.setattr(signal, "setitimer", lambda which, seconds: wound.append(seconds))
+async def test_the_monitor_leaves_no_timer_behind(runtime_metrics, metrics, monkeypatch):
+    timer_delays, checks = [], []
+    monkeypatch.setattr(signal, "setitimer", lambda which, seconds: timer_delays.append(seconds))
     monkeypatch.setattr(signal, "signal", lambda number, handler: "before")
     monkeypatch.setattr(signal, "siginterrupt", lambda number, flag: None)
-    with EventLoopMonitor(meter, max_step=0.1, on_check=lambda: looks.append(1)):
-        await until(lambda: len(looks) >= 3)
-    assert wound[:-1] == [pytest.approx(0.15)] * (len(wound) - 1)
-    assert wound[-1] == 0
+    with EventLoopMonitor(runtime_metrics, max_step=0.1, on_check=lambda: checks.append(1)):
+        await until(lambda: len(checks) >= 3)
+    assert timer_delays[:-1] == [pytest.approx(0.15)] * (len(timer_delays) - 1)
+    assert timer_delays[-1] == 0
     assert metrics.get_sample_value("rollbook_loop_lateness_seconds_count") >= 2
-    looked = len(looks)
+    check_count = len(checks)
     await asyncio.sleep(0)
-    assert len(looks) == looked
+    assert len(checks) == check_count
 
 
-def test_replaced_young_objects_are_collected_early(meter, metrics):
+def test_replaced_young_objects_are_collected_early(runtime_metrics, metrics):
     kept = [[] for _ in range(1000)]
 
-    def looks():
+    def count_collections():
         return metrics.get_sample_value("rollbook_collector_pause_seconds_count", {"generation": "0"})
 
-    with make_collector(meter, interval=0.0) as collector:
+    with make_collector(runtime_metrics, interval=0.0) as collector:
         collector.collect_garbage()
-        before = looks()
+        before = count_collections()
         for n in range(50_000):
             kept[n % 1000] = []
-        assert looks() <= before + 2  # Python counts no growth
+        assert count_collections() <= before + 2  # without net growth, Python does not trigger collections
         young = len(gc.get_objects(0))
         collector.collect_garbage()
         assert len(gc.get_objects(0)) < young

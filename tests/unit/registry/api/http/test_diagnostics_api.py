@@ -1,4 +1,4 @@
-"""Events, explanations and drift over HTTP."""
+"""Tests for the HTTP endpoints that report events, instance explanations, and drift."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ INSTANCES = f"{SERVICE}/instances"
 KEY = "10.0.0.1:8080:DEFAULT"
 POD = f"{KEY}:u"
 BODY = {"ip": "10.0.0.1", "port": 8080}
-QUICK = {"unhealthy_after": 0.3, "remove_after": 0.6, "heartbeat_interval": 0.1, "expiry_tick": 0.02}
-LONG = {**QUICK, "remove_after": 60.0}
+SHORT_TIMEOUTS = {"unhealthy_after": 0.3, "remove_after": 0.6, "heartbeat_interval": 0.1, "expiry_tick": 0.02}
+SLOW_REMOVAL = {**SHORT_TIMEOUTS, "remove_after": 60.0}
 
 
 async def events(registry, query=""):
@@ -36,8 +36,8 @@ async def explanation(registry, key=KEY):
     return body["explanation"]
 
 
-async def rules(registry, key=KEY):
-    """Return which merge rule decided, and on which publisher's data."""
+async def get_merge_rules(registry, key=KEY):
+    """Return the merge rule that applies to each publisher's entry."""
     return {e["publisher"]: e["rule"] for e in (await explanation(registry, key))["entries"]}
 
 
@@ -46,34 +46,34 @@ async def disagreements(registry):
     return body["disagreements"]
 
 
-async def reported(registry, kind, timeout=10.0):
+async def wait_for_drift(registry, kind, timeout=10.0):
     async with asyncio.timeout(timeout):
         while not (found := [d for d in await disagreements(registry) if d["kind"] == kind]):
             await asyncio.sleep(0.02)
     return found
 
 
-async def unreported(registry, kind, timeout=10.0):
+async def wait_for_no_drift(registry, kind, timeout=10.0):
     async with asyncio.timeout(timeout):
         while any(d["kind"] == kind for d in await disagreements(registry)):
             await asyncio.sleep(0.02)
 
 
-async def counted(registry, kind):
+async def read_drift_metric(registry, kind):
     async with registry._http.get(f"{registry.url}/metrics") as response:
         text = await response.text()
     (line,) = [row for row in text.splitlines() if row.startswith(f'rollbook_disagreements{{kind="{kind}"}}')]
     return float(line.split()[-1])
 
 
-async def sidecar(registry, lease="sidecar", **fields):
+async def register_as_sidecar(registry, lease="sidecar", **fields):
     speaker = await registry.speaker()
     await speaker.attach(lease)
     await speaker.register(an_entry(**{"owner": "u", **fields}))
     return speaker
 
 
-async def operator(registry, **fields):
+async def register_as_operator(registry, **fields):
     client = await registry.client(kind="operator")
     client.put(an_entry(**{"owner": "u", "ready": True, **fields}))
     await client.confirmed(a_ref(owner="u", **{k: v for k, v in fields.items() if k in {"port", "ip"}}))
@@ -84,7 +84,7 @@ async def operator(registry, **fields):
 
 
 async def test_events_of_a_service_are_listed_newest_first(start):
-    registry = await start(**QUICK)
+    registry = await start(**SHORT_TIMEOUTS)
     before = time.time()
     await registry.request("POST", INSTANCES, json=BODY)
     await registry.request("PATCH", f"{INSTANCES}/{KEY}", json={"weight": 2})
@@ -114,14 +114,14 @@ async def test_events_of_a_service_are_listed_newest_first(start):
     assert before <= times[0] <= times[-1] <= time.time()
     numbers = [int(event["revision"].rpartition(".")[2]) for event in reversed(found)]
     assert numbers == sorted(numbers)
-    # The newest names the list as it is.
+    # The newest event carries the current revision of the instance list.
     _, body, _ = await registry.request("GET", SERVICE)
     assert body["revision"].startswith(found[0]["revision"])
     assert await events(registry, "?limit=2") == found[:2]
     assert await events(registry, "?group=other") == []
 
 
-async def test_an_event_names_the_list_in_which_it_shows(registry):
+async def test_event_carries_the_revision_that_it_produced(registry):
     for weight in (1, 2, 3):
         await registry.request("POST", INSTANCES, json={**BODY, "weight": weight})
         _, body, _ = await registry.request("GET", SERVICE)
@@ -129,7 +129,7 @@ async def test_an_event_names_the_list_in_which_it_shows(registry):
         assert body["revision"] == f"{newest['revision']}.unsettled"
 
 
-async def test_events_are_bounded_by_service_and_in_all(start):
+async def test_event_history_is_limited_per_service_and_in_total(start):
     registry = await start(max_events=250)
     speaker = await registry.speaker()
     await speaker.attach()
@@ -140,7 +140,7 @@ async def test_events_are_bounded_by_service_and_in_all(start):
         f"10.0.0.1:{n}:DEFAULT" for n in range(230, 30, -1)
     ]
     _, quiet, _ = await registry.request("GET", "/services/quiet/events")
-    assert len(quiet["events"]) == 1, "a busy service removes no events of other services"
+    assert len(quiet["events"]) == 1, "a busy service must not evict the events of other services"
     for n in range(1, 251):
         await speaker.register(an_entry(service=f"s{n}"))
     assert await events(registry) == []
@@ -166,8 +166,8 @@ async def test_an_unregistered_instance_is_explained(registry):
     )
 
 
-async def test_a_plain_clients_instance_shows_its_silence(start):
-    registry = await start(**LONG)
+async def test_explanation_reports_missed_heartbeats_of_an_http_client(start):
+    registry = await start(**SLOW_REMOVAL)
     await registry.request("POST", INSTANCES, json=BODY)
     found = await explanation(registry)
     (entry,) = found["entries"]
@@ -185,12 +185,12 @@ async def test_a_plain_clients_instance_shows_its_silence(start):
 
 
 async def test_a_sidecars_entry_is_explained(registry):
-    speaker = await sidecar(registry, alive=None)
-    assert await rules(registry, POD) == {"session": "unproven"}
+    speaker = await register_as_sidecar(registry, alive=None)
+    assert await get_merge_rules(registry, POD) == {"session": "unproven"}
     await speaker.say(protocol.Beat(term=1, down=[a_ref(owner="u")]))
     await speaker.say(protocol.Beat(term=1))
     await until(lambda: registry.catalog.get_service(ORDERS).healthy == 1)
-    assert await rules(registry, POD) == {"session": "beats"}
+    assert await get_merge_rules(registry, POD) == {"session": "beats"}
     await speaker.say(protocol.Beat(term=1, down=[a_ref(owner="u")]))
     await until(lambda: registry.catalog.get_service(ORDERS).healthy == 0)
     found = await explanation(registry, POD)
@@ -198,23 +198,23 @@ async def test_a_sidecars_entry_is_explained(registry):
     assert found["because"] == f"it is unhealthy: {MergeRule.APPLICATION_DOWN.value}"
 
 
-async def test_a_lease_is_marked_and_not_given_away(registry):
-    await sidecar(registry, lease="a-secret-of-its-client")
+async def test_explanation_does_not_reveal_the_lease_id(registry):
+    await register_as_sidecar(registry, lease="a-secret-of-its-client")
     text = str(await explanation(registry, POD))
     assert "a-secret-of-its-client" not in text
 
 
-async def test_of_two_sidecars_of_a_pod_the_newer_is_the_one_that_counts(registry):
-    await sidecar(registry, lease="old", alive=False)
-    await sidecar(registry, lease="new")
+async def test_newer_sidecar_of_a_pod_takes_precedence(registry):
+    await register_as_sidecar(registry, lease="old", alive=False)
+    await register_as_sidecar(registry, lease="new")
     found = await explanation(registry, POD)
     assert [(e["rule"], e["shown"]) for e in found["entries"]] == [("beats", True), ("older", False)]
     assert found["because"] == f"it is healthy: {MergeRule.BEATS.value}"
 
 
-async def test_equal_entries_are_shown_once_and_others_side_by_side(registry):
+async def test_only_identical_entries_are_deduplicated(registry):
     for lease, fields in (("a", {}), ("b", {}), ("c", {"weight": 2.0})):
-        await sidecar(registry, lease=lease, owner="", **fields)
+        await register_as_sidecar(registry, lease=lease, owner="", **fields)
     found = await explanation(registry)
     assert [(e["rule"], e["shown"]) for e in found["entries"]] == [
         ("beats", True),
@@ -225,7 +225,7 @@ async def test_equal_entries_are_shown_once_and_others_side_by_side(registry):
 
 
 async def test_an_operators_entry_is_explained(registry):
-    client = await operator(registry)
+    client = await register_as_operator(registry)
     found = await explanation(registry, POD)
     (entry,) = found["entries"]
     assert (entry["publisher"], entry["rule"], entry["ready"]) == ("operator", "operator_only", True)
@@ -237,32 +237,32 @@ async def test_an_operators_entry_is_explained(registry):
     client.put(an_entry(owner="u", ready=True, beats_required=True))
     await until(lambda: not registry.catalog.get_service(ORDERS).instances)
     found = await explanation(registry, POD)
-    assert await rules(registry, POD) == {"operator": "beats_required"}
+    assert await get_merge_rules(registry, POD) == {"operator": "beats_required"}
     assert (
         found["because"] == f"it is not listed: {MergeRule.BEATS_REQUIRED.value.removeprefix('not listed: ')}"
     )
 
-    speaker = await sidecar(registry, alive=None)
-    assert await rules(registry, POD) == {"operator": "unprobed", "session": "publisher"}
+    speaker = await register_as_sidecar(registry, alive=None)
+    assert await get_merge_rules(registry, POD) == {"operator": "unprobed", "session": "publisher"}
     client.put(an_entry(owner="u", ready=True, beats_required=True, probed=True))
     await until(lambda: registry.catalog.get_service(ORDERS).healthy == 1)
-    assert await rules(registry, POD) == {"operator": "probed", "session": "publisher"}
+    assert await get_merge_rules(registry, POD) == {"operator": "probed", "session": "publisher"}
     await speaker.register(an_entry(owner="u"))
-    assert await rules(registry, POD) == {"operator": "beats", "session": "publisher"}
+    assert await get_merge_rules(registry, POD) == {"operator": "beats", "session": "publisher"}
 
-    # A new annotation names another port, which the sidecar does not know.
+    # The pod's annotation changes to a port that the sidecar has not registered.
     client.put(an_entry(81, owner="u", ready=True, beats_required=True))
     client.drop(a_ref(owner="u"))
     await until(lambda: "10.0.0.1:81:DEFAULT:u" in registry.catalog.get_service(ORDERS).instances)
-    assert (await rules(registry, "10.0.0.1:81:DEFAULT:u"))["operator"] == "pod_answers"
-    # An address that is not the pod's own.
+    assert (await get_merge_rules(registry, "10.0.0.1:81:DEFAULT:u"))["operator"] == "pod_answers"
+    # The sidecar registers an address that does not belong to the pod.
     await speaker.register(an_entry(82, ip="10.0.0.9", owner="u"))
     found = await explanation(registry, "10.0.0.9:82:DEFAULT:u")
     assert found["because"] == f"it is not listed: {MergeRule.NOT_NAMED.value.removeprefix('not listed: ')}"
 
 
-async def test_an_operators_silence_is_explained_as_its_own(start):
-    registry = await start(**LONG)
+async def test_instance_of_a_silent_operator_is_explained_as_unconfirmed(start):
+    registry = await start(**SLOW_REMOVAL)
     speaker = await registry.speaker()
     await speaker.attach("op", kind="operator", epoch=1)
     await speaker.register(an_entry(owner="u", ready=True))
@@ -271,7 +271,7 @@ async def test_an_operators_silence_is_explained_as_its_own(start):
     assert found["because"] == f"it is healthy: {MergeRule.UNCONFIRMED.value}"
 
 
-async def test_a_disabled_and_an_overridden_instance_say_so(registry):
+async def test_explanation_mentions_disabled_state_and_override(registry):
     await registry.request("POST", INSTANCES, json={**BODY, "enabled": False})
     assert (await explanation(registry))["because"].endswith("; it is disabled")
     await registry.request("PUT", f"{INSTANCES}/{KEY}/override", json={"weight": 2, "reason": "slow"})
@@ -283,7 +283,7 @@ async def test_a_disabled_and_an_overridden_instance_say_so(registry):
 
 
 async def test_a_terminating_or_fenced_pod_is_explained(registry):
-    client = await operator(registry)
+    client = await register_as_operator(registry)
     client.close_pods("u")
     await until(lambda: registry.catalog.pods.terminating_count)
     found = await explanation(registry, POD)
@@ -297,7 +297,7 @@ async def test_a_terminating_or_fenced_pod_is_explained(registry):
 
 
 async def test_protected_instances_are_marked(start):
-    registry = await start(**QUICK, self_preservation_share=0.0, self_preservation_floor=0)
+    registry = await start(**SHORT_TIMEOUTS, self_preservation_share=0.0, self_preservation_floor=0)
     await registry.request("POST", INSTANCES, json=BODY)
     lease = await until(
         lambda: registry.catalog.get_lease(next(iter(registry.catalog.leases.own_lease_ids())))
@@ -312,33 +312,33 @@ async def test_protected_instances_are_marked(start):
 
 
 async def test_a_ready_pod_without_heartbeats_is_reported_until_the_first_one(start):
-    registry = await start(**QUICK)
+    registry = await start(**SHORT_TIMEOUTS)
     assert await disagreements(registry) == []
-    await operator(registry, beats_required=True)
-    (found,) = await reported(registry, "silent")
+    await register_as_operator(registry, beats_required=True)
+    (found,) = await wait_for_drift(registry, "silent")
     assert (found["owner"], found["addresses"]) == ("u", ["10.0.0.1"])
     assert found["services"] == ["public/DEFAULT_GROUP@@orders"]
     assert found["seconds"] >= 0.3
     assert found["because"] == "the pod is ready but is not sending heartbeats"
-    assert await counted(registry, "silent") == 1.0
+    assert await read_drift_metric(registry, "silent") == 1.0
     client = await registry.client()
     client.put(an_entry(owner="u"))
-    await unreported(registry, "silent")
-    # And again, when it falls silent after a heartbeat.
+    await wait_for_no_drift(registry, "silent")
+    # The pod is reported again if its heartbeats stop.
     client.session._send_heartbeat = lambda now: None
-    (found,) = await reported(registry, "silent")
+    (found,) = await wait_for_drift(registry, "silent")
     assert found["owner"] == "u"
     assert registry.catalog.get_service(ORDERS).healthy == 0
 
 
-async def test_a_sidecar_that_is_a_little_late_is_no_disagreement(registry):
-    await operator(registry, beats_required=True)
+async def test_slightly_late_sidecar_is_not_reported_as_drift(registry):
+    await register_as_operator(registry, beats_required=True)
     assert await disagreements(registry) == []
-    assert registry.catalog.groups.silent_pods, "the change is known, but not sent yet"
+    assert registry.catalog.groups.silent_pods, "the pod should be tracked but not yet reported"
 
 
-async def test_a_fenced_pod_with_requests_is_reported_while_they_last(start):
-    registry = await start(**QUICK)
+async def test_fenced_pod_is_reported_while_it_keeps_sending_requests(start):
+    registry = await start(**SHORT_TIMEOUTS)
     client = await registry.client(kind="operator")
     client.fence_pods(protocol.GonePod(uid="u", ips=["10.0.0.1"]))
     await until(lambda: registry.catalog.pods.fenced_count)
@@ -346,13 +346,13 @@ async def test_a_fenced_pod_with_requests_is_reported_while_they_last(start):
     speaker = await registry.speaker()
     await speaker.attach()
     assert (await speaker.refused(protocol.Register(id=1, entries=[an_entry(owner="u")]))).code == "pod_gone"
-    (found,) = await reported(registry, "zombie")
+    (found,) = await wait_for_drift(registry, "zombie")
     assert (found["owner"], found["services"], found["addresses"]) == ("u", [], ["10.0.0.1"])
-    assert await counted(registry, "zombie") == 1.0
-    await unreported(registry, "zombie")
+    assert await read_drift_metric(registry, "zombie") == 1.0
+    await wait_for_no_drift(registry, "zombie")
     # A plain HTTP client's heartbeat counts as a request too.
     assert (await registry.problem("PUT", f"{INSTANCES}/{POD}/beat"))["code"] == "pod_gone"
-    await reported(registry, "zombie")
+    await wait_for_drift(registry, "zombie")
 
 
 async def test_a_long_terminating_pod_is_reported_until_it_is_fenced(start):
@@ -361,15 +361,15 @@ async def test_a_long_terminating_pod_is_reported_until_it_is_fenced(start):
     client.close_pods("u")
     await until(lambda: registry.catalog.pods.terminating_count)
     assert await disagreements(registry) == []
-    (found,) = await reported(registry, "stuck")
+    (found,) = await wait_for_drift(registry, "stuck")
     assert found["owner"] == "u"
     assert 1.0 <= found["seconds"] < 10.0
-    assert await counted(registry, "stuck") == 1.0
+    assert await read_drift_metric(registry, "stuck") == 1.0
     client.fence_pods(protocol.GonePod(uid="u"))
-    await unreported(registry, "stuck")
+    await wait_for_no_drift(registry, "stuck")
 
 
 @pytest.mark.parametrize("path", [f"{SERVICE}/events", f"{INSTANCES}/{KEY}/explain", "/disagreements"])
-async def test_unknown_query_parameters_are_refused(registry, path):
+async def test_unknown_query_parameters_are_rejected(registry, path):
     problem = await registry.problem("GET", f"{path}?verbose=true")
     assert (problem["code"], problem["field"]) == ("bad_value", "query")

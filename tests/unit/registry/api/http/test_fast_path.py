@@ -1,4 +1,4 @@
-"""The HTTP fast path: simple requests, caches, and the same limits as behind aiohttp."""
+"""Tests that the HTTP fast path parses and caches simple requests and enforces the usual limits."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from rollbook.errors import Problem
 from rollbook_common.net.http_fast_path import HEAD_CACHE_SIZE, MAX_HEAD_BYTES, FastPathHead, FastPathParser
 from rollbook_registry.naming.events import ServiceChanged
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
 LINE = b"GET /services/orders HTTP/1.1"
 
 
-def read(data, max_body=1000):
+def parse_request(data, max_body=1000):
     return FastPathParser(max_body=max_body).parse_request(data)
 
 
 def test_simple_request_is_parsed():
-    request = read(
+    request = parse_request(
         b'POST /x HTTP/1.1\r\nhOST: a\r\nContent-Length: 5\r\nIf-None-Match: "a"\r\n'
         b"Authorization: Bearer b\r\n\r\n{abc"
     )
@@ -69,12 +69,12 @@ def test_simple_request_is_parsed():
         b"\r\n\r\n",
     ],
 )
-def test_ambiguous_requests_are_not_simple(data):
-    assert read(data) is None
+def test_ambiguous_requests_do_not_use_the_fast_path(data):
+    assert parse_request(data) is None
 
 
 @pytest.mark.parametrize(
-    ("lines", "plain", "remembered"),
+    ("lines", "is_simple", "is_cached"),
     [
         (b"RequestId: 0a-1\r\nHost: a", True, True),
         (b"Host: a\r\nRequestId: 0a-1", True, True),
@@ -90,12 +90,12 @@ def test_ambiguous_requests_are_not_simple(data):
         (b"Host: a\r\nRequestId: 1\r\nrequestid: 2", False, False),
     ],
 )
-def test_head_is_cached_without_its_request_id(lines, plain, remembered):
+def test_head_is_cached_without_its_request_id(lines, is_simple, is_cached):
     reader = FastPathParser(max_body=0)
     request = reader.parse_request(LINE + b"\r\n" + lines + b"\r\n\r\n")
-    assert (request is not None) is plain
+    assert (request is not None) is is_simple
     reader.parse_request(LINE + b"\r\nHost: a\r\n\r\n")
-    assert (reader._cached_parse_head.cache_info().hits == 1) is (plain and remembered)
+    assert (reader._cached_parse_head.cache_info().hits == 1) is (is_simple and is_cached)
 
 
 def test_head_cache_is_bounded():
@@ -108,15 +108,15 @@ def test_head_cache_is_bounded():
 async def test_fast_responses_extend_the_idle_timeout(start, connect):
     registry = await start(keepalive_timeout=1.0)
     raw = await connect(registry.server.http_port)
-    ends = []
+    response_times = []
     for _ in range(3):
         await raw.say(GET)
         assert (await raw.answer())[0] == 200
         (connection,) = registry.server.connection_monitor.limiter
-        ends.append(connection._last_response_at)
+        response_times.append(connection._last_response_at)
         await asyncio.sleep(0.01)
     assert connection.aiohttp_protocol is None
-    assert sorted(set(ends)) == ends, "each answer is a new beginning"
+    assert sorted(set(response_times)) == response_times, "each response should reset the idle timer"
     assert await raw.closed() == b""
 
 
@@ -131,24 +131,24 @@ async def test_client_that_does_not_read_gets_no_more_responses(start, connect):
         request_count += 1
         await asyncio.sleep(0.01)
         assert request_count < 100
-    piled = raw_buffer(registry)
+    buffered = write_buffer_size(registry)
     for _ in range(5):
         await raw.say(GET)
         await asyncio.sleep(0.01)
     # Further requests wait: at most one response is added to a full buffer.
-    assert raw_buffer(registry) < piled + 2 * length
+    assert write_buffer_size(registry) < buffered + 2 * length
     raw.writer.transport.resume_reading()
     for _ in range(request_count + 5):
         status, body, _ = await raw.answer()
         assert (status, len(msgspec.json.decode(body)["instances"])) == (200, 500)
 
 
-def raw_buffer(registry):
+def write_buffer_size(registry):
     (connection,) = registry.server.connection_monitor.limiter
     return connection.transport.get_write_buffer_size()
 
 
-async def test_refused_connection_gets_the_reason(start, connect):
+async def test_connection_over_the_limit_receives_an_error_response(start, connect):
     registry = await start(max_connections=2, max_sessions=1)
     first = await connect(registry.server.http_port)
     await first.say(GET)
@@ -158,7 +158,7 @@ async def test_refused_connection_gets_the_reason(start, connect):
     assert (await second.problem())[0]["code"] == "registry_full"
 
 
-def register(port):
+def make_register_request(port):
     return (
         b"POST /nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port=%d HTTP/1.1\r\nHost: x\r\n\r\n"
         % port
@@ -175,7 +175,7 @@ async def open_connections(registry, connect, count):
     return clients, list(registry.server.connection_monitor.limiter)
 
 
-async def test_responses_follow_all_requests_of_an_iteration_and_precede_their_pushes(registry, connect):
+async def test_responses_are_batched_per_loop_iteration_and_sent_before_pushes(registry, connect):
     clients, connections = await open_connections(registry, connect, 3)
     unsent_at_push = []
     registry.core.listeners[ServiceChanged].append(
@@ -184,7 +184,7 @@ async def test_responses_follow_all_requests_of_an_iteration_and_precede_their_p
         )
     )
     for port, connection in enumerate(connections, 1):
-        connection.data_received(register(port))
+        connection.data_received(make_register_request(port))
     assert all(connection.unsent_response for connection in connections)
     assert [(await raw.answer())[:2] for raw in clients] == [(200, b"ok")] * 3
     assert unsent_at_push == [b""] * 9
@@ -192,8 +192,8 @@ async def test_responses_follow_all_requests_of_an_iteration_and_precede_their_p
 
 async def test_responses_keep_their_order_if_requests_come_in_one_iteration(registry, connect):
     (raw,), (connection,) = await open_connections(registry, connect, 1)
-    fill(registry, 20)  # its list is too large to wait
-    for request in (register(1), GET, register(2), HEALTH):
+    fill(registry, 20)  # makes the list response too large to be batched
+    for request in (make_register_request(1), GET, make_register_request(2), HEALTH):
         connection.data_received(request)
     bodies = [(await raw.answer())[1] for _ in range(4)]
     assert (bodies[0], bodies[2]) == (b"ok", b"ok")
@@ -204,7 +204,7 @@ async def test_responses_keep_their_order_if_requests_come_in_one_iteration(regi
 @pytest.mark.parametrize("end", ["by the client", "by the registry", "at the registry's end"])
 async def test_response_is_sent_before_its_connection_ends(registry, connect, end):
     (raw,), (connection,) = await open_connections(registry, connect, 1)
-    connection.data_received(register(1))
+    connection.data_received(make_register_request(1))
     if end == "by the client":
         connection.eof_received()
         connection.transport.close()
@@ -215,7 +215,7 @@ async def test_response_is_sent_before_its_connection_ends(registry, connect, en
     assert (await raw.answer())[:2] == (200, b"ok")
 
 
-async def test_refusals_are_counted_once(registry, connect):
+async def test_rejections_are_counted_once(registry, connect):
     raw = await connect(registry.server.http_port)
     await raw.say(b"PUT /services/orders/instances/10.0.0.1:80/beat HTTP/1.1\r\nHost: a\r\n\r\n")
     assert (await raw.problem())[0]["code"] == "unknown_instance"
@@ -223,7 +223,9 @@ async def test_refusals_are_counted_once(registry, connect):
     assert counted(registry, "rollbook_beats_total", transport="http", result="refused") == 1
 
 
-async def test_failure_is_answered_and_logged(registry, connect, monkeypatch, capsys):
+async def test_internal_error_is_returned_and_logged_without_the_query(
+    registry, connect, monkeypatch, capsys
+):
     def fails(*_):
         raise RuntimeError("broken")
 
@@ -233,4 +235,4 @@ async def test_failure_is_answered_and_logged(registry, connect, monkeypatch, ca
     assert (await raw.problem())[0]["code"] == "internal"
     (logged,) = [line for line in capsys.readouterr().out.splitlines() if "fast_path_failed" in line]
     assert "/services/orders/instances/10.0.0.1:80/beat" in logged
-    assert "4711" not in logged, "a query may hold a secret"
+    assert "4711" not in logged, "the query string can contain secrets"

@@ -1,4 +1,4 @@
-"""The native HTTP API over real sockets, with all its errors."""
+"""Tests for the native HTTP API and its error responses, over real sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.net.browser_origin import check_browser_origin
 from rollbook_registry.naming.leases import http_lease_id
 
-OPEN = "application/openmetrics-text"
+OPENMETRICS = "application/openmetrics-text"
 
 INSTANCES = "/services/orders/instances"
 KEY = "10.0.0.1:8080:DEFAULT"
@@ -113,7 +113,7 @@ async def test_long_poll_returns_when_the_list_changes(registry):
     await registry.request("POST", INSTANCES, json=BODY)
     _, changed, _ = await asyncio.wait_for(poll, 10)
     assert len(changed["instances"]) == 1
-    # Who is behind already does not wait, nor does who only looks.
+    # A request with an outdated revision or with wait=0 returns immediately.
     assert (await registry.request("GET", "/services/orders?wait=30s&revision=old"))[0] == 200
     assert (await registry.request("GET", "/services/orders?wait=0&revision=old"))[0] == 200
     assert registry.core.subscriptions._watchers == {}
@@ -150,7 +150,7 @@ async def test_heartbeat_with_a_body_registers_an_unknown_instance(registry):
     registry.core.defer_command = deferred.append
     status, _, _ = await registry.request("PUT", f"{INSTANCES}/{KEY}/beat", json={**BODY, "weight": 3})
     assert status == 202
-    # The request is answered, and nothing has been entered yet.
+    # The response is sent before the instance is registered.
     assert len(deferred) == 1
     assert registry.catalog.get_service(ORDERS) is None
     defer_command(deferred[0])
@@ -193,7 +193,7 @@ async def test_terminating_and_fenced_pods_get_410(registry):
         registry.core.apply(lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u")], now))
 
 
-async def test_instance_can_be_changed_in_part(registry):
+async def test_patch_updates_only_the_given_fields(registry):
     _, body, _ = await registry.request("POST", INSTANCES, json={**BODY, "metadata": {"a": "1"}})
     status, changed, _ = await registry.request("PATCH", f"{INSTANCES}/{KEY}", json={"weight": 5})
     assert (status, changed["term"]) == (200, body["term"])
@@ -203,7 +203,7 @@ async def test_instance_can_be_changed_in_part(registry):
     )
     assert (changed["instance"]["weight"], changed["instance"]["enabled"]) == (5.0, False)
     assert changed["instance"]["metadata"] == {}
-    # The client's beats go on under the term that it has.
+    # The update does not change the term, so the client's heartbeats remain valid.
     assert (await registry.request("PUT", f"{INSTANCES}/{KEY}/beat?term={body['term']}"))[0] == 202
 
 
@@ -243,7 +243,7 @@ async def test_each_publisher_gets_its_own_instance(registry):
     assert (await registry.request("PUT", f"{INSTANCES}/{key}/beat"))[0] == 202
 
 
-async def test_instance_that_the_operator_does_not_list_is_refused(registry):
+async def test_pod_instance_unknown_to_the_operator_is_rejected(registry):
     operator = await registry.speaker()
     await operator.attach(kind="operator")
     await operator.register(an_entry(owner="u", cluster="eu-1"))
@@ -252,7 +252,7 @@ async def test_instance_that_the_operator_does_not_list_is_refused(registry):
         problem = await registry.problem("POST", INSTANCES + query, json=unlisted)
         assert problem["code"] == "forbidden"
     assert registry.catalog.get_lease(http_lease_id(a_ref(port=81, owner="u"))) is None
-    # A heartbeat may renew the instance in its path, whatever cluster its body names.
+    # The cluster that the operator registered takes precedence over the one in the request.
     status, body, _ = await registry.request("POST", INSTANCES, json={**BODY, "owner": "u"})
     assert (status, body["instance"]["cluster"]) == (201, "eu-1")
 
@@ -299,7 +299,7 @@ async def test_errors_name_invalid_parameters(registry, method, path, field):
     assert problem["accepted"]
 
 
-async def test_query_values_are_written_like_settings(registry):
+async def test_query_values_accept_the_same_formats_as_settings(registry):
     for query in ("healthy=True", "healthy=yes", "healthy=1", "wait=0m%2010ms&revision=x"):
         assert (await registry.request("GET", f"/services/orders?{query}"))[0] == 200, query
     assert (await registry.request("GET", "/services?size=1,000"))[0] == 200
@@ -401,7 +401,7 @@ async def test_unknown_path_gets_404(registry, path):
     ("method", "path", "allowed"),
     [("DELETE", "/services", "GET"), ("POST", "/services/orders", "GET"), ("GET", INSTANCES, "POST")],
 )
-async def test_wrong_method_gets_405_with_the_allowed_ones(registry, method, path, allowed):
+async def test_wrong_method_gets_405_with_an_allow_header(registry, method, path, allowed):
     status, body, headers = await registry.request(method, path)
     assert (status, body["code"]) == (405, "method_not_allowed")
     assert headers["Content-Type"] == "application/problem+json"
@@ -438,10 +438,10 @@ async def test_health_and_metrics_are_served(registry):
 
 async def test_metrics_are_openmetrics_on_request(registry):
     await registry.request("POST", INSTANCES, json=BODY)
-    for accept, media in [("application/openmetrics-text;version=1.0.0", OPEN), ("*/*", "text/plain")]:
+    for accept, media in [("application/openmetrics-text;version=1.0.0", OPENMETRICS), ("*/*", "text/plain")]:
         _, _, headers = await registry.request("HEAD", "/metrics", headers={"Accept": accept})
         assert headers["Content-Type"].startswith(media)
-    async with registry._http.get(registry.url + "/metrics", headers={"Accept": OPEN}) as response:
+    async with registry._http.get(registry.url + "/metrics", headers={"Accept": OPENMETRICS}) as response:
         families = {f.name for f in text_string_to_metric_families(await response.text())}
     assert {"rollbook_instances", "rollbook_beats"} <= families
 
@@ -460,22 +460,22 @@ def test_refs_and_bodies_have_the_same_key():
     [
         ({"Origin": "https://evil.example"}, 403),
         ({"Origin": "null"}, 403),
-        # Its name leads to 127.0.0.1, and it asks for itself.
+        # DNS rebinding: the page's own host name resolves to 127.0.0.1.
         ({"Origin": "http://evil.example:8848", "Host": "evil.example:8848"}, 403),
         ({"Origin": "http://localhost:3000"}, 201),
         ({"Origin": "https://shop.example", "X-Forwarded-For": "192.0.2.1"}, 201),
-        # Host headers that programs send.
+        # A Host header as sent by a client that is not a browser.
         ({"Host": "registry.example"}, 201),
     ],
 )
-async def test_foreign_pages_cannot_write(registry, fields, status):
+async def test_cross_origin_pages_cannot_write(registry, fields, status):
     assert (await registry.request("POST", INSTANCES, json=BODY, headers=fields))[0] == status
     _, listed, _ = await registry.request("GET", "/services/orders")
     assert len(listed["instances"]) == (status == 201)
 
 
-async def test_rebound_page_cannot_read(registry, connect):
-    # Its requests have no Origin: to the browser both are one site.
+async def test_dns_rebinding_cannot_be_used_to_read_instances(registry, connect):
+    # The browser considers these requests same-origin, so it sends no Origin header.
     raw = await connect(registry.server.http_port)
     for path in ("/services/orders", "/nacos/v1/ns/instance/list?serviceName=orders"):
         await raw.say(f"GET {path} HTTP/1.1\r\nHost: evil.example:8848\r\n\r\n".encode())
@@ -486,7 +486,7 @@ async def test_rebound_page_cannot_read(registry, connect):
             assert (await raw.answer())[0] == 200, host
 
 
-async def test_proxy_on_this_machine_may_pass_its_host_name(start):
+async def test_allowed_hosts_admits_the_host_name_of_a_local_proxy(start):
     registry = await start(allowed_hosts=("Rollbook.example",))
     for host, status in (("rollbook.example", 200), ("evil.example", 403)):
         assert (await registry.request("GET", "/services", headers={"Host": host}))[0] == status
@@ -521,13 +521,13 @@ async def test_undecodable_header_gets_400(registry, connect, path, header):
     assert (await raw.answer())[0] in ({200} if name == b"Authorization" else {400})
 
 
-async def test_foreign_pages_cannot_open_sessions(registry):
+async def test_cross_origin_pages_cannot_open_sessions(registry):
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
         await registry.speaker(origin="https://evil.example")
     assert refused.value.status == 403
 
 
-def test_registry_beyond_loopback_accepts_any_host_name():
+def test_registry_on_a_non_loopback_address_accepts_any_host_name():
     own = {b"origin": b"https://rollbook.example", b"host": b"rollbook.example"}
     check_browser_origin(own, None)
     with pytest.raises(Problem):

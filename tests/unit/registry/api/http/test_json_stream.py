@@ -1,4 +1,4 @@
-"""Responses that are encoded in parts contain the same JSON as responses that are encoded at once."""
+"""Tests that streamed responses contain the same JSON as responses encoded in one piece."""
 
 from __future__ import annotations
 

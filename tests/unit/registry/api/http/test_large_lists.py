@@ -1,4 +1,4 @@
-"""A list that is encoded in parts has the same bytes as one that is encoded at once."""
+"""Tests that encoding an instance list incrementally produces the same bytes as encoding it whole."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def register(registry, port):
 
 @pytest.fixture
 async def registry(start, monkeypatch):
-    """A registry with a protected service whose list counts as large."""
+    """A registry with a protected service that exceeds the threshold for large lists."""
     monkeypatch.setattr(list_cache, "LARGE_LIST_INSTANCES", 300)
     registry = await start(nacos_grpc=True, grpc_port=0, max_list_cache=1024 * 1024)
     for port in range(1, 601):

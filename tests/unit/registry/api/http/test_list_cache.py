@@ -1,4 +1,4 @@
-"""The cache of encoded lists."""
+"""Tests for the cache of encoded instance lists."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def lists(registry):
     return ServiceListCache(make_api_context(registry))
 
 
-def enter(registry, port, *, service="orders", **metadata):
+def register(registry, port, *, service="orders", **metadata):
     entry = an_entry(port, service=service, metadata=metadata)
     registry.apply(
         lambda c, now: c.http_instances.register_http_instance(
@@ -39,7 +39,7 @@ def enter(registry, port, *, service="orders", **metadata):
     )
 
 
-def by(text):
+def make_filter(text):
     return InstanceFilter(selector=selector.parse_selector(text))
 
 
@@ -48,31 +48,33 @@ def ports(data):
 
 
 def test_equal_filters_share_one_encoding(registry, lists):
-    enter(registry, 1, v="1")
-    assert lists.get_encoded_list(ORDERS, by("v=1,!x")) is lists.get_encoded_list(ORDERS, by("!x, v in (1)"))
+    register(registry, 1, v="1")
+    assert lists.get_encoded_list(ORDERS, make_filter("v=1,!x")) is lists.get_encoded_list(
+        ORDERS, make_filter("!x, v in (1)")
+    )
 
 
 def test_all_queries_are_encoded_again_after_a_change(registry, lists):
-    enter(registry, 1, v="1")
+    register(registry, 1, v="1")
     assert (
         ports(lists.get_encoded_list(ORDERS, NO_FILTER)),
-        ports(lists.get_encoded_list(ORDERS, by("v=1"))),
+        ports(lists.get_encoded_list(ORDERS, make_filter("v=1"))),
     ) == ([1], [1])
-    enter(registry, 2, v="1")
+    register(registry, 2, v="1")
     assert (
         ports(lists.get_encoded_list(ORDERS, NO_FILTER)),
-        ports(lists.get_encoded_list(ORDERS, by("v=1"))),
+        ports(lists.get_encoded_list(ORDERS, make_filter("v=1"))),
     ) == ([1, 2], [1, 2])
-    enter(registry, 1, v="2")
+    register(registry, 1, v="2")
     assert (
         ports(lists.get_encoded_list(ORDERS, NO_FILTER)),
-        ports(lists.get_encoded_list(ORDERS, by("v=1"))),
+        ports(lists.get_encoded_list(ORDERS, make_filter("v=1"))),
     ) == ([1, 2], [2])
-    assert ports(lists.get_encoded_list(ORDERS, by("v=2"))) == [1]
+    assert ports(lists.get_encoded_list(ORDERS, make_filter("v=2"))) == [1]
 
 
 def test_list_changes_when_the_initial_sync_completes(registry, lists):
-    enter(registry, 1)
+    register(registry, 1)
     assert msgspec.json.decode(lists.get_encoded_list(ORDERS, NO_FILTER))["settled"] is False
     before = lists.get_list_revision(ORDERS)
     registry.subscriptions.end_initial_sync()
@@ -81,9 +83,9 @@ def test_list_changes_when_the_initial_sync_completes(registry, lists):
 
 
 def test_cached_queries_are_limited_and_the_unfiltered_list_stays(registry, lists):
-    enter(registry, 1, v="1")
+    register(registry, 1, v="1")
     for n in range(module.MAX_CACHED_QUERIES * 3):
-        assert ports(lists.get_encoded_list(ORDERS, by(f"v!=x{n}"))) == [1]
+        assert ports(lists.get_encoded_list(ORDERS, make_filter(f"v!=x{n}"))) == [1]
     assert lists.get_encoded_list(ORDERS, NO_FILTER) is lists.get_encoded_list(ORDERS, NO_FILTER)
     assert len(lists._cached[ORDERS].by_query) == module.MAX_CACHED_QUERIES + 1
 
@@ -94,9 +96,9 @@ def test_cached_bytes_are_limited():
     for n in range(100):
         lists.get_encoded_list(key_of(f"nobody-{n}"), NO_FILTER)
         assert lists.cached_bytes <= 20_000
-    enter(registry, 1, v="x" * 8000)
+    register(registry, 1, v="x" * 8000)
     for n in range(5):
-        assert ports(lists.get_encoded_list(ORDERS, by(f"v!={n}"))) == [1]
+        assert ports(lists.get_encoded_list(ORDERS, make_filter(f"v!={n}"))) == [1]
         assert lists.cached_bytes <= 20_000
     kept = sum(
         len(d) + module.ENTRY_OVERHEAD_BYTES for v in lists._cached.values() for d in v.by_query.values()
@@ -104,9 +106,9 @@ def test_cached_bytes_are_limited():
     assert lists.cached_bytes == kept
 
 
-def test_list_over_the_limit_is_answered():
+def test_list_larger_than_the_cache_is_returned_uncached():
     registry = make_registry(max_list_cache=100)
     lists = ServiceListCache(make_api_context(registry))
-    enter(registry, 1)
+    register(registry, 1)
     assert ports(lists.get_encoded_list(ORDERS, NO_FILTER)) == [1]
     assert (lists.cached_bytes, len(lists._cached)) == (0, 0)

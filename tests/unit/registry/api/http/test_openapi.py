@@ -27,7 +27,7 @@ def operations(description):
             yield path, method, operation
 
 
-def follow(description, schema):
+def resolve_ref(description, schema):
     while "$ref" in schema:
         node = description
         for step in schema["$ref"].removeprefix("#/").split("/"):
@@ -46,13 +46,13 @@ async def test_document_describes_exactly_the_served_routes(registry, descriptio
         (resource.canonical, route.method.lower())
         for resource in registry.server.application.router.resources()
         for route in resource
-        # Nacos' API is described by Nacos, and the console's pages are for people.
+        # The document covers neither the Nacos API nor the console.
         if route.method not in {"HEAD", "*"} and not resource.canonical.startswith("/nacos")
     }
     assert served == {(path, method) for path, method, _ in operations(description)}
 
 
-async def test_other_methods_get_405_with_the_described_ones(registry, description):
+async def test_allow_header_lists_exactly_the_documented_methods(registry, description):
     for path, item in description["paths"].items():
         where = path.replace("{key}", "10.0.0.1:80").replace("{service}", "orders")
         where = where.replace("{namespace}", "test")
@@ -161,4 +161,4 @@ def test_new_route_is_described_automatically():
     }
     created = operation["responses"]["201"]["content"]["application/json"]
     assert created["example"] == [{"name": "x"}]
-    assert follow(described, created["schema"]["items"])["description"] == "A thing."
+    assert resolve_ref(described, created["schema"]["items"])["description"] == "A thing."

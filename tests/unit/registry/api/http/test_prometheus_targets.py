@@ -1,4 +1,4 @@
-"""Targets for Prometheus: format, labels, and none lost by a restart."""
+"""Tests for Prometheus service discovery: target format, labels, and behavior after a restart."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_empty_registry_has_no_targets(settled):
     assert await targets(settled, "?namespace=nobodys&service=x&group=y") == []
 
 
-async def test_instance_without_a_port_is_no_target(settled):
+async def test_instance_without_a_port_is_not_a_target(settled):
     nacos = Nacos(settled)
     for port in (0, 8080):
         await nacos.ok("POST", "/ns/instance", serviceName="orders", ip="10.0.0.1", port=port)
@@ -159,7 +159,7 @@ async def test_many_targets_are_sent_in_chunks(settled):
     assert len(set(await addresses(settled))) == 1500
 
 
-def test_keys_with_the_same_label_are_resolved_in_any_order():
+def test_label_collisions_are_resolved_regardless_of_key_order():
     assert make_metadata_labels({"a.b": "1", "a_b": "2", "a-b": "3"}) == {"__meta_rollbook_metadata_a_b": "2"}
     assert make_metadata_labels({"a.b": "1", "a-b": "3"}) == {"__meta_rollbook_metadata_a_b": "3"}
     assert make_metadata_labels({"a-b": "3", "a.b": "1"}) == {"__meta_rollbook_metadata_a_b": "3"}

@@ -1,4 +1,4 @@
-"""The HTTP API of durable records: persistent instances, overrides, settings, namespaces."""
+"""Tests for the HTTP API for persistent instances, overrides, service settings, and namespaces."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from rollbook_registry.naming.leases import LeaseKind
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"
 KEY = "10.0.0.1:8080:DEFAULT"
-ONE = f"{INSTANCES}/{KEY}"
+INSTANCE_PATH = f"{INSTANCES}/{KEY}"
 UNCHECKED = {"type": "none"}
 INSTANCE = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False, "check": UNCHECKED}
-QUICK = {"interval": 0.5, "timeout": 0.5, "failures": 1}
+FAST_CHECK = {"interval": 0.5, "timeout": 0.5, "failures": 1}
 
 
 class Application:
@@ -34,14 +34,14 @@ class Application:
         self._server = None
 
     async def up(self):
-        self._server = await asyncio.start_server(self._greet, "127.0.0.1", self.port)
+        self._server = await asyncio.start_server(self._on_connect, "127.0.0.1", self.port)
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def down(self):
         self._server.close()
         await self._server.wait_closed()
 
-    async def _greet(self, _, writer):
+    async def _on_connect(self, _, writer):
         writer.close()
 
 
@@ -60,27 +60,27 @@ async def write_instance(registry, *, path=INSTANCES, **fields):
     return body["instance"]
 
 
-async def listed(registry, query="", service="orders"):
+async def get_service(registry, query="", service="orders"):
     _, body, _ = await registry.request("GET", f"/services/{service}{query}")
     return body
 
 
-async def only(registry, query="", service="orders"):
-    (instance,) = (await listed(registry, query, service))["instances"]
+async def get_only_instance(registry, query="", service="orders"):
+    (instance,) = (await get_service(registry, query, service))["instances"]
     return instance
 
 
-async def explained(registry, key=KEY):
+async def explain(registry, key=KEY):
     _, body, _ = await registry.request("GET", f"{INSTANCES}/{key}/explain")
     return body
 
 
-async def rules(registry, key=KEY):
-    return [e["rule"] for e in (await explained(registry, key))["explanation"]["entries"]]
+async def get_merge_rules(registry, key=KEY):
+    return [e["rule"] for e in (await explain(registry, key))["explanation"]["entries"]]
 
 
-def everything(registry):
-    """All durable records, as the catalog has them."""
+def copy_records(registry):
+    """Return a copy of all durable records in the catalog."""
     records = registry.catalog.durable_records
     return [
         dict(r)
@@ -126,10 +126,10 @@ async def test_a_persistent_instance_is_listed_until_it_is_deleted(registry):
         "weight": 3.0,
         "enabled": False,
     }
-    assert await only(registry, "?namespace=n&group=g") == body["instance"]
+    assert await get_only_instance(registry, "?namespace=n&group=g") == body["instance"]
     path = f"{INSTANCES}/10.0.0.1:8080:eu?namespace=n&group=g"
     assert (await registry.request("DELETE", path))[0] == 204
-    assert (await listed(registry, "?namespace=n&group=g"))["instances"] == []
+    assert (await get_service(registry, "?namespace=n&group=g"))["instances"] == []
     assert (await registry.problem("DELETE", path))["code"] == "unknown_instance"
 
 
@@ -138,19 +138,19 @@ async def test_a_persistent_instance_needs_no_heartbeats(start):
     await write_instance(registry)
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.9", "port": 1})
     await until(lambda: len(registry.catalog.get_service(ORDERS).instances) == 1)
-    assert (await only(registry))["healthy"]
+    assert (await get_only_instance(registry))["healthy"]
 
 
 async def test_a_second_write_replaces_the_first(registry):
     await write_instance(registry, weight=2, metadata={"a": "1"})
     again = await write_instance(registry, metadata={"b": "2"})
     assert (again["weight"], again["metadata"]) == (1.0, {"b": "2"})
-    assert await only(registry) == again
+    assert await get_only_instance(registry) == again
 
 
-async def test_a_patch_leaves_absent_fields(registry, application):
+async def test_patch_preserves_omitted_fields(registry, application):
     port = application.port
-    await write_instance(registry, ip="127.0.0.1", port=port, weight=2, metadata={"a": "1"}, check=QUICK)
+    await write_instance(registry, ip="127.0.0.1", port=port, weight=2, metadata={"a": "1"}, check=FAST_CHECK)
     path = f"{INSTANCES}/127.0.0.1:{port}"
     for change, expected in (
         ({"weight": 5}, (5.0, True, {"a": "1"})),
@@ -168,12 +168,12 @@ async def test_a_patch_leaves_absent_fields(registry, application):
 
 async def test_an_instance_is_unhealthy_while_it_does_not_listen(registry, application):
     key = f"127.0.0.1:{application.port}:DEFAULT"
-    await write_instance(registry, ip="127.0.0.1", port=application.port, check=QUICK)
+    await write_instance(registry, ip="127.0.0.1", port=application.port, check=FAST_CHECK)
     service = registry.catalog.get_service(ORDERS)
 
     async def wait_for_rule(rule):
         async with asyncio.timeout(10):
-            while await rules(registry, key) != [rule, "verdict"]:
+            while await get_merge_rules(registry, key) != [rule, "verdict"]:
                 await asyncio.sleep(0.02)
 
     await wait_for_rule("checked")
@@ -181,9 +181,9 @@ async def test_an_instance_is_unhealthy_while_it_does_not_listen(registry, appli
     await application.down()
     await until(lambda: service.healthy == 0)
     await wait_for_rule("check_failed")
-    shown = await only(registry)
+    shown = await get_only_instance(registry)
     assert (shown["healthy"], shown["alive"], shown["ready"]) == (False, False, True)
-    because = (await explained(registry, key))["explanation"]["because"]
+    because = (await explain(registry, key))["explanation"]["because"]
     assert because.startswith("it is unhealthy: the registry's last health check failed (tcp 127.0.0.1:")
     await application.up()
     await until(lambda: service.healthy == 1)
@@ -193,22 +193,22 @@ async def test_an_instance_is_unhealthy_while_it_does_not_listen(registry, appli
     assert reasons == ["check_passed", "check_failed", "check_passed", "defined"]
 
 
-async def test_an_unchecked_instance_is_as_healthy_as_its_record_says(registry):
+async def test_unchecked_instance_takes_its_health_from_its_record(registry):
     await write_instance(registry)
     await write_instance(registry, port=81, alive=False)
-    health = {i["port"]: i["healthy"] for i in (await listed(registry))["instances"]}
+    health = {i["port"]: i["healthy"] for i in (await get_service(registry))["instances"]}
     assert health == {8080: True, 81: False}
-    assert await rules(registry) == ["defined"]
+    assert await get_merge_rules(registry) == ["defined"]
 
 
-async def test_a_check_result_ends_with_its_check(registry, application):
+async def test_disabling_a_health_check_discards_its_result(registry, application):
     path = f"{INSTANCES}/127.0.0.1:{application.port}"
-    await write_instance(registry, ip="127.0.0.1", port=application.port, check=QUICK)
+    await write_instance(registry, ip="127.0.0.1", port=application.port, check=FAST_CHECK)
     await application.down()
     await until(lambda: registry.catalog.get_service(ORDERS).healthy == 0)
     await registry.request("PATCH", path, json={"check": UNCHECKED})
     await until(lambda: registry.catalog.get_service(ORDERS).healthy == 1)
-    assert (await rules(registry, f"127.0.0.1:{application.port}")) == ["defined"]
+    assert (await get_merge_rules(registry, f"127.0.0.1:{application.port}")) == ["defined"]
 
 
 async def test_a_services_check_applies_to_instances_without_one(registry, application):
@@ -223,11 +223,11 @@ async def test_a_services_check_applies_to_instances_without_one(registry, appli
 
 async def test_a_persistent_instance_is_checked_again_after_a_restart(start, application):
     first = await start()
-    written = await write_instance(first, ip="127.0.0.1", port=application.port, check=QUICK, weight=2)
+    written = await write_instance(first, ip="127.0.0.1", port=application.port, check=FAST_CHECK, weight=2)
     await stop(first)
     await application.down()
     second = await start()
-    again = await only(second)
+    again = await get_only_instance(second)
     assert {**again, "healthy": True, "alive": True} == written
     await until(lambda: second.catalog.get_service(ORDERS).healthy == 0)
 
@@ -235,9 +235,9 @@ async def test_a_persistent_instance_is_checked_again_after_a_restart(start, app
 async def test_check_results_survive_a_restart_until_checks_contradict_them(start, tmp_path, application):
     first = await start()
     await write_instance(
-        first, ip="127.0.0.1", port=application.port, check={**QUICK, "failures": 2, "successes": 8}
+        first, ip="127.0.0.1", port=application.port, check={**FAST_CHECK, "failures": 2, "successes": 8}
     )
-    await write_instance(first, ip="127.0.0.1", port=1, check=QUICK)
+    await write_instance(first, ip="127.0.0.1", port=1, check=FAST_CHECK)
     await application.down()
     ref = EntryRef(service="orders", ip="127.0.0.1", port=application.port)
     other = EntryRef(service="orders", ip="127.0.0.1", port=1)
@@ -250,14 +250,14 @@ async def test_check_results_survive_a_restart_until_checks_contradict_them(star
     )
     await stop(first)
     await application.up()
-    # As if the store was replaced by a copy that lacks one of them.
+    # Simulate restoring the store from a backup that lacks one of the instances.
     with contextlib.closing(sqlite3.connect(tmp_path / "rulings.db")) as store, store:
         store.execute("DELETE FROM records WHERE key LIKE '%:1:DEFAULT'")
     second = await start()
     instance_checks, checker = second.server.instance_checks, second.server._checker
     assert instance_checks.find_last_verdict(ref) is False
-    assert (await only(second))["healthy"] is False
-    assert await rules(second, f"127.0.0.1:{application.port}") == ["check_failed", "verdict"]
+    assert (await get_only_instance(second))["healthy"] is False
+    assert await get_merge_rules(second, f"127.0.0.1:{application.port}") == ["check_failed", "verdict"]
     assert instance_checks.find_last_verdict(other) is None
     await until(lambda: checker._instances[ref].evaluator.contradicting_checks)
     assert checker._instances[ref].evaluator.alive is False
@@ -265,7 +265,7 @@ async def test_check_results_survive_a_restart_until_checks_contradict_them(star
     await until(lambda: second.catalog.get_service(ORDERS).healthy == 1)
 
 
-async def test_an_override_of_an_ended_pod_is_deleted_after_a_restart(start, tmp_path):
+async def test_override_of_a_fenced_pod_is_deleted_after_a_restart(start, tmp_path):
     first = await start(store_timeout=0.5)
     await first.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline")
     with without_store_file(tmp_path):
@@ -282,14 +282,14 @@ async def test_a_persistent_and_an_ephemeral_instance_at_one_address_are_indepen
     assert (written["key"], written["weight"], written["ephemeral"]) == (KEY, 2.0, False)
     shown = {
         i["ephemeral"]: (i["key"].partition("~")[0], i["weight"])
-        for i in (await listed(registry))["instances"]
+        for i in (await get_service(registry))["instances"]
     }
     assert shown == {False: (KEY, 2.0), True: (KEY, 7.0)}
-    # Without force the client's is removed first, because a heartbeat can bring it back.
-    assert (await registry.request("DELETE", ONE))[0] == 204
-    assert (await only(registry))["ephemeral"] is False
-    assert (await registry.request("DELETE", ONE))[0] == 204
-    assert (await listed(registry))["instances"] == []
+    # Without force, the ephemeral instance is deleted first, because its client can restore it.
+    assert (await registry.request("DELETE", INSTANCE_PATH))[0] == 204
+    assert (await get_only_instance(registry))["ephemeral"] is False
+    assert (await registry.request("DELETE", INSTANCE_PATH))[0] == 204
+    assert (await get_service(registry))["instances"] == []
 
 
 async def test_persistent_instances_are_listed_and_deleted_without_affecting_others(registry):
@@ -301,9 +301,9 @@ async def test_persistent_instances_are_listed_and_deleted_without_affecting_oth
     _, body, _ = await registry.request("GET", "/definitions?namespace=public")
     (definition,) = body["definitions"]
     assert (definition["entry"]["weight"], definition["check"]) == (2.0, UNCHECKED)
-    assert (await registry.request("DELETE", f"{ONE}/definition"))[0] == 204
-    assert (await only(registry))["ephemeral"] is True
-    assert (await registry.problem("DELETE", f"{ONE}/definition"))["code"] == "unknown_instance"
+    assert (await registry.request("DELETE", f"{INSTANCE_PATH}/definition"))[0] == 204
+    assert (await get_only_instance(registry))["ephemeral"] is True
+    assert (await registry.problem("DELETE", f"{INSTANCE_PATH}/definition"))["code"] == "unknown_instance"
 
 
 async def test_the_settings_of_all_services_are_listed(registry):
@@ -319,7 +319,7 @@ async def test_the_settings_of_all_services_are_listed(registry):
     assert len(body["services"]) == 1
 
 
-async def test_a_clusters_check_takes_precedence_over_its_services(registry, application):
+async def test_cluster_health_check_takes_precedence_over_the_service_check(registry, application):
     await application.down()
     await write_instance(registry, ip="127.0.0.1", port=application.port, check=None)
     await until(lambda: registry.catalog.get_service(ORDERS).healthy == 0)
@@ -330,7 +330,7 @@ async def test_a_clusters_check_takes_precedence_over_its_services(registry, app
 
 
 async def test_an_operator_neither_sees_nor_changes_settings_of_clusters(registry):
-    """Custom resources have no such settings, so the operator would write every difference again."""
+    """Custom resources have no cluster settings, so the operator would otherwise keep overwriting them."""
     clusters = {"C1": {"metadata": {"zone": "a"}}}
     as_operator = {"headers": {EPOCH_HEADER: "1"}}
     await registry.request("PUT", f"{SERVICE}/settings", json={"clusters": clusters})
@@ -354,7 +354,7 @@ async def test_a_superseded_operator_cannot_write_records(registry):
         assert status == expected, epoch
 
 
-BAD = [
+INVALID_REQUESTS = [
     ("POST", INSTANCES, {**INSTANCE, "owner": "u"}, "owner", "which cannot belong to a pod"),
     ("POST", INSTANCES, {**INSTANCE, "port": -1}, "port", "between 0 and 65535"),
     ("POST", INSTANCES, {**INSTANCE, "check": {"type": "grpc"}}, "check.type", "http, https, none"),
@@ -366,17 +366,18 @@ BAD = [
     ("POST", INSTANCES, {**INSTANCE, "check": {"port": 70000}}, "check.port", "between 1 and 65535"),
     ("POST", INSTANCES, {**INSTANCE, "check": {"tls": True}}, "check.tls", "type, path, port"),
     ("POST", INSTANCES, {**INSTANCE, "ephemeral": True}, "check", "relies on heartbeats"),
-    ("PATCH", ONE, {"weight": -1}, "weight", "a number between 0"),
-    ("PATCH", ONE, {"check": {"successes": 101}}, "check.successes", "between 1 and 100"),
-    ("PATCH", ONE, {"port": 9}, "port", "weight, enabled, metadata"),
-    ("PUT", f"{ONE}/beat", {**INSTANCE, "check": None}, "ephemeral",
+    ("PATCH", INSTANCE_PATH, {"weight": -1}, "weight", "a number between 0"),
+    ("PATCH", INSTANCE_PATH, {"check": {"successes": 101}}, "check.successes", "between 1 and 100"),
+    ("PATCH", INSTANCE_PATH, {"port": 9}, "port", "weight, enabled, metadata"),
+    ("PUT", f"{INSTANCE_PATH}/beat", {**INSTANCE, "check": None}, "ephemeral",
      "persistent instances send no heartbeats"),
-    ("PUT", f"{ONE}/override", {}, "body", "one of enabled, weight and metadata"),
-    ("PUT", f"{ONE}/override", {"reason": "because"}, "body", "one of enabled, weight and metadata"),
-    ("PUT", f"{ONE}/override", {"weight": 1e9}, "weight", "a number between 0 and 10000"),
-    ("PUT", f"{ONE}/override", {"weight": 1, "reason": "x" * 5000}, "reason", "at most"),
-    ("PUT", f"{ONE}/override", {"enable": False}, "enable", "enabled"),
-    ("POST", f"{ONE}/offline", {"reason": "x" * 5000}, "reason", "at most"),
+    ("PUT", f"{INSTANCE_PATH}/override", {}, "body", "one of enabled, weight and metadata"),
+    ("PUT", f"{INSTANCE_PATH}/override", {"reason": "because"}, "body",
+     "one of enabled, weight and metadata"),
+    ("PUT", f"{INSTANCE_PATH}/override", {"weight": 1e9}, "weight", "a number between 0 and 10000"),
+    ("PUT", f"{INSTANCE_PATH}/override", {"weight": 1, "reason": "x" * 5000}, "reason", "at most"),
+    ("PUT", f"{INSTANCE_PATH}/override", {"enable": False}, "enable", "enabled"),
+    ("POST", f"{INSTANCE_PATH}/offline", {"reason": "x" * 5000}, "reason", "at most"),
     ("POST", f"{INSTANCES}/10.0.0.1/offline", None, "key", "ip:port[:cluster[:owner]]"),
     ("PUT", f"{SERVICE}/settings", {"protect_threshold": 1.5}, "protect_threshold", "between 0 and 1"),
     ("PUT", f"{SERVICE}/settings", {"balancing": {"prefer_zone": 2}},
@@ -393,38 +394,38 @@ BAD = [
     ("PUT", "/namespaces/a%20b", {}, "namespace", "letters"),
     ("PUT", "/namespaces/n", {"max_services": -1}, "max_services", "a non-negative integer"),
     ("PUT", "/namespaces/n", {"description": "x" * 5000}, "description", "at most"),
-    ("DELETE", f"{ONE}?force=perhaps", None, "force", "true or false"),
+    ("DELETE", f"{INSTANCE_PATH}?force=perhaps", None, "force", "true or false"),
 ]  # fmt: skip
 
 
-async def test_wrong_values_name_field_and_accepted_form(registry):
+async def test_validation_errors_name_the_field_and_the_accepted_values(registry):
     await write_instance(registry)
-    before = await only(registry)
-    for method, path, json, field, accepted in BAD:
+    before = await get_only_instance(registry)
+    for method, path, json, field, accepted in INVALID_REQUESTS:
         problem = await registry.problem(method, path, json=json)
         assert (problem["status"], problem["code"]) == (400, "bad_value"), (method, path, json)
         assert problem["field"].startswith(field)
         assert accepted in problem["accepted"]
-    assert await only(registry) == before
-    assert [len(written) for written in everything(registry)] == [1, 0, 0, 0]
+    assert await get_only_instance(registry) == before
+    assert [len(written) for written in copy_records(registry)] == [1, 0, 0, 0]
 
 
 async def test_an_ephemeral_instance_cannot_be_given_a_health_check(registry):
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 8080})
-    problem = await registry.problem("PATCH", ONE, json={"weight": 5, "check": UNCHECKED})
+    problem = await registry.problem("PATCH", INSTANCE_PATH, json={"weight": 5, "check": UNCHECKED})
     assert (problem["status"], problem["code"], problem["field"]) == (409, "conflict", "check")
-    assert (await only(registry))["weight"] == 1.0
+    assert (await get_only_instance(registry))["weight"] == 1.0
 
 
 async def test_missing_records_can_be_neither_shown_nor_deleted(registry):
     for method, path, code in (
-        ("GET", f"{ONE}/override", "not_found"),
-        ("DELETE", f"{ONE}/override", "not_found"),
+        ("GET", f"{INSTANCE_PATH}/override", "not_found"),
+        ("DELETE", f"{INSTANCE_PATH}/override", "not_found"),
         ("GET", f"{SERVICE}/settings", "not_found"),
         ("DELETE", f"{SERVICE}/settings", "not_found"),
         ("DELETE", "/namespaces/n", "not_found"),
-        ("DELETE", ONE, "unknown_instance"),
-        ("DELETE", f"{ONE}?force=true", "unknown_instance"),
+        ("DELETE", INSTANCE_PATH, "unknown_instance"),
+        ("DELETE", f"{INSTANCE_PATH}?force=true", "unknown_instance"),
     ):
         problem = await registry.problem(method, path)
         assert (problem["status"], problem["code"]) == (404, code), (method, path)
@@ -439,47 +440,49 @@ async def test_an_instance_stays_offline_until_it_is_taken_online(start):
     client = await registry.client()
     client.put(an_entry())
     await client.confirmed(a_ref())
-    status, body, _ = await registry.request("POST", f"{ONE}/offline", json={"reason": "disk swap"})
+    status, body, _ = await registry.request("POST", f"{INSTANCE_PATH}/offline", json={"reason": "disk swap"})
     assert status == 200
     assert (body["key"], body["override"]["reason"], body["instance"]["enabled"]) == (KEY, "disk swap", False)
-    assert body["instance"]["healthy"], "offline says nothing about its health"
+    assert body["instance"]["healthy"], "going offline should not affect health"
 
-    # The publisher changes its mind and restarts, and so does the registry.
+    # The override survives an update, a publisher restart, and a registry restart.
     client.put(an_entry(weight=2.0))
     await until(lambda: registry.catalog.get_service(ORDERS).instances[KEY].weight == 2.0)
-    assert (await only(registry))["enabled"] is False
+    assert (await get_only_instance(registry))["enabled"] is False
     await client.aclose()
     await until(lambda: not registry.catalog.get_service(ORDERS).instances)
     again = await registry.client()
     again.put(an_entry())
     await again.confirmed(a_ref())
-    assert (await only(registry))["enabled"] is False
+    assert (await get_only_instance(registry))["enabled"] is False
     await stop(registry)
     second = await start(**ports)
     await until(lambda: second.catalog.get_service(ORDERS) and second.catalog.get_service(ORDERS).instances)
-    assert (await only(second))["enabled"] is False
-    explanation = (await explained(second))["explanation"]
+    assert (await get_only_instance(second))["enabled"] is False
+    explanation = (await explain(second))["explanation"]
     assert explanation["override"]["reason"] == "disk swap"
     assert "override set by an administrator takes precedence" in explanation["because"]
 
-    assert (await second.request("POST", f"{ONE}/online"))[0] == 204
-    assert (await only(second))["enabled"] is True
-    assert (await second.request("POST", f"{ONE}/online"))[0] == 204
-    assert (await explained(second))["explanation"]["override"] is None
+    assert (await second.request("POST", f"{INSTANCE_PATH}/online"))[0] == 204
+    assert (await get_only_instance(second))["enabled"] is True
+    assert (await second.request("POST", f"{INSTANCE_PATH}/online"))[0] == 204
+    assert (await explain(second))["explanation"]["override"] is None
 
 
 async def test_an_override_replaces_weight_and_enabled_until_it_is_deleted(registry):
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 8080, "enabled": False})
-    status, body, _ = await registry.request("PUT", f"{ONE}/override", json={"enabled": True, "weight": 0.5})
+    status, body, _ = await registry.request(
+        "PUT", f"{INSTANCE_PATH}/override", json={"enabled": True, "weight": 0.5}
+    )
     assert (status, body["override"]["enabled"], body["override"]["weight"]) == (200, True, 0.5)
     assert body["override"]["at"] > 1.6e9
-    shown = await only(registry)
+    shown = await get_only_instance(registry)
     assert (shown["enabled"], shown["weight"]) == (True, 0.5)
     assert shown == body["instance"]
-    assert (await registry.request("GET", f"{ONE}/override"))[1] == body
+    assert (await registry.request("GET", f"{INSTANCE_PATH}/override"))[1] == body
     # An override is replaced as a whole.
-    await registry.request("PUT", f"{ONE}/override", json={"weight": 0})
-    shown = await only(registry)
+    await registry.request("PUT", f"{INSTANCE_PATH}/override", json={"weight": 0})
+    shown = await get_only_instance(registry)
     assert (shown["enabled"], shown["weight"]) == (False, 0.0)
     _, found, _ = await registry.request("GET", "/overrides")
     assert [(o["service"], o["key"], o["present"]) for o in found["overrides"]] == [("orders", KEY, True)]
@@ -487,52 +490,52 @@ async def test_an_override_replaces_weight_and_enabled_until_it_is_deleted(regis
     assert (await registry.request("GET", "/overrides?namespace=other&all_namespaces=true"))[1] == found
     assert (await registry.request("GET", "/overrides?present=true"))[1] == found
     assert (await registry.request("GET", "/overrides?present=false"))[1] == {"overrides": []}
-    assert (await registry.request("DELETE", f"{ONE}/override"))[0] == 204
-    shown = await only(registry)
+    assert (await registry.request("DELETE", f"{INSTANCE_PATH}/override"))[0] == 204
+    shown = await get_only_instance(registry)
     assert (shown["enabled"], shown["weight"]) == (False, 1.0)
 
 
-async def test_offline_and_online_leave_an_overrides_weight(registry):
+async def test_offline_and_online_preserve_the_overridden_weight(registry):
     await write_instance(registry)
-    await registry.request("PUT", f"{ONE}/override", json={"weight": 3})
-    await registry.request("POST", f"{ONE}/offline")
-    shown = await only(registry)
+    await registry.request("PUT", f"{INSTANCE_PATH}/override", json={"weight": 3})
+    await registry.request("POST", f"{INSTANCE_PATH}/offline")
+    shown = await get_only_instance(registry)
     assert (shown["enabled"], shown["weight"]) == (False, 3.0)
-    await registry.request("POST", f"{ONE}/online")
-    shown = await only(registry)
+    await registry.request("POST", f"{INSTANCE_PATH}/online")
+    shown = await get_only_instance(registry)
     assert (shown["enabled"], shown["weight"]) == (True, 3.0)
-    await registry.request("PUT", f"{ONE}/override", json={"weight": 3, "enabled": True})
-    await registry.request("POST", f"{ONE}/online")
+    await registry.request("PUT", f"{INSTANCE_PATH}/override", json={"weight": 3, "enabled": True})
+    await registry.request("POST", f"{INSTANCE_PATH}/online")
     assert registry.catalog.durable_records.overrides[a_ref()].enabled is None
 
 
-async def test_offline_and_online_leave_an_overrides_metadata(registry):
-    await registry.request("PUT", f"{ONE}/override", json={"metadata": {"canary": "yes"}})
-    await registry.request("POST", f"{ONE}/offline")
-    _, body, _ = await registry.request("GET", f"{ONE}/override")
+async def test_offline_and_online_preserve_the_overridden_metadata(registry):
+    await registry.request("PUT", f"{INSTANCE_PATH}/override", json={"metadata": {"canary": "yes"}})
+    await registry.request("POST", f"{INSTANCE_PATH}/offline")
+    _, body, _ = await registry.request("GET", f"{INSTANCE_PATH}/override")
     assert (body["override"]["metadata"], body["override"]["enabled"]) == ({"canary": "yes"}, False)
-    await registry.request("POST", f"{ONE}/online")
-    _, body, _ = await registry.request("GET", f"{ONE}/override")
+    await registry.request("POST", f"{INSTANCE_PATH}/online")
+    _, body, _ = await registry.request("GET", f"{INSTANCE_PATH}/override")
     assert body["override"]["metadata"] == {"canary": "yes"}
     assert body["override"].get("enabled") is None
 
 
 async def test_an_instance_can_be_taken_offline_before_it_registers(registry):
-    status, body, _ = await registry.request("POST", f"{ONE}/offline")
+    status, body, _ = await registry.request("POST", f"{INSTANCE_PATH}/offline")
     assert (status, body["instance"]) == (200, None)
     assert (await registry.request("GET", "/services"))[1]["total"] == 0
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 8080})
-    assert (await only(registry))["enabled"] is False
+    assert (await get_only_instance(registry))["enabled"] is False
 
 
-async def test_the_override_of_an_ended_pod_is_deleted_automatically(registry):
+async def test_override_of_a_fenced_pod_is_deleted_automatically(registry):
     pod = f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u"
     await registry.request("POST", f"{pod}/offline")
-    await registry.request("POST", f"{ONE}/offline")
+    await registry.request("POST", f"{INSTANCE_PATH}/offline")
     operator = await registry.client(kind="operator")
     operator.close_pods("u")
     await until(lambda: registry.catalog.pods.terminating_count)
-    assert len(registry.catalog.durable_records.overrides) == 2, "one that is terminating may still come up"
+    assert len(registry.catalog.durable_records.overrides) == 2, "a terminating pod should keep its override"
     operator.fence_pods(protocol.GonePod(uid="u"))
     await until(lambda: list(registry.catalog.durable_records.overrides) == [a_ref()])
     problem = await registry.problem("POST", f"{pod}/offline")
@@ -540,23 +543,23 @@ async def test_the_override_of_an_ended_pod_is_deleted_automatically(registry):
     assert (await registry.problem("PUT", f"{pod}/override", json={"weight": 1}))["code"] == "pod_gone"
 
 
-async def test_an_override_written_while_its_pod_ends_is_deleted_too(registry):
-    # The pod ends between the check and the commit.
+async def test_override_written_while_its_pod_is_being_fenced_is_deleted(registry):
+    # The pod is fenced after the request is validated but before it is committed.
     writing = asyncio.ensure_future(registry.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline"))
     read = registry.server.record_service._store.read_value
 
-    async def late(key):
+    async def read_then_fence(key):
         value = await read(key)
         registry.core.apply(lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="u")], now))
         return value
 
-    registry.server.record_service._store.read_value = late
+    registry.server.record_service._store.read_value = read_then_fence
     await writing
     assert registry.catalog.pods.fenced_count
     await until(lambda: not registry.catalog.durable_records.overrides)
 
 
-async def test_overrides_of_ended_pods_are_deleted_when_the_store_is_back(registry, tmp_path, monkeypatch):
+async def test_overrides_of_fenced_pods_are_deleted_when_the_store_recovers(registry, tmp_path, monkeypatch):
     monkeypatch.setattr("rollbook_registry.discovery.record_sync.OVERRIDE_CLEANUP_RETRY_INTERVAL", 0.02)
     await registry.request("POST", f"{INSTANCES}/10.0.0.1:8080:DEFAULT:u/offline")
     with without_store_file(tmp_path):
@@ -566,7 +569,7 @@ async def test_overrides_of_ended_pods_are_deleted_when_the_store_is_back(regist
     await until(lambda: not registry.catalog.durable_records.overrides)
 
 
-# --- by force --------------------------------------------------------------------------------------------
+# --- forced removal --------------------------------------------------------------------------------------
 
 
 async def test_force_removes_an_instance_of_any_publisher(registry):
@@ -575,31 +578,31 @@ async def test_force_removes_an_instance_of_any_publisher(registry):
     operator.put(an_entry(owner="u", ready=True))
     await operator.confirmed(a_ref(owner="u"))
     assert (await registry.request("DELETE", f"{pod}?force=true"))[0] == 204
-    assert (await listed(registry))["instances"] == []
+    assert (await get_service(registry))["instances"] == []
 
     client = await registry.client()
     client.put(an_entry())
     await client.confirmed(a_ref())
-    assert (await registry.request("DELETE", f"{ONE}?force=true"))[0] == 204
-    assert (await listed(registry))["instances"] == []
+    assert (await registry.request("DELETE", f"{INSTANCE_PATH}?force=true"))[0] == 204
+    assert (await get_service(registry))["instances"] == []
 
     await registry.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 8080})
     await write_instance(registry)
-    await registry.request("POST", f"{ONE}/offline")
-    assert len((await listed(registry))["instances"]) == 2
-    assert (await registry.request("DELETE", f"{ONE}?force=true"))[0] == 204
-    assert (await listed(registry))["instances"] == []
+    await registry.request("POST", f"{INSTANCE_PATH}/offline")
+    assert len((await get_service(registry))["instances"]) == 2
+    assert (await registry.request("DELETE", f"{INSTANCE_PATH}?force=true"))[0] == 204
+    assert (await get_service(registry))["instances"] == []
     records = registry.catalog.durable_records
     assert (records.persistent_instances, records.overrides) == ({}, {})
     _, body, _ = await registry.request("GET", f"{SERVICE}/events")
     assert [e["reason"] for e in body["events"] if e["key"].endswith(":u")] == ["forced", "registered"]
-    # A late heartbeat doesn't bring it back, but a registration does.
-    assert (await registry.problem("PUT", f"{ONE}/beat"))["code"] == "lease_ended"
+    # A late heartbeat does not restore the instance. The client must register again.
+    assert (await registry.problem("PUT", f"{INSTANCE_PATH}/beat"))["code"] == "lease_ended"
 
 
 async def test_force_deletes_the_override_of_a_missing_instance(registry):
-    await registry.request("POST", f"{ONE}/offline")
-    assert (await registry.request("DELETE", f"{ONE}?force=true"))[0] == 204
+    await registry.request("POST", f"{INSTANCE_PATH}/offline")
+    assert (await registry.request("DELETE", f"{INSTANCE_PATH}?force=true"))[0] == 204
     assert registry.catalog.durable_records.overrides == {}
 
 
@@ -613,9 +616,9 @@ async def test_a_full_registry_accepts_only_changes_of_existing_instances(start)
     speaker = await registry.speaker()
     await speaker.attach()
     for code, detail in (
-        await _refused(registry, "POST", INSTANCES, {**INSTANCE, "port": 81}),
-        await _refused(registry, "POST", INSTANCES, {"ip": "10.0.0.3", "port": 1}),
-        await _refused_frame(speaker, an_entry(82)),
+        await _get_http_rejection(registry, "POST", INSTANCES, {**INSTANCE, "port": 81}),
+        await _get_http_rejection(registry, "POST", INSTANCES, {"ip": "10.0.0.3", "port": 1}),
+        await _get_session_rejection(speaker, an_entry(82)),
     ):
         assert code == "limit_reached"
         assert detail.startswith(
@@ -623,17 +626,17 @@ async def test_a_full_registry_accepts_only_changes_of_existing_instances(start)
             "the limit is 2 (--max-instances)"
         )
     await write_instance(registry, weight=2)
-    assert (await registry.request("PATCH", ONE, json={"weight": 3}))[0] == 200
+    assert (await registry.request("PATCH", INSTANCE_PATH, json={"weight": 3}))[0] == 200
     again = {"ip": "10.0.0.2", "port": 1, "weight": 3}
     assert (await registry.request("POST", "/services/other/instances", json=again))[0] == 201
-    assert len((await listed(registry))["instances"]) == 1
+    assert len((await get_service(registry))["instances"]) == 1
 
-    code, detail = await _refused(registry, "PUT", "/services/third/settings", {})
+    code, detail = await _get_http_rejection(registry, "PUT", "/services/third/settings", {})
     assert (code, "(--max-services)" in detail) == ("limit_reached", True)
     assert (await registry.request("PUT", "/services/other/settings", json={}))[0] == 200
 
 
-async def test_a_namespaces_quota_is_its_own(registry):
+async def test_namespace_quota_applies_only_to_its_namespace(registry):
     status, body, _ = await registry.request(
         "PUT", "/namespaces/test", json={"title": "Test", "max_instances": 2, "max_services": 1}
     )
@@ -643,9 +646,9 @@ async def test_a_namespaces_quota_is_its_own(registry):
     speaker = await registry.speaker()
     await speaker.attach()
     for code, detail in (
-        await _refused(registry, "POST", "/services/second/instances?namespace=test", INSTANCE),
-        await _refused(registry, "PUT", "/services/second/settings?namespace=test", {}),
-        await _refused_frame(speaker, an_entry(service="second", namespace="test")),
+        await _get_http_rejection(registry, "POST", "/services/second/instances?namespace=test", INSTANCE),
+        await _get_http_rejection(registry, "PUT", "/services/second/settings?namespace=test", {}),
+        await _get_session_rejection(speaker, an_entry(service="second", namespace="test")),
     ):
         assert code == "limit_reached"
         assert detail.startswith(
@@ -653,9 +656,9 @@ async def test_a_namespaces_quota_is_its_own(registry):
         )
     await speaker.register(an_entry(81, namespace="test"))
     for code, detail in (
-        await _refused(registry, "POST", inside, {**INSTANCE, "port": 82}),
-        await _refused(registry, "POST", inside, {"ip": "10.0.0.3", "port": 1}),
-        await _refused_frame(speaker, an_entry(82, namespace="test")),
+        await _get_http_rejection(registry, "POST", inside, {**INSTANCE, "port": 82}),
+        await _get_http_rejection(registry, "POST", inside, {"ip": "10.0.0.3", "port": 1}),
+        await _get_session_rejection(speaker, an_entry(82, namespace="test")),
     ):
         assert code == "limit_reached"
         assert detail.startswith(
@@ -686,18 +689,18 @@ async def test_concurrent_writes_do_not_exceed_a_quota(start):
     assert sorted(status for status, _, _ in answers) == [200] * 2 + [429] * 8
 
 
-async def _refused(registry, method, path, json):
+async def _get_http_rejection(registry, method, path, json):
     problem = await registry.problem(method, path, json=json)
     assert problem["status"] == 429
     return problem["code"], problem["detail"]
 
 
-async def _refused_frame(speaker, entry):
+async def _get_session_rejection(speaker, entry):
     problem = await speaker.refused(protocol.Register(id=1, entries=[entry]))
     return problem.code, problem.detail
 
 
-# --- services' settings ----------------------------------------------------------------------------------
+# --- service settings ------------------------------------------------------------------------------------
 
 
 async def test_a_service_with_settings_is_listed_without_instances(start):
@@ -734,7 +737,7 @@ async def test_a_list_is_marked_as_protected_without_changing_health(registry):
     for port, cluster, alive in ((1, "a", True), (2, "a", False), (3, "b", False), (4, "b", False)):
         body = {"ip": "10.0.0.1", "port": port, "cluster": cluster, "alive": alive}
         await registry.request("POST", INSTANCES, json={**body, "metadata": {"c": cluster}})
-    plain = await listed(registry)
+    plain = await get_service(registry)
     assert (plain["protect_threshold"], plain["protected"]) == (None, False)
     _, _, headers = await registry.request("GET", SERVICE)
     await registry.request("PUT", f"{SERVICE}/settings", json={"protect_threshold": 0.25})
@@ -750,15 +753,15 @@ async def test_a_list_is_marked_as_protected_without_changing_health(registry):
         "?healthy=true": True,
         "?cluster=none": False,
     }.items():
-        assert (await listed(registry, query))["protected"] is protected, query
-    shown = await listed(registry)
+        assert (await get_service(registry, query))["protected"] is protected, query
+    shown = await get_service(registry)
     assert shown["protect_threshold"] == 0.25
     assert shown["instances"] == plain["instances"]
     # The list has a new revision.
     again = {"If-None-Match": headers["ETag"]}
     assert (await registry.request("GET", SERVICE, headers=again))[0] == 200
     await registry.request("PUT", f"{SERVICE}/settings", json={"protect_threshold": 0})
-    assert (await listed(registry))["protected"] is False
+    assert (await get_service(registry))["protected"] is False
 
 
 async def test_a_new_threshold_reaches_subscribers_in_a_delta_without_instances(registry):
@@ -774,7 +777,7 @@ async def test_a_new_threshold_reaches_subscribers_in_a_delta_without_instances(
     assert (delta.put, delta.drop, delta.protect_threshold) == ([], [], 0.5)
     assert (delta.base, delta.digest) == (snapshot.revision, snapshot.digest)
     assert delta.revision != snapshot.revision
-    # A subscriber that was disconnected has the same instances and digest, but is notified, too.
+    # A reconnecting subscriber receives the new threshold even though its digest still matches.
     late = await registry.speaker()
     current = await late.ask(
         protocol.Subscribe(id=1, service="orders", revision="otherboot.1", digest=snapshot.digest),
@@ -783,7 +786,7 @@ async def test_a_new_threshold_reaches_subscribers_in_a_delta_without_instances(
     assert current.protect_threshold == 0.5
 
 
-async def test_balancing_settings_apply_to_callers_at_once(registry):
+async def test_balancing_settings_apply_to_callers_immediately(registry):
     provider, caller = await registry.client(), await registry.client()
     orders = await caller.subscribe("orders")
     mine = orders.where(strategy="round-robin")
@@ -797,7 +800,7 @@ async def test_balancing_settings_apply_to_callers_at_once(registry):
     settings = {"balancing": {"strategy": "round-robin"}}
     assert (await registry.request("PUT", f"{SERVICE}/settings", json=settings))[:2] == (200, settings)
     await until(lambda: share(orders) == 0.5)
-    # A new subscriber gets it with its first list.
+    # A new subscriber receives the setting with its first snapshot.
     late = await registry.client()
     assert share(await late.subscribe("orders")) == 0.5
     await registry.request("PUT", f"{SERVICE}/settings", json={"balancing": {"slow_start": 30}})
@@ -837,28 +840,28 @@ async def test_the_sdk_also_picks_unhealthy_instances_of_a_protected_list(regist
     await until(lambda: picked() == {3})
 
 
-# --- who may ---------------------------------------------------------------------------------------------
+# --- permissions -----------------------------------------------------------------------------------------
 
 WRITES = [
     ("POST", INSTANCES, INSTANCE),
-    ("PATCH", ONE, {"weight": 2}),
-    ("DELETE", ONE, None),
-    ("DELETE", f"{ONE}?force=true", None),
+    ("PATCH", INSTANCE_PATH, {"weight": 2}),
+    ("DELETE", INSTANCE_PATH, None),
+    ("DELETE", f"{INSTANCE_PATH}?force=true", None),
     ("DELETE", f"{INSTANCES}/10.0.0.1:80:DEFAULT:u?force=true", None),
-    ("PUT", f"{ONE}/override", {"weight": 2}),
+    ("PUT", f"{INSTANCE_PATH}/override", {"weight": 2}),
     ("PUT", f"{INSTANCES}/10.0.0.1:80:DEFAULT:u/override", {"weight": 2}),
-    ("DELETE", f"{ONE}/override", None),
-    ("POST", f"{ONE}/offline", None),
+    ("DELETE", f"{INSTANCE_PATH}/override", None),
+    ("POST", f"{INSTANCE_PATH}/offline", None),
     ("POST", f"{INSTANCES}/10.0.0.1:80:DEFAULT:u/offline", None),
-    ("POST", f"{ONE}/online", None),
+    ("POST", f"{INSTANCE_PATH}/online", None),
     ("PUT", f"{SERVICE}/settings", {}),
     ("DELETE", f"{SERVICE}/settings", None),
     ("PUT", "/namespaces/n", {}),
     ("DELETE", "/namespaces/n", None),
 ]
 READS = [
-    f"{ONE}/override", "/overrides", f"{SERVICE}/settings", "/namespaces", f"{SERVICE}/events",
-    f"{ONE}/explain", "/disagreements",
+    f"{INSTANCE_PATH}/override", "/overrides", f"{SERVICE}/settings", "/namespaces", f"{SERVICE}/events",
+    f"{INSTANCE_PATH}/explain", "/disagreements",
 ]  # fmt: skip
 
 
@@ -868,7 +871,7 @@ def key():
 
 
 @pytest.fixture
-async def guarded(start, key):
+async def auth_registry(start, key):
     async with ApiServer(key).server as server:
         api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
         yield await start(
@@ -879,18 +882,18 @@ async def guarded(start, key):
         )
 
 
-async def test_only_administrators_and_the_operator_write_and_everybody_reads(guarded, key):
-    may = {
+async def test_records_are_public_but_only_administrators_and_the_operator_can_write(auth_registry, key):
+    allowed_tokens = {
         "administrator": key.token(uid="", account="ops/admin"),
         "operator": key.token(uid="op", account="rollbook/operator"),
     }
-    may_not = {"pod": key.token(uid="other"), "account": key.token(uid=""), "nobody": None}
-    for who, token in may.items():
-        await guarded.request("POST", INSTANCES, json=INSTANCE, token=token)
-        await guarded.request("PUT", f"{ONE}/override", json={"weight": 1}, token=token)
-        await guarded.request("PUT", f"{SERVICE}/settings", json={}, token=token)
-        await guarded.request("PUT", "/namespaces/n", json={}, token=token)
-        records = guarded.catalog.durable_records
+    denied_tokens = {"pod": key.token(uid="other"), "account": key.token(uid=""), "nobody": None}
+    for who, token in allowed_tokens.items():
+        await auth_registry.request("POST", INSTANCES, json=INSTANCE, token=token)
+        await auth_registry.request("PUT", f"{INSTANCE_PATH}/override", json={"weight": 1}, token=token)
+        await auth_registry.request("PUT", f"{SERVICE}/settings", json={}, token=token)
+        await auth_registry.request("PUT", "/namespaces/n", json={}, token=token)
+        records = auth_registry.catalog.durable_records
         written = [
             dict(r)
             for r in (
@@ -901,59 +904,63 @@ async def test_only_administrators_and_the_operator_write_and_everybody_reads(gu
             )
         ]
         assert all(written), who
-        for other, bad in may_not.items():
+        for other, bad in denied_tokens.items():
             for method, path, json in WRITES:
-                problem = await guarded.problem(method, path, json=json, token=bad)
+                problem = await auth_registry.problem(method, path, json=json, token=bad)
                 expected = (401, "unauthenticated") if bad is None else (403, "forbidden")
                 assert (problem["status"], problem["code"]) == expected, (other, method, path)
-        problem = await guarded.problem("POST", INSTANCES, json=INSTANCE, token=may_not["pod"])
+        problem = await auth_registry.problem("POST", INSTANCES, json=INSTANCE, token=denied_tokens["pod"])
         assert "--administrator-accounts" in problem["detail"]
-        assert everything(guarded) == written
+        assert copy_records(auth_registry) == written
         for path in READS:
-            assert (await guarded.request("GET", path))[0] == 200, path
+            assert (await auth_registry.request("GET", path))[0] == 200, path
         for method, path, json in WRITES[1:]:
-            status, body, _ = await guarded.request(method, path, json=json, token=token)
-            # Twice, so that some records are already deleted.
+            status, body, _ = await auth_registry.request(method, path, json=json, token=token)
+            # Some requests target a record that an earlier request has already deleted.
             assert status in {200, 204} or body["code"] in {"unknown_instance", "not_found"}, (who, path)
         assert not records.persistent_instances
         for ref in list(records.overrides):
-            await guarded.request(
+            await auth_registry.request(
                 "DELETE", f"{INSTANCES}/{ref.ip}:{ref.port}:DEFAULT:u/override", token=token
             )
 
 
-# --- the store fails -------------------------------------------------------------------------------------
+# --- store failures --------------------------------------------------------------------------------------
 
 
 async def test_while_the_store_is_unavailable_writes_fail_and_reads_work(registry, tmp_path):
     await write_instance(registry)
-    await registry.request("PUT", f"{ONE}/override", json={"weight": 2})
+    await registry.request("PUT", f"{INSTANCE_PATH}/override", json={"weight": 2})
     await registry.request("PUT", f"{SERVICE}/settings", json={})
     await registry.request("PUT", "/namespaces/n", json={})
     await registry.request("POST", f"{INSTANCES}", json={"ip": "10.0.0.1", "port": 8080, "weight": 5})
-    before = await listed(registry)
-    written = everything(registry)
-    # Without the store this only works for ephemeral instances.
-    writes = [w for w in WRITES if w[:2] != ("DELETE", ONE) and ":u" not in w[1] and w[0] != "PATCH"]
+    before = await get_service(registry)
+    written = copy_records(registry)
+    # Skip requests that target ephemeral instances, which can succeed without the store.
+    writes = [
+        w for w in WRITES if w[:2] != ("DELETE", INSTANCE_PATH) and ":u" not in w[1] and w[0] != "PATCH"
+    ]
     with without_store_file(tmp_path):
         for method, path, json in writes:
             status, body, headers = await registry.request(method, path, json=json)
             assert (status, body["code"]) == (503, "store_unavailable"), (method, path)
             assert headers["Retry-After"] == "1"
             assert "rulings.db was moved or deleted" in body["detail"]
-        assert await listed(registry) == before, "no force without the store: it would come back half"
+        assert await get_service(registry) == before, "a failed forced removal must not be partially applied"
         for path in READS:
             assert (await registry.request("GET", path))[0] == 200
-        # Instances with heartbeats need no store.
+        # Ephemeral instances do not depend on the store.
         assert (await registry.request("POST", INSTANCES, json={"ip": "10.0.0.9", "port": 1}))[0] == 201
-        assert (await registry.request("DELETE", ONE))[0] == 204
-        assert (await registry.problem("PATCH", ONE, json={"weight": 9}))["code"] == "store_unavailable"
-        assert (await registry.problem("DELETE", ONE))["code"] == "store_unavailable"
-    assert everything(registry) == written
-    assert (await registry.request("PATCH", ONE, json={"weight": 9}))[0] == 200
+        assert (await registry.request("DELETE", INSTANCE_PATH))[0] == 204
+        assert (await registry.problem("PATCH", INSTANCE_PATH, json={"weight": 9}))[
+            "code"
+        ] == "store_unavailable"
+        assert (await registry.problem("DELETE", INSTANCE_PATH))["code"] == "store_unavailable"
+    assert copy_records(registry) == written
+    assert (await registry.request("PATCH", INSTANCE_PATH, json={"weight": 9}))[0] == 200
 
 
-# --- at the same time ------------------------------------------------------------------------------------
+# --- concurrency -----------------------------------------------------------------------------------------
 
 
 async def test_concurrent_changes_are_all_kept(registry):
@@ -964,7 +971,9 @@ async def test_concurrent_changes_are_all_kept(registry):
         {"metadata": {"a": "1"}},
         {"check": {"type": "none", "port": 9}},
     ]
-    answers = await asyncio.gather(*(registry.request("PATCH", ONE, json=change) for change in changes))
+    answers = await asyncio.gather(
+        *(registry.request("PATCH", INSTANCE_PATH, json=change) for change in changes)
+    )
     assert [status for status, _, _ in answers] == [200] * 4
     definition = registry.catalog.durable_records.persistent_instances[a_ref()]
     entry = definition.entry
@@ -975,29 +984,30 @@ async def test_a_change_does_not_restore_a_record_deleted_at_the_same_time(regis
     for _ in range(20):
         await write_instance(registry)
         changed, deleted = await asyncio.gather(
-            registry.request("PATCH", ONE, json={"weight": 7}), registry.request("DELETE", ONE)
+            registry.request("PATCH", INSTANCE_PATH, json={"weight": 7}),
+            registry.request("DELETE", INSTANCE_PATH),
         )
         assert deleted[0] == 204
         assert changed[0] in {200, 404, 409}
         assert registry.catalog.durable_records.persistent_instances == {}
-        assert (await listed(registry))["instances"] == []
+        assert (await get_service(registry))["instances"] == []
 
 
 async def test_an_override_written_while_its_instance_goes_offline_keeps_its_weight(registry):
-    await registry.request("PUT", f"{ONE}/override", json={"weight": 2})
+    await registry.request("PUT", f"{INSTANCE_PATH}/override", json={"weight": 2})
     record_service = registry.server.record_service
     read = record_service._store.read_value
-    quicker = iter([{"weight": 3}, {"weight": 4}])
+    competing_writes = iter([{"weight": 3}, {"weight": 4}])
 
-    async def late(key):
+    async def read_then_overwrite(key):
         value = await read(key)
-        json = next(quicker, None)
+        json = next(competing_writes, None)
         if json is not None:
-            await registry.request("PUT", f"{ONE}/override", json=json)
+            await registry.request("PUT", f"{INSTANCE_PATH}/override", json=json)
         return value
 
-    record_service._store.read_value = late
-    assert (await registry.request("POST", f"{ONE}/offline"))[0] == 200
+    record_service._store.read_value = read_then_overwrite
+    assert (await registry.request("POST", f"{INSTANCE_PATH}/offline"))[0] == 200
     override = registry.catalog.durable_records.overrides[a_ref()]
     assert (override.enabled, override.weight) == (False, 4.0)
 
@@ -1007,40 +1017,40 @@ async def test_an_update_with_permanent_conflicts_fails(registry):
     record_service = registry.server.record_service
     read, weights = record_service._store.read_value, iter(range(2, 100))
 
-    async def late(key):
+    async def read_then_overwrite(key):
         value = await read(key)
         await registry.request("POST", INSTANCES, json={**INSTANCE, "weight": next(weights)})
         return value
 
-    record_service._store.read_value = late
-    problem = await registry.problem("PATCH", ONE, json={"enabled": False})
+    record_service._store.read_value = read_then_overwrite
+    problem = await registry.problem("PATCH", INSTANCE_PATH, json={"enabled": False})
     assert (problem["status"], problem["code"]) == (409, "conflict")
     assert registry.catalog.durable_records.persistent_instances[a_ref()].entry.enabled
 
 
-async def test_the_last_of_many_writers_wins_everywhere(start):
+async def test_catalog_and_store_agree_after_concurrent_writes(start):
     first = await start()
 
     async def write(n):
         if n % 3 == 2:
-            await first.request("DELETE", ONE)
+            await first.request("DELETE", INSTANCE_PATH)
         else:
             await first.request("POST", INSTANCES, json={**INSTANCE, "weight": n})
 
     await asyncio.gather(*(write(n) for n in range(60)))
-    shown = (await listed(first))["instances"]
+    shown = (await get_service(first))["instances"]
     await stop(first)
     second = await start()
-    assert (await listed(second))["instances"] == shown
+    assert (await get_service(second))["instances"] == shown
 
 
 async def test_deleting_an_instance_during_its_check_discards_the_result(registry):
     checks = asyncio.Queue()
 
-    async def greet(_, writer):
+    async def on_connect(_, writer):
         checks.put_nowait(writer)
 
-    server = await asyncio.start_server(greet, "127.0.0.1", 0)
+    server = await asyncio.start_server(on_connect, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     path = f"{INSTANCES}/127.0.0.1:{port}"
     check = {"type": "http", "interval": 0.5, "timeout": 0.4, "failures": 1}
@@ -1061,17 +1071,17 @@ async def test_deleting_an_instance_during_its_check_discards_the_result(registr
 async def test_replacing_an_instance_during_its_check_applies_the_new_check(registry, application):
     slow = asyncio.Event()
 
-    async def greet(_, writer):
+    async def on_connect(_, writer):
         await slow.wait()
         writer.close()
 
-    server = await asyncio.start_server(greet, "127.0.0.1", 0)
+    server = await asyncio.start_server(on_connect, "127.0.0.1", 0)
     old = server.sockets[0].getsockname()[1]
     async with server:
         fields = {"ip": "127.0.0.1", "port": application.port}
-        await write_instance(registry, **fields, check={"type": "http", "port": old, **QUICK})
+        await write_instance(registry, **fields, check={"type": "http", "port": old, **FAST_CHECK})
         await until(lambda: registry.server._checker.in_flight == 1)
-        await write_instance(registry, **fields, check=QUICK)
+        await write_instance(registry, **fields, check=FAST_CHECK)
         slow.set()
         ref = EntryRef(service="orders", **fields)
         await until(lambda: registry.server.instance_checks.find_last_verdict(ref) is not None)
@@ -1087,7 +1097,7 @@ async def test_a_dry_run_registers_nothing(registry):
     assert (await registry.request("GET", SERVICE))[1]["instances"] == []
 
 
-async def test_a_dry_run_finds_that_a_limit_is_reached(start):
+async def test_dry_run_reports_an_exceeded_quota(start):
     registry = await start(max_instances=1)
     ephemeral = {"ip": "10.0.0.1", "port": 8080}
     assert (await registry.request("POST", INSTANCES, json=ephemeral))[0] == 201

@@ -1,4 +1,4 @@
-"""Roles by the registry's HTTP API and by Nacos' calls."""
+"""Tests for managing roles through the native HTTP API and the Nacos API."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def login(name="root", **headers):
     return {"Authorization": f"Basic {base64.b64encode(f'{name}:{PASSWORD}'.encode()).decode()}", **headers}
 
 
-def may(registry, access, key=ORDERS):
+def ann_can(registry, access, key=ORDERS):
     return registry.server.configs.access.can_access(ANN, key, access)
 
 
-async def test_a_role_counts_at_once_until_it_is_deleted(registry):
-    assert not may(registry, "read")
+async def test_creating_and_deleting_a_role_take_effect_immediately(registry):
+    assert not ann_can(registry, "read")
     status, role, headers = await registry.request("PUT", "/roles/readers", json=READERS, headers=login())
-    whole = {
+    expected = {
         "role": "readers",
         "description": "",
         "users": ["ann"],
@@ -51,20 +51,20 @@ async def test_a_role_counts_at_once_until_it_is_deleted(registry):
         "anonymous": False,
         "grants": [{"access": "read", "namespace": "shop", "group": "*", "data_id": "orders-*"}],
     }
-    assert (status, role) == (200, whole)
-    assert may(registry, "read")
-    assert not may(registry, "write")
+    assert (status, role) == (200, expected)
+    assert ann_can(registry, "read")
+    assert not ann_can(registry, "write")
     found = await registry.request("GET", "/roles/readers", headers=login())
-    assert (found[1], found[2]["ETag"]) == (whole, headers["ETag"])
-    assert (await registry.request("GET", "/roles", headers=login()))[1]["roles"] == [whole]
+    assert (found[1], found[2]["ETag"]) == (expected, headers["ETag"])
+    assert (await registry.request("GET", "/roles", headers=login()))[1]["roles"] == [expected]
 
     assert (await registry.request("DELETE", "/roles/readers", headers=login()))[0] == 204
-    assert not may(registry, "read")
+    assert not ann_can(registry, "read")
     for method in ("GET", "DELETE"):
         assert (await registry.problem(method, "/roles/readers", headers=login()))["code"] == "not_found"
 
 
-async def test_one_of_two_editors_is_refused(registry):
+async def test_role_write_with_a_stale_etag_is_rejected(registry):
     _, _, headers = await registry.request("PUT", "/roles/a", json=READERS, headers=login())
     mine = login(**{"If-Match": headers["ETag"]})
     changed = await registry.request("PUT", "/roles/a", json={"description": "x"}, headers=mine)
@@ -102,7 +102,7 @@ async def test_errors_name_the_field(registry, role, field):
         ({"kubernetes_namespaces": ["shop"]}, "kubernetes_namespaces"),
     ],
 )
-async def test_what_would_have_no_effect_is_refused(registry, role, field):
+async def test_role_whose_members_cannot_authenticate_is_rejected(registry, role, field):
     problem = await registry.problem("PUT", "/roles/a", json=role, headers=login())
     assert (problem["code"], problem["field"]) == ("conflict", field)
     assert not registry.server.auth_records.roles
@@ -121,7 +121,7 @@ async def test_only_administrators_see_and_change_roles(registry):
         assert (await registry.problem(method, path))["code"] == "unauthenticated"
 
 
-async def test_each_client_sees_what_it_may_do_itself(registry):
+async def test_client_can_list_its_own_permissions(registry):
     await registry.request("PUT", "/roles/a", json=READERS, headers=login())
     expected = {
         "client": "ann",
@@ -144,12 +144,12 @@ async def test_each_client_sees_what_it_may_do_itself(registry):
 async def test_a_new_user_does_not_inherit_the_roles_of_a_deleted_one(registry):
     await registry.request("PUT", "/roles/a", json=READERS, headers=login())
     await registry.server.logins.users.delete_user("ann", by=UNRESTRICTED_CLIENT)
-    assert not may(registry, "read")
+    assert not ann_can(registry, "read")
     await registry.server.logins.users.create_user("ann", PASSWORD, by=UNRESTRICTED_CLIENT)
-    assert not may(registry, "read")
+    assert not ann_can(registry, "read")
 
 
-async def test_a_role_decides_on_requests_at_once_also_on_waiting_ones(registry):
+async def test_role_change_applies_to_new_requests_and_pending_long_polls(registry):
     url = "/configs/orders-db.yaml?namespace=shop"
     ann, role = login("ann"), {**READERS, "grants": [{"access": "write", "namespace": "shop"}]}
     for method in ("GET", "PUT", "DELETE"):
@@ -168,8 +168,8 @@ async def test_a_role_decides_on_requests_at_once_also_on_waiting_ones(registry)
     assert (await registry.problem("GET", url, headers=ann))["code"] == "forbidden"
 
 
-async def test_the_sdk_follows_a_configuration_while_its_user_may_read_it(registry, monkeypatch):
-    """It keeps the last text meanwhile, says why, and is up to date again as soon as it may."""
+async def test_sdk_receives_config_updates_only_while_it_has_read_access(registry, monkeypatch):
+    """Without access, the SDK keeps the last content and reports the error. It catches up afterward."""
     monkeypatch.setattr("rollbook.timeouts.REFUSAL_RETRY_INTERVAL", 0.2)
 
     async def publish(text):
@@ -191,7 +191,7 @@ async def test_the_sdk_follows_a_configuration_while_its_user_may_read_it(regist
         assert config.problem is None
 
 
-async def test_roles_of_pods_and_accounts_in_a_cluster(start):
+async def test_permissions_of_pods_and_service_accounts_list_their_sources(start):
     key = Key("k1")
     async with ApiServer(key).server as server:
         api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
@@ -228,7 +228,7 @@ async def test_roles_of_pods_and_accounts_in_a_cluster(start):
     ("settings", "code"),
     [({"auth": "none"}, "conflict"), ({"auth": "none", "nacos_auth": True}, "unauthenticated")],
 )
-async def test_an_open_api_manages_no_roles(start, settings, code):
+async def test_roles_cannot_be_managed_without_authentication(start, settings, code):
     registry = await start(**settings)
     for method, path, body in (("GET", "/roles", None), ("PUT", "/roles/a", {"anonymous": True})):
         assert (await registry.problem(method, path, json=body))["code"] == code
@@ -245,12 +245,12 @@ def test_roles_are_exported_and_imported():
         parse_export(wrong)
 
 
-# --- Nacos' calls ----------------------------------------------------------------------------------------
+# --- Nacos API -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 async def nacos(registry):
-    """The calls of an administrator."""
+    """Return a function that calls the Nacos API as an administrator."""
     client = Nacos(registry)
     form = {"username": "root", "password": PASSWORD}
     token = (await client.ok("POST", "/auth/users/login", form=form))["accessToken"]
@@ -279,8 +279,8 @@ async def test_nacos_users_get_roles_with_permissions(registry, nacos):
     assert "user x does not exist" in await nacos("POST", "/auth/roles", status=400, role="dev", username="x")
     permission = {"role": "dev", "resource": "shop:*:config/orders-*", "action": "r"}
     assert (await nacos("POST", "/auth/permissions", **permission))["data"] == "add permission ok!"
-    assert may(registry, "read")
-    assert not may(registry, "write")
+    assert ann_can(registry, "read")
+    assert not ann_can(registry, "write")
     page = {"pageNo": 1, "pageSize": 9}
     assert await nacos("GET", "/auth/permissions", search="accurate", **page) == make_page(permission)
     assert await nacos("GET", "/auth/permissions", search="accurate", role="d", **page) == {
@@ -296,21 +296,21 @@ async def test_nacos_users_get_roles_with_permissions(registry, nacos):
     assert await nacos("GET", "/auth/roles/search", role="e") == ["dev"]
 
     await nacos("POST", "/auth/permissions", **permission | {"action": "w"})
-    assert may(registry, "write")
+    assert ann_can(registry, "write")
     for action in ("r", "w"):
         await nacos("DELETE", "/auth/permissions", **permission | {"action": action})
-    assert not may(registry, "read")
+    assert not ann_can(registry, "read")
     await nacos("DELETE", "/auth/roles", role="dev", username="ann")
     assert not registry.server.auth_records.roles
 
 
-async def test_nacos_3_has_the_same_calls_in_an_envelope(registry, nacos):
+async def test_nacos_v3_role_endpoints_wrap_responses_in_an_envelope(registry, nacos):
     ok = {"code": 0, "message": "success"}
     made = await nacos("POST", "/auth/role", version="v3", role="dev", username="ann")
     assert made == {**ok, "data": "add role ok!"}
     permission = {"role": "dev", "resource": "shop:*:*", "action": "rw"}
     await nacos("POST", "/auth/permission", version="v3", **permission)
-    assert may(registry, "write")
+    assert ann_can(registry, "write")
     assert await nacos("GET", "/auth/permission", version="v3", **permission) == {**ok, "data": True}
     page = {"pageNo": 1, "pageSize": 9}
     found = await nacos("GET", "/auth/permission/list", version="v3", **page)
@@ -318,7 +318,7 @@ async def test_nacos_3_has_the_same_calls_in_an_envelope(registry, nacos):
     found = await nacos("GET", "/auth/role/list", version="v3", role="dev", **page)
     assert found == {**ok, "data": make_page({"role": "dev", "username": "ann"})}
     await nacos("DELETE", "/auth/role", version="v3", role="dev")
-    assert not may(registry, "read")
+    assert not ann_can(registry, "read")
 
 
 @pytest.mark.parametrize(
@@ -331,7 +331,7 @@ async def test_nacos_3_has_the_same_calls_in_an_envelope(registry, nacos):
         ("*:web:*", "*", "web", "*"),
     ],
 )
-async def test_resources_of_nacos(registry, nacos, resource, namespace, group, data_id):
+async def test_nacos_resource_is_converted_to_a_grant(registry, nacos, resource, namespace, group, data_id):
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     await nacos("POST", "/auth/permissions", role="dev", resource=resource, action="rw")
     (grant,) = registry.server.auth_records.roles["dev"].grants
@@ -351,14 +351,14 @@ async def test_resources_of_nacos(registry, nacos, resource, namespace, group, d
         ({"role": "unknown"}, "not found"),
     ],
 )
-async def test_permissions_without_effect_are_refused(registry, nacos, change, reason):
+async def test_permissions_without_effect_are_rejected(registry, nacos, change, reason):
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     permission = {"role": "dev", "resource": "shop:*:config/*", "action": "r"} | change
     assert reason in await nacos("POST", "/auth/permissions", status=400, **permission)
     assert not registry.server.auth_records.roles["dev"].grants
 
 
-async def test_role_admin_is_the_administrators_flag(registry, nacos):
+async def test_role_admin_maps_to_the_administrator_flag(registry, nacos):
     users = registry.server.auth_records.users
     await nacos("POST", "/auth/roles", role="ROLE_ADMIN", username="ann")
     assert users["ann"].admin
@@ -370,7 +370,7 @@ async def test_role_admin_is_the_administrators_flag(registry, nacos):
     )
 
 
-async def test_users_of_nacos_see_and_change_no_roles(registry, nacos):
+async def test_regular_user_cannot_access_roles_through_the_nacos_api(registry, nacos):
     await nacos("POST", "/auth/roles", role="dev", username="ann")
     ann = {"username": "ann", "password": PASSWORD}
     token = (await Nacos(registry).ok("POST", "/auth/users/login", form=ann))["accessToken"]

@@ -1,4 +1,4 @@
-"""Users by the registry's own HTTP API."""
+"""Tests for managing users through the native HTTP API."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_errors_name_the_field(registry):
     assert problem["code"] == "conflict"
 
 
-async def test_users_need_a_registry_that_asks_for_them(start, tmp_path):
+async def test_users_cannot_be_managed_without_authentication(start, tmp_path):
     for name, settings, code in (
         ("open", {}, "conflict"),
         ("nacos", {"nacos_auth": True}, "unauthenticated"),

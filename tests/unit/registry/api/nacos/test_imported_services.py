@@ -30,7 +30,7 @@ async def test_a_persistent_instance_replaces_a_copy_that_is_still_registered(ap
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])
 @pytest.mark.parametrize(("first", "second"), [("true", "false"), ("false", "true")])
-async def test_the_first_instance_that_moves_determines_the_kind_of_the_service(api, method, first, second):
+async def test_first_migrated_instance_determines_service_persistence(api, method, first, second):
     nacos, _ = api
     await nacos.ok(method, "/ns/service", serviceName="db", protectThreshold=0.5)
     await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral=first)

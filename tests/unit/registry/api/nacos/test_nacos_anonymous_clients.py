@@ -1,4 +1,4 @@
-"""What anonymous Nacos clients may do, and what only clients with an identity may."""
+"""Tests for the restrictions on anonymous Nacos clients."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from rollbook_registry.discovery.metrics import MAX_NAMESPACES
 from rollbook_registry.naming.record_creators import is_administrator_record
 from rollbook_registry.naming.record_kinds import Namespace, PersistentInstanceChange, ServiceSettingsChange
 
-HERE = {"serviceName": "orders", "ip": "127.0.0.1", "port": 8080}
-PERSISTENT = {**HERE, "ephemeral": "false"}
+INSTANCE = {"serviceName": "orders", "ip": "127.0.0.1", "port": 8080}
+PERSISTENT = {**INSTANCE, "ephemeral": "false"}
 SETTINGS = "/services/orders/settings"
 
 
@@ -39,7 +39,7 @@ def key():
 
 @pytest.fixture
 async def launch(start, key):
-    """Start registries that ask for service account tokens, as the chart's do."""
+    """Return a factory for registries that require service account tokens, as in the Helm chart."""
     async with ApiServer(key).server as server:
         url = str(server.make_url("")).rstrip("/")
 
@@ -57,7 +57,7 @@ def admin(key):
     return key.token(uid="", account="ops/admin")
 
 
-async def define(registry, admin, **more):
+async def register_persistent(registry, admin, **more):
     body = {"ip": "127.0.0.1", "port": 8080, "ephemeral": False, **more}
     status, answer, _ = await registry.request("POST", "/services/orders/instances", json=body, token=admin)
     assert status == 201, answer
@@ -66,9 +66,9 @@ async def define(registry, admin, **more):
 # --- durable records -----------------------------------------------------------------------------------
 
 
-async def test_they_cannot_change_an_administrators_persistent_instance(launch, admin):
+async def test_anonymous_client_cannot_change_an_administrators_persistent_instance(launch, admin):
     registry = await launch()
-    await define(registry, admin)
+    await register_persistent(registry, admin)
     nacos = Nacos(registry)
     for method, path, options in (
         ("DELETE", "/ns/instance", {}),
@@ -84,7 +84,7 @@ async def test_they_cannot_change_an_administrators_persistent_instance(launch, 
     assert found["made_by"] == "administrator:ops/admin"
 
 
-async def test_they_cannot_change_an_administrators_settings(launch, admin):
+async def test_anonymous_client_cannot_change_an_administrators_settings(launch, admin):
     registry = await launch()
     assert (await registry.request("PUT", SETTINGS, json={"protect_threshold": 0.5}, token=admin))[0] == 200
     nacos = Nacos(registry)
@@ -92,14 +92,14 @@ async def test_they_cannot_change_an_administrators_settings(launch, admin):
         assert (await nacos.ask(method, "/ns/service", serviceName="orders", **options)).status == 403
     shown = (await registry.request("GET", SETTINGS))[1]
     assert shown == {"protect_threshold": 0.5, "made_by": "administrator:ops/admin"}
-    # What GET gives can be put back.
+    # The body of a GET response is a valid PUT request.
     assert (await registry.request("PUT", SETTINGS, json=shown, token=admin))[0] == 200
 
 
-async def test_their_checks_do_not_become_the_operators(launch, admin):
+async def test_operator_write_discards_health_checks_set_by_anonymous_clients(launch, admin):
     registry = await launch()
     nacos = Nacos(registry)
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     checker = {"clusterName": "DEFAULT", "checkPort": 22, "useInstancePort4Check": "false"}
     await nacos.ok("PUT", "/ns/cluster", serviceName="orders", healthChecker='{"type":"TCP"}', **checker)
     assert (await registry.request("GET", SETTINGS))[1]["clusters"]
@@ -108,7 +108,7 @@ async def test_their_checks_do_not_become_the_operators(launch, admin):
     assert "clusters" not in (await registry.request("GET", SETTINGS))[1]
 
 
-async def test_they_cannot_change_an_administrators_namespace(launch, admin):
+async def test_anonymous_client_cannot_change_an_administrators_namespace(launch, admin):
     registry = await launch()
     assert (await registry.request("PUT", "/namespaces/dev", json={"title": "Dev"}, token=admin))[0] == 200
     nacos = Nacos(registry)
@@ -118,7 +118,7 @@ async def test_they_cannot_change_an_administrators_namespace(launch, admin):
     assert registry.catalog.durable_records.namespaces["dev"].title == "Dev"
 
 
-async def test_they_can_change_records_of_anonymous_clients(launch):
+async def test_anonymous_client_can_change_anonymously_created_records(launch):
     registry = await launch()
     nacos = Nacos(registry)
     await nacos.ok("POST", "/ns/service", serviceName="bills", protectThreshold="0.1")
@@ -132,9 +132,9 @@ async def test_they_can_change_records_of_anonymous_clients(launch):
     assert not registry.catalog.durable_records.persistent_instances
 
 
-async def test_without_identities_there_are_no_such_limits(start):
+async def test_anonymous_client_is_unrestricted_when_authentication_is_off(start):
     registry = await start(kubernetes_namespaces=("shop=public/orders",))
-    await define(registry, None)
+    await register_persistent(registry, None)
     nacos = Nacos(registry)
     await nacos.ok("PUT", "/ns/instance", **PERSISTENT, weight="2")
     await nacos.ok("DELETE", "/ns/instance", **PERSISTENT)
@@ -163,13 +163,11 @@ ENTRY = an_entry(ephemeral=False)
         (Namespace(title="Dev", max_instances=10), True),
     ],
 )
-def test_records_without_a_creator_are_an_administrators_if_nacos_could_not_write_them(
-    record, administrators
-):
+def test_record_without_a_creator_is_protected_if_it_uses_non_nacos_fields(record, administrators):
     assert is_administrator_record(record) is administrators
 
 
-async def test_records_of_the_released_version_stay_with_the_clients_that_created_them(launch):
+async def test_anonymous_client_can_still_change_nacos_records_from_older_versions(launch):
     registry = await launch()
     entry = an_entry(ip="127.0.0.1", port=8080, ephemeral=False)
     marked = msgspec.structs.replace(entry, port=8081, metadata={RESOURCE_METADATA_KEY: "shop/db"})
@@ -185,7 +183,7 @@ async def test_records_of_the_released_version_stay_with_the_clients_that_create
     await nacos.ok("PUT", "/ns/service", serviceName="bills", protectThreshold="0.2")
 
 
-async def test_a_start_warns_of_records_that_may_be_an_administrators(launch):
+async def test_startup_warns_about_records_with_an_unknown_creator(launch):
     registry = await launch()
     entry = an_entry(ephemeral=False)
     await registry.server.record_service.write_records(
@@ -219,14 +217,12 @@ async def test_a_start_warns_of_records_that_may_be_an_administrators(launch):
         (("*=./*", "public=./*"), "public", "bills", True),
     ],
 )
-def test_a_service_is_reserved_if_a_rule_gives_it_to_some_kubernetes_namespace(
-    rules, namespace, name, reserved
-):
+def test_service_is_reserved_if_a_rule_assigns_it_to_a_kubernetes_namespace(rules, namespace, name, reserved):
     scopes = NamespaceRules.parse_rules(rules, "--kubernetes-namespaces")
     assert scopes.is_service_reserved(make_service_key(name, namespace=namespace)) is reserved
 
 
-async def test_they_cannot_register_in_reserved_services_over_http(launch):
+async def test_anonymous_client_cannot_register_in_reserved_services_over_http(launch):
     registry = await launch(kubernetes_namespaces=("shop=public/orders",))
     for version in ("v1", "v2"):
         nacos = Nacos(registry, version)
@@ -237,17 +233,17 @@ async def test_they_cannot_register_in_reserved_services_over_http(launch):
             ("DELETE", "/ns/instance", {}),
             ("POST", "/ns/service", {}),
         ):
-            query = {**HERE, **options}
+            query = {**INSTANCE, **options}
             assert (await nacos.ask(method, path, **query)).status == 403, (method, path)
             assert (await nacos.ask(method, path, form=query)).status == 403, (method, path)
-        await nacos.ok("GET", "/ns/instance/list", **HERE)
-        await nacos.ok("POST", "/ns/instance", **{**HERE, "serviceName": "bills"})
+        await nacos.ok("GET", "/ns/instance/list", **INSTANCE)
+        await nacos.ok("POST", "/ns/instance", **{**INSTANCE, "serviceName": "bills"})
     assert registry.catalog.get_service(make_service_key("orders")) is None
 
 
-async def test_the_same_limits_apply_over_grpc(launch, admin):
+async def test_anonymous_client_has_the_same_restrictions_over_grpc(launch, admin):
     registry = await launch(kubernetes_namespaces=("shop=public/bills",), nacos_grpc=True, grpc_port=0)
-    await define(registry, admin)
+    await register_persistent(registry, admin)
     async with connected(registry.server.grpc_port) as raw:
         for kind in ("registerInstance", "deregisterInstance"):
             for service, request in (
@@ -267,17 +263,17 @@ async def test_the_same_limits_apply_over_grpc(launch, admin):
     assert len(registry.catalog.durable_records.persistent_instances) == 1
 
 
-# --- all of it off -------------------------------------------------------------------------------------
+# --- disabling the Nacos APIs --------------------------------------------------------------------------
 
 
-async def test_one_setting_disables_all_of_nacos_apis(start):
+async def test_one_setting_disables_all_nacos_apis(start):
     registry = await start(nacos=False, nacos_grpc=True, grpc_port=0)
     server = registry.server
     assert (server.nacos_http, server.grpc_port, server.udp_port) == (None, 0, 0)
     assert (await registry.request("GET", "/nacos/v1/ns/service/list"))[0] == 404
 
 
-# --- checks --------------------------------------------------------------------------------------------
+# --- health checks -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -294,13 +290,13 @@ async def test_one_setting_disables_all_of_nacos_apis(start):
         ("anonymous:10.0.0.1", ServiceSettings(check=Check(), made_by="anonymous:10.0.0.1"), "tcp"),
     ],
 )
-def test_the_registry_checks_only_their_own_address(made_by, settings, kind):
+def test_anonymous_client_gets_health_checks_only_for_its_own_address(made_by, settings, kind):
     definition = PersistentInstance(entry=an_entry(ip="10.0.0.1", ephemeral=False), made_by=made_by)
     check = effective_health_check(definition, settings)
     assert (check.type if check is not None else None) == kind
 
 
-async def test_they_learn_nothing_about_ports_of_other_addresses(launch, monkeypatch):
+async def test_anonymous_client_cannot_probe_other_hosts_through_health_checks(launch, monkeypatch):
     registry = await launch()
     probed = []
     monkeypatch.setattr(registry.server._checker, "_probe", probed.append)
@@ -315,15 +311,15 @@ async def _hosts(nacos):
     return (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]
 
 
-# --- room ----------------------------------------------------------------------------------------------
+# --- quotas --------------------------------------------------------------------------------------------
 
 
-async def test_they_leave_quota_for_pods_and_administrators(launch, admin, key):
+async def test_anonymous_clients_cannot_exhaust_the_instance_quota(launch, admin, key):
     registry = await launch(max_instances=4)
     nacos = Nacos(registry)
     for port in (1, 2):
-        await nacos.ok("POST", "/ns/instance", **{**HERE, "port": port})
-    assert (await nacos.ask("POST", "/ns/instance", **{**HERE, "port": 3})).status == 429
+        await nacos.ok("POST", "/ns/instance", **{**INSTANCE, "port": port})
+    assert (await nacos.ask("POST", "/ns/instance", **{**INSTANCE, "port": 3})).status == 429
     persistent = {**PERSISTENT, "serviceName": "bills", "port": 3}
     assert (await nacos.ask("POST", "/ns/instance", **persistent)).status == 429
     body = {"ip": "10.0.0.1", "port": 8080, "owner": "u"}
@@ -331,10 +327,10 @@ async def test_they_leave_quota_for_pods_and_administrators(launch, admin, key):
         "POST", "/services/carts/instances", json=body, token=key.token(uid="u")
     )
     assert status == 201
-    await define(registry, admin)
+    await register_persistent(registry, admin)
 
 
-async def test_metadata_of_services_have_the_limits_of_instances(launch):
+async def test_service_metadata_has_the_same_size_limit_as_instance_metadata(launch):
     registry = await launch()
     answer = await Nacos(registry).ask(
         "POST", "/ns/service", form={"serviceName": "a", "metadata": f"x={'y' * 33_000}"}
@@ -350,7 +346,7 @@ async def test_metrics_name_only_a_limited_number_of_namespaces(registry):
                 f"http/10.0.0.1:{n + 1}", an_entry(n + 1, namespace=f"n{n}"), term=0, now=now
             )
         )
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     text = await registry.text("/metrics")
     labels = set(re.findall(r'rollbook_instances\{.*namespace="([^"]*)"', text))
     assert len(labels) == MAX_NAMESPACES + 1

@@ -1,4 +1,4 @@
-"""JSON with Jackson's conversions."""
+"""Tests for decoding JSON with the same type coercions as Jackson."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Request(msgspec.Struct):
         ('{"ephemeral":"null"}', {}),
         ('{"clusterName":5}', {"cluster_name": "5"}),
         ('{"metadata":{"version":2,"x":true}}', {"metadata": {"version": "2", "x": "true"}}),
-        # As they are written: a version 1.50 is none 1.5.
+        # Numbers keep their original spelling, because version 1.50 is not version 1.5.
         ('{"metadata":{"a":1.50,"b":1e3}}', {"metadata": {"a": "1.50", "b": "1e3"}}),
         ('{"metadata":{"a":null,"b":1}}', {"metadata": {"a": None, "b": "1"}}),
         ('{"port":"1","other":[{}]} and more', {"port": 1}),
@@ -101,5 +101,5 @@ def test_error_names_the_index_in_a_list():
 def test_values_of_the_right_type_are_kept(instance):
     encoded = msgspec.json.encode(instance)
     assert lenient_json.decode_lenient_json(encoded, Instance) == instance
-    # What follows makes it no JSON to the strict reader.
+    # Trailing text makes the strict decoder fail, which forces the lenient path.
     assert lenient_json.decode_lenient_json(encoded + b" .", Instance) == instance

@@ -183,7 +183,7 @@ async def test_empty_config_tags_clears_the_tags(registry):
         ({"User-Agent": "Nacos-Python-Client:v1.0.0"}, "text"),
     ],
 )
-async def test_defaults_of_sdks_change_nothing(registry, headers, stored_type):
+async def test_default_values_sent_by_sdks_do_not_clear_stored_details(registry, headers, stored_type):
     stored = await republish(registry, "v1", EMPTY | {"type": "text"}, headers)
     assert stored == DETAILS | {"type": stored_type}
 
@@ -198,7 +198,7 @@ async def test_concurrent_imports_and_exports_all_succeed(registry):
     assert [response[0] for response in await asyncio.gather(*exports)] == [200] * 60
 
 
-async def test_stalled_upload_gives_up_its_turn(registry, connect, monkeypatch):
+async def test_stalled_upload_does_not_block_other_imports(registry, connect, monkeypatch):
     monkeypatch.setattr(zip_uploads, "UPLOAD_IDLE_TIMEOUT", 0.5)
     stalled = await connect(registry.server.http_port)
     await stalled.say(
@@ -209,7 +209,7 @@ async def test_stalled_upload_gives_up_its_turn(registry, connect, monkeypatch):
     assert b"no progress for 0.5 s" in (await stalled.answer())[1]
 
 
-async def test_waiting_for_a_turn_is_limited_but_the_turn_is_not(monkeypatch):
+async def test_queue_timeout_applies_only_to_waiting_requests(monkeypatch):
     monkeypatch.setattr(parse_and_diff_queue, "MAX_WAIT_SECONDS", 0.01)
     queue = RequestQueue("imports", max_running=1)
     async with queue.take_turn():

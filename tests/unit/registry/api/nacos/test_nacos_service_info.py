@@ -1,4 +1,4 @@
-"""Names, persistence, lastRefTime and lists of services in Nacos' APIs."""
+"""Tests for service names, persistence, ``lastRefTime``, and instance lists in the Nacos APIs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def make_registry(**settings):
     return Registry(RegistrySettings(**settings), clock=time.monotonic, wall=time.time)
 
 
-def enter(registry, *entries):
+def register(registry, *entries):
     for entry in entries:
         registry.apply(
             lambda c, now, e=entry: c.http_instances.register_http_instance(
@@ -87,7 +87,7 @@ def test_service_key_from_grouped_and_plain_names(given_, key):
         (("a", "", "d v"), "namespaceId"),
     ],
 )
-def test_invalid_service_name_is_refused_with_nacos_parameter(given_, field):
+def test_invalid_service_name_error_names_the_nacos_parameter(given_, field):
     with pytest.raises(Problem) as caught:
         service_names.parse_service_key(*given_)
     assert caught.value.field == field
@@ -108,58 +108,58 @@ def test_cluster_filter_and_cluster_name():
 
 def test_service_keeps_its_persistence_while_it_exists():
     registry = make_registry()
-    kinds = ServicePersistence(registry)
-    assert kinds.is_ephemeral_service(ORDERS) is None
-    kinds.claim_service(ORDERS, ephemeral=True)
-    enter(registry, an_entry())
-    assert kinds.is_ephemeral_service(ORDERS) is True
-    kinds.claim_service(ORDERS, ephemeral=True)
+    persistence = ServicePersistence(registry)
+    assert persistence.is_ephemeral_service(ORDERS) is None
+    persistence.claim_service(ORDERS, ephemeral=True)
+    register(registry, an_entry())
+    assert persistence.is_ephemeral_service(ORDERS) is True
+    persistence.claim_service(ORDERS, ephemeral=True)
     with pytest.raises(Problem, match="orders is ephemeral service, can't register persistent instance"):
-        kinds.claim_service(ORDERS, ephemeral=False)
+        persistence.claim_service(ORDERS, ephemeral=False)
     deregister(registry, an_entry())
-    assert kinds.is_ephemeral_service(ORDERS) is True
-    kinds.forget_service_persistence(ORDERS)
-    assert kinds.is_ephemeral_service(ORDERS) is None
-    kinds.claim_service(ORDERS, ephemeral=False)
+    assert persistence.is_ephemeral_service(ORDERS) is True
+    persistence.forget_service_persistence(ORDERS)
+    assert persistence.is_ephemeral_service(ORDERS) is None
+    persistence.claim_service(ORDERS, ephemeral=False)
     apply_records(
         registry, PersistentInstanceChange(a_ref(), PersistentInstance(entry=an_entry(ephemeral=False)))
     )
-    assert kinds.is_ephemeral_service(ORDERS) is False
+    assert persistence.is_ephemeral_service(ORDERS) is False
     with pytest.raises(Problem, match="is persistent service, can't register ephemeral instance"):
-        kinds.claim_service(ORDERS, ephemeral=True)
+        persistence.claim_service(ORDERS, ephemeral=True)
 
 
 def test_settings_decide_persistence_of_an_empty_service():
     registry = make_registry()
-    kinds = ServicePersistence(registry)
+    persistence = ServicePersistence(registry)
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings(ephemeral=False)))
-    assert kinds.is_ephemeral_service(ORDERS) is False
+    assert persistence.is_ephemeral_service(ORDERS) is False
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings()))
-    assert kinds.is_ephemeral_service(ORDERS) is None
+    assert persistence.is_ephemeral_service(ORDERS) is None
 
 
 def test_persistence_of_removed_services_is_forgotten(monkeypatch):
     monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
-    kinds = ServicePersistence(make_registry())
+    persistence = ServicePersistence(make_registry())
     for number in range(100):
-        kinds.claim_service(key_of(f"s{number}"), ephemeral=True)
-    assert len(kinds._ephemeral_by_service) <= 10
+        persistence.claim_service(key_of(f"s{number}"), ephemeral=True)
+    assert len(persistence._ephemeral_by_service) <= 10
 
 
 def test_persistence_cleanup_is_amortized(monkeypatch):
     monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
     registry = make_registry()
-    kinds, swept = ServicePersistence(registry), []
-    sweep = kinds._forget_removed_services
-    kinds._forget_removed_services = lambda: swept.append(sweep())
+    persistence, swept = ServicePersistence(registry), []
+    sweep = persistence._forget_removed_services
+    persistence._forget_removed_services = lambda: swept.append(sweep())
     for number in range(200):
-        kinds.claim_service(key_of(f"s{number}"), ephemeral=True)
-        enter(registry, an_entry(service=f"s{number}"))
-    assert len(kinds._ephemeral_by_service) == 200
+        persistence.claim_service(key_of(f"s{number}"), ephemeral=True)
+        register(registry, an_entry(service=f"s{number}"))
+    assert len(persistence._ephemeral_by_service) == 200
     assert len(swept) == 5
 
 
-# --- times -------------------------------------------------------------------------------------------------
+# --- lastRefTime -------------------------------------------------------------------------------------------
 
 
 @given(
@@ -197,15 +197,15 @@ def test_last_ref_time_of_a_new_service_is_later():
 # --- lists -------------------------------------------------------------------------------------------------
 
 
-def the_lists(registry):
+def make_cache(registry):
     return ServiceInfoCache(make_api_context(registry), LastRefTimes(lambda: int(time.time() * 1000)))
 
 
 def test_service_name_by_transport():
     registry = make_registry()
-    enter(registry, an_entry())
+    register(registry, an_entry())
     shown = {
-        d: json.loads(the_lists(registry).get_encoded_list(ORDERS, ServiceInfoQuery(d)))
+        d: json.loads(make_cache(registry).get_encoded_list(ORDERS, ServiceInfoQuery(d)))
         for d in NacosTransport
     }
     names = {d: (info["name"], info.get("groupName")) for d, info in shown.items()}
@@ -221,20 +221,20 @@ def test_service_name_by_transport():
 
 def test_list_is_encoded_once_until_it_changes(monkeypatch):
     registry = make_registry()
-    enter(registry, an_entry())
-    lists = the_lists(registry)
+    register(registry, an_entry())
+    lists = make_cache(registry)
     first = lists.get_encoded_list(ORDERS, HTTP)
     monkeypatch.setattr(lists, "build_service_info", lambda *_: 1 / 0)
     assert lists.get_encoded_list(ORDERS, HTTP) is first
     monkeypatch.undo()
-    enter(registry, an_entry(81))
+    register(registry, an_entry(81))
     second = lists.get_encoded_list(ORDERS, HTTP)
     assert len(json.loads(second)["hosts"]) == 2
     assert json.loads(second)["lastRefTime"] > json.loads(first)["lastRefTime"]
 
 
 def test_list_of_an_unknown_service_is_empty_and_not_cached():
-    lists = the_lists(make_registry())
+    lists = make_cache(make_registry())
     info = json.loads(lists.get_encoded_list(ORDERS, ServiceInfoQuery(NacosTransport.HTTP, "eu")))
     assert (info["hosts"], info["clusters"], info["valid"]) == ([], "eu", True)
     assert not lists._cached
@@ -244,8 +244,8 @@ def test_cache_is_limited_by_queries_and_bytes(monkeypatch):
     monkeypatch.setattr(list_cache, "MAX_CACHED_QUERIES", 3)
     registry = make_registry(max_list_cache=6000)
     services = [f"s{n}" for n in range(20)]
-    enter(registry, *(an_entry(service=name) for name in services))
-    lists = the_lists(registry)
+    register(registry, *(an_entry(service=name) for name in services))
+    lists = make_cache(registry)
     for number in range(10):
         lists.get_encoded_list(key_of("s0"), ServiceInfoQuery(NacosTransport.HTTP, f"c{number}"))
     assert len(lists._cached[key_of("s0")].by_query) == 3
@@ -258,8 +258,8 @@ def test_cache_is_limited_by_queries_and_bytes(monkeypatch):
 
 def test_disabled_instances_are_hidden_but_not_those_with_weight_0():
     registry = make_registry()
-    enter(registry, an_entry(1, enabled=False), an_entry(2, weight=0.0), an_entry(3, cluster="eu"))
-    hosts = the_lists(registry).build_service_info(ORDERS, HTTP).hosts
+    register(registry, an_entry(1, enabled=False), an_entry(2, weight=0.0), an_entry(3, cluster="eu"))
+    hosts = make_cache(registry).build_service_info(ORDERS, HTTP).hosts
     assert [(h.port, h.weight, h.cluster_name) for h in hosts] == [(2, 0.0, "DEFAULT"), (3, 1.0, "eu")]
 
 
@@ -270,32 +270,32 @@ def test_disabled_instances_are_hidden_but_not_those_with_weight_0():
         (0.0, False, ([True, False], False)),
         (0.5, False, ([True, True], True)),
         (0.49, False, ([True, False], False)),
-        # Nacos asks for those that are healthy first, so all that are left are.
+        # Nacos applies the healthyOnly filter first, so the healthy ratio is then 100%.
         (0.5, True, ([True], False)),
         (1.0, True, ([True], True)),
     ],
 )
-def test_protect_threshold_calls_all_healthy(threshold, healthy_only, expected):
+def test_reaching_the_protect_threshold_reports_all_instances_as_healthy(threshold, healthy_only, expected):
     registry = make_registry()
-    enter(registry, an_entry(1), an_entry(2, alive=False))
+    register(registry, an_entry(1), an_entry(2, alive=False))
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings(protect_threshold=threshold)))
-    info = the_lists(registry).build_service_info(
+    info = make_cache(registry).build_service_info(
         ORDERS, ServiceInfoQuery(NacosTransport.HTTP, healthy_only=healthy_only)
     )
     assert ([h.healthy for h in info.hosts], info.reach_protection_threshold) == expected
 
 
-def test_protect_threshold_0_needs_no_healthy_instance():
+def test_protect_threshold_0_is_reached_when_no_instance_is_healthy():
     registry = make_registry()
-    enter(registry, an_entry(1, alive=False))
-    assert not the_lists(registry).build_service_info(ORDERS, HTTP).reach_protection_threshold
+    register(registry, an_entry(1, alive=False))
+    assert not make_cache(registry).build_service_info(ORDERS, HTTP).reach_protection_threshold
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings(protect_threshold=0.0)))
-    assert the_lists(registry).build_service_info(ORDERS, HTTP).reach_protection_threshold
+    assert make_cache(registry).build_service_info(ORDERS, HTTP).reach_protection_threshold
 
 
-def test_instance_id_is_the_clients_or_nacos():
+def test_instance_id_defaults_to_the_nacos_format():
     registry = make_registry()
-    enter(registry, an_entry(1), an_entry(2, instance_id="mine"))
+    register(registry, an_entry(1), an_entry(2, instance_id="mine"))
 
     def operator(catalog, now):
         catalog.registrations.attach_lease(
@@ -317,8 +317,8 @@ def test_instance_id_is_the_clients_or_nacos():
 def test_timeouts_from_metadata_are_shown():
     timings = {"preserved.heart.beat.timeout": "6000", "preserved.ip.delete.timeout": "9000"}
     registry = make_registry()
-    enter(registry, an_entry(metadata=timings))
-    host = the_lists(registry).build_service_info(ORDERS, HTTP).hosts[0]
+    register(registry, an_entry(metadata=timings))
+    host = make_cache(registry).build_service_info(ORDERS, HTTP).hosts[0]
     shown = host.instance_heart_beat_interval, host.instance_heart_beat_time_out, host.ip_delete_timeout
     assert shown == (5000, 6000, 9000)
     assert host.instance_id_generator is None

@@ -1,4 +1,4 @@
-"""Pushes to Nacos' 1.x clients over UDP."""
+"""Tests for UDP pushes to Nacos 1.x clients."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.registry.servers import until
 
 from rollbook_registry.api.nacos.udp import MAX_ACK_BYTES, NacosUdpCodec, supports_udp_push
 
-HERE = {"serviceName": "orders", "ip": "10.0.0.1"}
+INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1"}
 FORMS = {"text": str, "number": int}
 
 
 class Client(asyncio.DatagramProtocol):
-    """A client that receives pushes, and acknowledges them if it has a function for that."""
+    """A client that records pushes and acknowledges them unless ``encode_token`` is None."""
 
     def __init__(self, encode_token):
         self.encode_token = encode_token
@@ -67,12 +67,12 @@ async def listen():
         transport.close()
 
 
-async def follow(registry, client, *, agent=JAVA, **query):
+async def subscribe(registry, client, *, agent=JAVA, **query):
     parameters = {"serviceName": "orders", "udpPort": client.port, "clientIP": "192.0.2.1", **query}
     return await Nacos(registry).ok("GET", "/ns/instance/list", **parameters, headers={"User-Agent": agent})
 
 
-def counted(registry, outcome):
+def count_pushes(registry, outcome):
     return registry.server.metrics.get_sample_value("rollbook_udp_pushes_total", {"outcome": outcome})
 
 
@@ -80,16 +80,16 @@ def counted(registry, outcome):
 async def test_client_with_udp_port_gets_pushes(start, listen, form):
     registry = await start(udp_retry=60.0)
     client = await listen(FORMS[form])
-    first = await follow(registry, client, clusters="DEFAULT")
-    await Nacos(registry).ok("POST", "/ns/instance", **HERE, port=1, metadata="k=v")
+    first = await subscribe(registry, client, clusters="DEFAULT")
+    await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=1, metadata="k=v")
     await until(lambda: client.ports == {1})
-    await until(lambda: counted(registry, "acknowledged") == 1)
+    await until(lambda: count_pushes(registry, "acknowledged") == 1)
     push = client.pushes[0]
     assert push.keys() == {"type", "data", "lastRefTime"}
     assert push["type"] == "dom"
     assert 1_700_000_000_000_000 < push["lastRefTime"] < 2**53
     info = json.loads(push["data"])
-    # No group, and the clusters as requested: clients store the list by both.
+    # Clients build their cache key from these fields, so the push omits the group and echoes the clusters.
     assert (info["name"], "groupName" in info, info["clusters"]) == (
         "DEFAULT_GROUP@@orders",
         False,
@@ -98,18 +98,18 @@ async def test_client_with_udp_port_gets_pushes(start, listen, form):
     assert info["lastRefTime"] > first["lastRefTime"]
     assert info["hosts"][0]["metadata"] == {"k": "v"}
     assert client.raw[0].startswith(b'{"type":"dom","data":"{')
-    await Nacos(registry).ok("DELETE", "/ns/instance", **HERE, port=1)
+    await Nacos(registry).ok("DELETE", "/ns/instance", **INSTANCE, port=1)
     await until(lambda: client.ports == set())
 
 
-async def test_clients_over_udp_are_among_the_subscribers(start, listen):
+async def test_udp_clients_are_listed_as_subscribers(start, listen):
     registry = await start(udp_retry=60.0)
     client = await listen(None)
-    await follow(registry, client, app="shop")
+    await subscribe(registry, client, app="shop")
     subscriptions = registry.core.subscriptions
     (subscriber,) = subscriptions.describe_subscribers(ORDERS, 9).subscribers
     assert (subscriber.name, subscriber.transport, subscriber.has_current_list) == ("shop", "udp", True)
-    await Nacos(registry).ok("POST", "/ns/instance", port=80, **HERE)
+    await Nacos(registry).ok("POST", "/ns/instance", port=80, **INSTANCE)
     await until(lambda: client.raw)
     assert subscriptions.describe_subscribers(ORDERS, 9).current == 0
     (subscription,) = subscriptions.list_client_subscriptions("127.0.0.1", 9)
@@ -118,9 +118,9 @@ async def test_clients_over_udp_are_among_the_subscribers(start, listen):
 
 async def test_long_lists_are_compressed(registry, listen):
     client = await listen()
-    await follow(registry, client)
+    await subscribe(registry, client)
     for port in range(1, 6):
-        await Nacos(registry).ok("POST", "/ns/instance", **HERE, port=port)
+        await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=port)
     await until(lambda: client.ports == {1, 2, 3, 4, 5})
     sizes = {
         len(json.dumps(p, separators=(",", ":"))) >= 1024: d[:2]
@@ -129,13 +129,13 @@ async def test_long_lists_are_compressed(registry, listen):
     assert sizes[True] == b"\x1f\x8b"
 
 
-async def test_repeated_push_has_the_newest_list(start, listen):
+async def test_retried_push_contains_the_latest_list(start, listen):
     registry = await start(udp_retry=0.05, udp_tries=100)
     client = await listen(None)
-    await follow(registry, client)
-    await Nacos(registry).ok("POST", "/ns/instance", **HERE, port=1)
+    await subscribe(registry, client)
+    await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=1)
     await until(lambda: client.raw)
-    await Nacos(registry).ok("POST", "/ns/instance", **HERE, port=2)
+    await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=2)
     await until(lambda: client.ports == {1, 2})
     seen = len(client.raw)
     await until(lambda: len(client.raw) > seen + 2)
@@ -144,7 +144,7 @@ async def test_repeated_push_has_the_newest_list(start, listen):
     assert all(p == client.pushes[-1] for p in client.pushes[seen:])
 
 
-async def test_other_clients_get_answers_but_no_pushes(registry, listen):
+async def test_unsupported_agent_or_invalid_udp_port_creates_no_subscription(registry, listen):
     for agent, query in [
         ("curl/8", {}),
         ("", {}),
@@ -154,28 +154,28 @@ async def test_other_clients_get_answers_but_no_pushes(registry, listen):
         (JAVA, {"udpPort": 70000}),
     ]:
         client = await listen()
-        listed = await follow(registry, client, agent=agent, **query)
+        listed = await subscribe(registry, client, agent=agent, **query)
         assert listed["hosts"] == []
         found = await Nacos(registry).ok("GET", "/ns/service/subscribers", serviceName="orders")
         assert found == {"subscribers": [], "count": 0}
 
 
-async def test_over_the_subscription_limit_requests_are_answered(start, listen):
+async def test_list_request_succeeds_when_the_subscription_limit_is_reached(start, listen):
     registry = await start(max_udp_subscriptions=1)
     for _ in range(2):
-        await follow(registry, await listen())
+        await subscribe(registry, await listen())
     found = await Nacos(registry).ok("GET", "/ns/service/subscribers", serviceName="orders")
     assert found["count"] == 1
     value = registry.server.metrics.get_sample_value
     assert value("rollbook_refusals_total", {"code": "limit_reached"}) == 1
 
 
-async def test_client_version_header_and_v2_subscribe_too(registry, listen):
+async def test_v2_request_with_a_client_version_header_subscribes(registry, listen):
     client = await listen()
     query = {"serviceName": "orders", "port": client.port, "ip": "192.0.2.1"}
     headers = {"User-Agent": "", "Client-Version": JAVA}
     await Nacos(registry, "v2").ok("GET", "/ns/instance/list", **query, headers=headers)
-    await Nacos(registry).ok("POST", "/ns/instance", **HERE, port=1)
+    await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=1)
     await until(lambda: client.ports == {1})
 
 
@@ -198,7 +198,7 @@ async def test_client_version_header_and_v2_subscribe_too(registry, listen):
         ("Mozilla/5.0 (X11)", False),
     ],
 )
-def test_clients_that_support_udp_push(agent, expected):
+def test_udp_push_support_is_detected_from_the_user_agent(agent, expected):
     assert supports_udp_push(agent) is expected
 
 

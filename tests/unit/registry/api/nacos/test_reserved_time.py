@@ -28,7 +28,7 @@ def on_disk(directory):
 
 @pytest.fixture
 async def reserve(tmp_path):
-    """Return reservations in one directory; each ends with the test at the latest."""
+    """Return a factory for time reservations that share a directory and are shut down after the test."""
     made = []
 
     async def reserve():
@@ -49,7 +49,7 @@ async def last_ref_time(registry):
 @pytest.mark.parametrize("killed", [False, True])
 async def test_last_ref_time_survives_a_clock_that_was_set_back(start, tmp_path, killed):
     first = await start(data_dir=tmp_path / "first")
-    # The clock leaps while the registry runs, and right after it a list is given out.
+    # The clock jumps forward just before the registry serves an instance list.
     first.server.time.offset = HOUR
     await first.request("POST", INSTANCES, json={"ip": "10.0.0.1", "port": 1})
     before = await last_ref_time(first)
@@ -60,7 +60,7 @@ async def test_last_ref_time_survives_a_clock_that_was_set_back(start, tmp_path,
     after = await last_ref_time(second)
     assert before < after <= before + RESERVED_MILLISECONDS + 10
     if not killed:
-        assert after <= before + 10, "a clean end leaves no gap"
+        assert after <= before + 10, "a clean shutdown should leave no gap"
 
 
 async def test_time_is_reserved_on_disk_before_use(reserve, tmp_path):
@@ -112,7 +112,7 @@ async def test_failing_disk_is_logged_once_and_blocks_nothing(reserve, tmp_path,
     assert on_disk(tmp_path) == 3_000_000 + RESERVED_MILLISECONDS
 
 
-async def test_hanging_disk_is_waited_for_once(reserve, monkeypatch):
+async def test_hanging_disk_delays_only_the_first_reservation(reserve, monkeypatch):
     waits = []
     reserved = await reserve()
 
@@ -134,7 +134,7 @@ async def test_unreadable_file_is_renamed(reserve, tmp_path, data):
     assert (tmp_path / f"{FILE_NAME}.damaged-1").read_bytes() == data
 
 
-async def test_directory_in_its_place_is_renamed(reserve, tmp_path):
+async def test_directory_at_the_file_path_is_moved_aside(reserve, tmp_path):
     (tmp_path / FILE_NAME).mkdir()
     reserved = await reserve()
     reserved.reserve_time(1_000_000)

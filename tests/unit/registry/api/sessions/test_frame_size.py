@@ -27,7 +27,7 @@ def check(data):
     finish_steps(check_frame_size(data, is_binary=True))
 
 
-def test_no_msgpack_format_hides_or_adds_values():
+def test_values_are_counted_exactly_for_every_msgpack_format():
     used = len(EVERY_MSGPACK_FORMAT) + sum(
         len(v) for v in EVERY_MSGPACK_FORMAT if isinstance(v, (list, dict))
     )
@@ -45,7 +45,7 @@ def test_invalid_msgpack_is_left_to_the_decoder(data):
 
 
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
-async def test_a_frame_with_too_many_values_is_refused_in_order(start, subprotocol):
+async def test_a_frame_with_too_many_values_is_rejected_in_order(start, subprotocol):
     speaker = await (await start()).speaker(subprotocol)
     await speaker.say(protocol.Close(id=7, uids=[""] * 500_001), protocol.Ping(n=1))
     refusal = await speaker.hear(protocol.Refused)

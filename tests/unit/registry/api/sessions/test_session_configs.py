@@ -1,4 +1,4 @@
-"""Configurations in sessions: answers, pushes, slow clients, and a store that is away."""
+"""Tests for configuration subscriptions in sessions, including slow clients and store outages."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class CountingEncoding:
 
 
 class Client(SessionTransport):
-    """A session with all frames that it has got."""
+    """A session transport that records every frame sent to the client."""
 
     def __init__(self, harness, identity=UNRESTRICTED_CLIENT, *, ip="10.0.0.1", **limits):
         super().__init__(harness.encoding, **limits)
@@ -64,13 +64,13 @@ class Client(SessionTransport):
     def send_response(self, frame):
         self.received.append(frame)
 
-    def say(self, *frames):
+    def send(self, *frames):
         for frame in frames:
             self.session.handle_message(CODEC.encode_frame(frame))
 
-    async def get(self, *frames):
-        """Send frames; return what has come when all is done."""
-        self.say(*frames)
+    async def exchange(self, *frames):
+        """Send frames, let pending tasks finish, and return the frames received."""
+        self.send(*frames)
         await settle()
         return self.take()
 
@@ -109,37 +109,39 @@ async def harness(tmp_path):
         yield Harness(center, tmp_path)
 
 
-async def test_an_answer_and_pushes_with_their_texts(harness):
+async def test_subscriber_receives_the_initial_state_and_later_changes(harness):
     client = Client(harness)
-    (absent,) = await client.get(SUBSCRIBE)
+    (absent,) = await client.exchange(SUBSCRIBE)
     assert (absent.md5, absent.text, absent.config_key) == ("", None, KEY)
     await harness.publish("a: 1")
     (change,) = client.take()
     assert (change.text, change.version, change.format) == ("a: 1", 1, "yaml")
     (state,) = [listener.configs[KEY] for listener in harness.center.subscriptions.listeners_of(KEY)]
     assert (state.confirmed, state.notified) == ("", change.md5)
-    assert await client.get(protocol.AckConfig(data_id="app.yaml", md5=change.md5)) == []
+    assert await client.exchange(protocol.AckConfig(data_id="app.yaml", md5=change.md5)) == []
     (listener,) = harness.center.subscriptions.listeners_of(KEY)
     assert listener.configs[KEY].confirmed == change.md5
     assert (listener.client.ip, listener.protocol) == ("10.0.0.1", "session")
-    await client.get(protocol.UnsubscribeConfig(data_id="app.yaml"))
+    await client.exchange(protocol.UnsubscribeConfig(data_id="app.yaml"))
     await harness.publish("a: 2")
     assert client.take() == []
 
 
-async def test_a_text_that_the_client_has_is_not_sent(harness):
+async def test_content_is_omitted_if_the_client_already_has_it(harness):
     await harness.publish("a: 1")
     client = Client(harness)
-    (same,) = await client.get(protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 1")))
+    (same,) = await client.exchange(
+        protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 1"))
+    )
     assert (same.text, same.md5) == (None, compute_md5(b"a: 1"))
-    (other,) = await client.get(protocol.SubscribeConfig(id=2, data_id="app.yaml", md5="0" * 32))
+    (other,) = await client.exchange(protocol.SubscribeConfig(id=2, data_id="app.yaml", md5="0" * 32))
     assert other.text == "a: 1"
 
 
 async def test_a_change_is_encoded_once_for_a_thousand_subscribers(harness):
     clients = [Client(harness) for _ in range(1000)]
     for client in clients:
-        client.say(SUBSCRIBE)
+        client.send(SUBSCRIBE)
     await settle()
     for client in clients:
         client.take()
@@ -148,10 +150,10 @@ async def test_a_change_is_encoded_once_for_a_thousand_subscribers(harness):
     assert harness.encoding.encoded_texts == 1
 
 
-async def test_a_client_that_does_not_read_gets_only_the_newest_text(harness):
+async def test_blocked_client_receives_only_the_latest_content(harness):
     client = Client(harness)
     other_key = make_config_key("other.yaml")
-    await client.get(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="other.yaml"))
+    await client.exchange(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="other.yaml"))
     client.blocked = True
     for n in range(5):
         await harness.publish(f"a: {n}")
@@ -161,10 +163,10 @@ async def test_a_client_that_does_not_read_gets_only_the_newest_text(harness):
     assert client.resume() == []
 
 
-async def test_a_text_that_has_changed_back_is_not_sent(harness):
+async def test_change_reverted_while_the_client_is_blocked_is_not_sent(harness):
     client = Client(harness)
     await harness.publish("a: 1")
-    await client.get(SUBSCRIBE)
+    await client.exchange(SUBSCRIBE)
     client.blocked = True
     await harness.publish("a: 2")
     await harness.publish("a: 1")
@@ -173,26 +175,26 @@ async def test_a_text_that_has_changed_back_is_not_sent(harness):
     assert [frame.text for frame in client.take()] == ["a: 3"]
 
 
-async def test_quick_changes_are_one_push(harness):
+async def test_last_push_after_rapid_changes_contains_the_current_content(harness):
     client = Client(harness)
-    await client.get(SUBSCRIBE)
+    await client.exchange(SUBSCRIBE)
     await asyncio.gather(*(harness.center.writer.publish(KEY, b"a: %d" % n, author=ALICE) for n in range(20)))
     await settle()
     texts = [frame.text for frame in client.take()]
     assert texts[-1] == harness.center.catalog.find_config(KEY).content.decode()
 
 
-async def test_a_client_that_does_not_read_its_answer_gets_the_newest_one(harness):
+async def test_client_blocked_while_subscribing_receives_the_latest_content(harness):
     await harness.publish("a: 1")
     client = Client(harness)
     client.blocked = True
-    assert await client.get(SUBSCRIBE) == []
+    assert await client.exchange(SUBSCRIBE) == []
     await harness.publish("a: 2")
     assert [frame.text for frame in client.resume()] == ["a: 2"]
 
 
 class Outage:
-    """Stands in for a store that can't say whether the registry's records are current."""
+    """Simulates a store that cannot confirm whether the registry's records are current."""
 
     def __init__(self, harness, monkeypatch):
         self.gate = asyncio.Event()
@@ -207,16 +209,16 @@ class Outage:
         return self.result
 
 
-async def test_without_the_store_no_other_text_replaces_one_that_a_client_has(harness, monkeypatch):
+async def test_client_content_is_not_replaced_during_a_store_outage(harness, monkeypatch):
     await harness.publish("a: 1")
     outage = Outage(harness, monkeypatch)
     new, returning = Client(harness), Client(harness)
-    assert [frame.text for frame in await new.get(SUBSCRIBE)] == ["a: 1"]
+    assert [frame.text for frame in await new.exchange(SUBSCRIBE)] == ["a: 1"]
     request = protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 2"))
-    assert await returning.get(request) == []
-    (unknown,) = await new.get(protocol.SubscribeConfig(id=2, data_id="other.yaml"))
+    assert await returning.exchange(request) == []
+    (unknown,) = await new.exchange(protocol.SubscribeConfig(id=2, data_id="other.yaml"))
     assert unknown.problem.code == "store_unavailable"
-    # The store is back, and the client's text was the older one after all.
+    # The store recovers and confirms that the registry's content is current.
     outage.result = True
     harness.center.subscriptions.notify_all_changes()
     await settle()
@@ -230,7 +232,7 @@ async def test_nothing_is_sent_before_the_store_has_confirmed(harness, monkeypat
     outage.gate.clear()
     client = Client(harness)
     request = protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 3"))
-    assert await client.get(request) == []
+    assert await client.exchange(request) == []
     for n in (1, 2, 3):
         await harness.publish(f"a: {n}")
     assert client.take() == []
@@ -239,13 +241,13 @@ async def test_nothing_is_sent_before_the_store_has_confirmed(harness, monkeypat
     assert [(frame.text, frame.version) for frame in client.take()] == [(None, 3)]
 
 
-async def test_a_registry_that_knows_nothing_does_not_say_not_found(harness, monkeypatch):
+async def test_subscription_gets_503_until_records_are_loaded(harness, monkeypatch):
     outage = Outage(harness, monkeypatch)
     outage.result = Problem("store_unavailable", "the durable records are not known yet")
     client = Client(harness)
-    (refused,) = await client.get(SUBSCRIBE)
+    (refused,) = await client.exchange(SUBSCRIBE)
     assert (refused.id, refused.problem.status) == (1, 503)
-    # As soon as it knows, the client does, too: also that there is none.
+    # Once the records are loaded, the client is notified, even if the configuration does not exist.
     harness.center.subscriptions.notify_all_changes()
     await settle()
     (absent,) = client.take()
@@ -255,29 +257,33 @@ async def test_a_registry_that_knows_nothing_does_not_say_not_found(harness, mon
     assert client.take() == []
 
 
-async def test_only_the_newest_request_is_answered_and_none_that_was_taken_back(harness):
+async def test_superseded_and_canceled_subscriptions_get_no_response(harness):
     await harness.publish("a: 1")
     client = Client(harness)
     again = protocol.SubscribeConfig(id=2, data_id="app.yaml", md5=compute_md5(b"a: 1"))
-    assert [frame.text for frame in await client.get(SUBSCRIBE, again)] == [None]
-    assert await client.get(SUBSCRIBE, protocol.UnsubscribeConfig(data_id="app.yaml")) == []
+    assert [frame.text for frame in await client.exchange(SUBSCRIBE, again)] == [None]
+    assert await client.exchange(SUBSCRIBE, protocol.UnsubscribeConfig(data_id="app.yaml")) == []
     assert harness.center.subscriptions.count == 0
 
 
-async def test_a_subscription_ends_when_its_right_does(tmp_path):
+async def test_subscription_ends_when_read_access_is_revoked(tmp_path):
     pod = ClientIdentity(Role.POD, "shop/default (orders-1)", "uid")
     async with open_config_center(tmp_path, auth="kubernetes") as center:
         harness = Harness(center, tmp_path)
         client = Client(harness, pod)
-        (refused,) = await client.get(protocol.SubscribeConfig(id=1, data_id="app.yaml", namespace="bank"))
+        (refused,) = await client.exchange(
+            protocol.SubscribeConfig(id=1, data_id="app.yaml", namespace="bank")
+        )
         assert refused.problem.code == "forbidden"
         for tag in ("blue", "green"):
-            await client.get(protocol.SubscribeConfig(id=1, data_id="app.yaml", namespace="bank", tag=tag))
+            await client.exchange(
+                protocol.SubscribeConfig(id=1, data_id="app.yaml", namespace="bank", tag=tag)
+            )
         assert list(client.session._configs._by_tag) == ["green"]
-        await client.get(SUBSCRIBE)
+        await client.exchange(SUBSCRIBE)
         await harness.publish("a: 1")
         assert [frame.text for frame in client.take()] == ["a: 1"]
-        # It replaces what pods may read by default.
+        # A role named "pods" replaces the default read permissions of pods.
         await center.writer._record_service.write_records(RoleChange("pods", RoleRecord()))
         await settle()
         (ended,) = client.take()
@@ -285,12 +291,12 @@ async def test_a_subscription_ends_when_its_right_does(tmp_path):
         assert center.subscriptions.count == 0
 
 
-async def test_a_slow_client_gets_no_text_after_it_has_lost_its_right(tmp_path):
+async def test_blocked_client_receives_no_content_after_losing_access(tmp_path):
     pod = ClientIdentity(Role.POD, "shop/default (orders-1)", "uid")
     async with open_config_center(tmp_path, auth="kubernetes") as center:
         harness = Harness(center, tmp_path)
         client = Client(harness, pod)
-        await client.get(SUBSCRIBE)
+        await client.exchange(SUBSCRIBE)
         client.blocked = True
         await harness.publish("a: 1")
         await center.writer._record_service.write_records(RoleChange("pods", RoleRecord()))
@@ -299,10 +305,10 @@ async def test_a_slow_client_gets_no_text_after_it_has_lost_its_right(tmp_path):
         assert [frame.text for frame in client.take()] == []
 
 
-async def test_limits_and_invalid_fields(harness):
+async def test_excess_subscriptions_and_invalid_fields_are_rejected(harness):
     client = Client(harness, max_subscriptions=2)
     frames = [protocol.SubscribeConfig(id=n, data_id=f"{n}.yaml") for n in range(3)]
-    *_, refused = sorted(await client.get(*frames), key=lambda f: isinstance(f, protocol.Refused))
+    *_, refused = sorted(await client.exchange(*frames), key=lambda f: isinstance(f, protocol.Refused))
     assert refused.problem.code == "limit_reached"
     assert "--max-subscriptions" in refused.problem.detail
     for field, frame in {
@@ -310,15 +316,15 @@ async def test_limits_and_invalid_fields(harness):
         "tag": protocol.SubscribeConfig(id=1, data_id="a", tag="x" * 17),
         "md5": protocol.AckConfig(data_id="0.yaml", md5="x" * 32),
     }.items():
-        (refused,) = await client.get(frame)
+        (refused,) = await client.exchange(frame)
         assert refused.problem.field == field
 
 
-async def test_an_ended_session_leaves_nothing(harness):
+async def test_closed_session_leaves_no_subscriptions_or_reference_cycles(harness):
     client = Client(harness)
-    await client.get(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="app.yaml", tag="blue"))
+    await client.exchange(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="app.yaml", tag="blue"))
     assert harness.center.subscriptions.count == 2
-    client.say(protocol.SubscribeConfig(id=3, data_id="late.yaml"))
+    client.send(protocol.SubscribeConfig(id=3, data_id="late.yaml"))
     gc.collect()
     client.session.end_session()
     assert harness.center.subscriptions.count == 0
@@ -332,7 +338,7 @@ async def test_an_ended_session_leaves_nothing(harness):
         gc.enable()
 
 
-async def test_a_real_client_that_stops_reading_gets_few_texts_and_the_newest_last(registry):
+async def test_pushes_to_a_slow_websocket_client_are_coalesced(registry):
     speaker = await registry.speaker()
     await speaker.ask(SUBSCRIBE, protocol.Config)
     (connection,) = registry.server.sessions._connections
@@ -350,10 +356,10 @@ async def test_a_real_client_that_stops_reading_gets_few_texts_and_the_newest_la
     assert received[-1].text.startswith(f"{published}\n")
 
 
-async def test_another_type_is_sent_without_the_text(harness):
+async def test_format_change_is_pushed_without_the_content(harness):
     client = Client(harness)
     await harness.publish("a: 1")
-    await client.get(SUBSCRIBE)
+    await client.exchange(SUBSCRIBE)
     await harness.center.writer.publish(KEY, b"a: 1", author=ALICE, details=ConfigDetails(type="text"))
     await settle()
     (change,) = client.take()

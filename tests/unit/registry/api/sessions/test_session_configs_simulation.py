@@ -1,4 +1,4 @@
-"""Both sides of sessions with configurations: changes, outages, slow reading and reconnections by chance."""
+"""Simulates configuration sessions with random changes, store outages, slow reads, and reconnects."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ STEPS = 60
 
 
 class Connection(SessionTransport):
-    """The registry's side; its frames reach the client when the client reads."""
+    """The registry's end of a connection, which buffers frames until the client reads them."""
 
     def __init__(self, simulation):
         super().__init__(CODEC)
-        self.on_their_way = deque()
+        self.in_flight = deque()
         self.session = RegistrySession(
             make_api_context(simulation.registry),
             UNRESTRICTED_CLIENT,
@@ -45,10 +45,10 @@ class Connection(SessionTransport):
 
     def send_frame(self, data):
         assert not self.blocked
-        self.on_their_way.append(data)
+        self.in_flight.append(data)
 
     def send_response(self, frame):
-        self.on_their_way.append(CODEC.encode_frame(frame))
+        self.in_flight.append(CODEC.encode_frame(frame))
 
 
 class Simulation:
@@ -67,7 +67,7 @@ class Simulation:
 
     async def publish(self):
         key = self.random.choice(CONFIGS).key
-        # Few texts, so that they come again.
+        # Choose from only three values so that earlier content recurs.
         await self.center.writer.publish(key, b"%d" % self.random.randrange(3), author=ALICE)
 
     async def delete(self):
@@ -107,14 +107,14 @@ class Simulation:
             await asyncio.sleep(0)
 
     def receive_one(self):
-        if self.connection.on_their_way:
-            frame = CODEC.decode_registry_frame(self.connection.on_their_way.popleft())
+        if self.connection.in_flight:
+            frame = CODEC.decode_registry_frame(self.connection.in_flight.popleft())
             self.client.on_frame_received(frame, 0.0)
             for event in self.client.take_session_events():
                 if isinstance(event, events.ConfigChanged):
                     assert event.old is None or event.old.md5 != event.new.md5
                     if event.new.exists:
-                        assert event.new.version >= self.versions[event.config], "an older text came back"
+                        assert event.new.version >= self.versions[event.config], "the version went back"
                         self.versions[event.config] = event.new.version
             self.send()
 
@@ -123,7 +123,7 @@ class Simulation:
             self.connection.session.handle_message(CODEC.encode_frame(frame))
 
     async def finish(self):
-        """Let everything arrive."""
+        """Restore the store and deliver all outstanding frames."""
         await self.regain_store()
         for config, view in self.client.configs.items():
             if view.problem is not None:
@@ -135,7 +135,7 @@ class Simulation:
 
 
 @pytest.mark.parametrize("seed", range(25))
-async def test_a_client_has_the_present_texts_at_last_and_never_an_older_one(tmp_path, seed):
+async def test_client_converges_on_the_current_content_and_never_regresses(tmp_path, seed):
     async with open_config_center(tmp_path, auth="none") as center:
         simulation = Simulation(center, tmp_path, seed)
         await simulation.reconnect()

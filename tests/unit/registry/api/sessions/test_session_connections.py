@@ -1,4 +1,4 @@
-"""Responses and pushes of a session in their order, also for slow clients."""
+"""Tests for the order of responses and pushes in a session, including under backpressure."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SessionsHarness:
         self.sessions = SessionServer(make_api_context(self.registry), Revocations(lambda _: None))
 
 
-class End:
+class FakeClient:
     """One client's connection."""
 
     def __init__(self, harness, *, blocked=False):
@@ -44,7 +44,7 @@ class End:
         self.socket = ServerWebSocket(connection, self.transport, protocol.MSGPACK_SUBPROTOCOL)
         self.socket.start(harness.sessions._add_connection(self.socket, UNRESTRICTED_CLIENT), 1 << 20)
 
-    def say(self, *frames_):
+    def send(self, *frames_):
         self.socket.data_received(b"".join(said(BINARY_OPCODE, CODEC.encode_frame(f)) for f in frames_))
 
     def received(self):
@@ -64,7 +64,7 @@ class End:
         """The first frame that was written."""
         return CODEC.decode_registry_frame(self.transport.written[2 : 2 + self.transport.written[1]])
 
-    def kinds(self):
+    def received_types(self):
         return [type(f) for f in self.received()]
 
 
@@ -73,152 +73,154 @@ async def harness(tmp_path):
     return SessionsHarness(tmp_path)
 
 
-async def turn():
-    """Let what was to be done at the loop's next turn be done."""
+async def run_loop_once():
+    """Let the event loop run one iteration."""
     await asyncio.sleep(0)
 
 
-async def test_a_response_is_written_at_once_and_its_push_in_the_next_iteration(harness):
-    end = End(harness)
-    end.say(protocol.Attach(lease="a"), protocol.Subscribe(id=1, service="orders"))
-    end.say(protocol.Register(id=2, entries=[an_entry()]))
-    assert end.kinds() == [protocol.Attached, protocol.Done]
-    await turn()
-    assert end.kinds() == [protocol.Snapshot]
+async def test_response_is_written_immediately_and_push_in_the_next_iteration(harness):
+    client = FakeClient(harness)
+    client.send(protocol.Attach(lease="a"), protocol.Subscribe(id=1, service="orders"))
+    client.send(protocol.Register(id=2, entries=[an_entry()]))
+    assert client.received_types() == [protocol.Attached, protocol.Done]
+    await run_loop_once()
+    assert client.received_types() == [protocol.Snapshot]
 
 
 async def test_a_blocked_client_gets_its_responses_first_and_then_all_changes(harness):
-    end, provider = End(harness), End(harness)
-    provider.say(protocol.Attach(lease="a"))
-    end.say(protocol.Subscribe(id=1, service="orders"))
-    await turn()
-    (snapshot,) = end.received()
-    end.say(protocol.Ack(service="orders", revision=snapshot.revision))
-    end.socket.pause_writing()
+    client, provider = FakeClient(harness), FakeClient(harness)
+    provider.send(protocol.Attach(lease="a"))
+    client.send(protocol.Subscribe(id=1, service="orders"))
+    await run_loop_once()
+    (snapshot,) = client.received()
+    client.send(protocol.Ack(service="orders", revision=snapshot.revision))
+    client.socket.pause_writing()
     for port in (1, 2, 3):
-        provider.say(protocol.Register(id=port, entries=[an_entry(port)]))
-        await turn()
-    end.say(protocol.Ping(n=1), protocol.Ping(n=2))
-    await turn()
-    assert end.received() == []
-    end.socket.resume_writing()
-    assert end.received() == [protocol.Pong(n=1), protocol.Pong(n=2)]
-    await turn()
-    (delta,) = end.received()
+        provider.send(protocol.Register(id=port, entries=[an_entry(port)]))
+        await run_loop_once()
+    client.send(protocol.Ping(n=1), protocol.Ping(n=2))
+    await run_loop_once()
+    assert client.received() == []
+    client.socket.resume_writing()
+    assert client.received() == [protocol.Pong(n=1), protocol.Pong(n=2)]
+    await run_loop_once()
+    (delta,) = client.received()
     assert sorted(i.port for i in delta.put) == [1, 2, 3]
 
 
-async def test_a_client_that_does_not_read_is_not_read_until_it_does(harness, monkeypatch):
+async def test_reading_pauses_while_too_many_responses_are_unsent(harness, monkeypatch):
     monkeypatch.setattr(connections, "MAX_UNSENT_RESPONSES", 10)
-    end = End(harness)
-    end.socket.pause_writing()
-    end.say(*(protocol.Ping(n=n) for n in range(10)))
-    assert end.transport.reading
-    end.say(protocol.Ping(n=10))
-    assert not end.transport.reading
-    end.socket.resume_writing()
-    assert [f.n for f in end.received()] == list(range(11))
-    assert end.transport.reading
+    client = FakeClient(harness)
+    client.socket.pause_writing()
+    client.send(*(protocol.Ping(n=n) for n in range(10)))
+    assert client.transport.reading
+    client.send(protocol.Ping(n=10))
+    assert not client.transport.reading
+    client.socket.resume_writing()
+    assert [f.n for f in client.received()] == list(range(11))
+    assert client.transport.reading
 
 
 async def test_a_lost_connection_leaves_nothing_behind(harness):
-    end = End(harness)
-    end.say(protocol.Attach(lease="a"), protocol.Register(id=2, entries=[an_entry()]))
-    end.say(protocol.Subscribe(id=1, service="orders"))
+    client = FakeClient(harness)
+    client.send(protocol.Attach(lease="a"), protocol.Register(id=2, entries=[an_entry()]))
+    client.send(protocol.Subscribe(id=1, service="orders"))
     assert (len(harness.sessions), len(harness.sessions._timers)) == (1, 1)
-    end.socket.connection_lost(None)
-    await turn()
+    client.socket.connection_lost(None)
+    await run_loop_once()
     assert (len(harness.sessions), len(harness.sessions._timers)) == (0, 0)
     assert harness.registry.subscriptions.subscription_count == 0
     assert harness.registry.catalog.get_lease("a").holder is None
-    assert end.kinds() == [protocol.Attached, protocol.Done]
+    assert client.received_types() == [protocol.Attached, protocol.Done]
 
 
 async def test_a_client_that_connects_blocked_gets_its_frames_later(harness):
-    end = End(harness, blocked=True)
-    end.say(protocol.Subscribe(id=1, service="orders"), protocol.Ping(n=1))
-    await turn()
-    assert end.received() == []
-    end.socket.resume_writing()
-    await turn()
-    assert end.kinds() == [protocol.Pong, protocol.Snapshot]
+    client = FakeClient(harness, blocked=True)
+    client.send(protocol.Subscribe(id=1, service="orders"), protocol.Ping(n=1))
+    await run_loop_once()
+    assert client.received() == []
+    client.socket.resume_writing()
+    await run_loop_once()
+    assert client.received_types() == [protocol.Pong, protocol.Snapshot]
 
 
-def broken(_):
+def raise_error(_):
     raise ValueError("a bug")
 
 
-async def test_a_client_that_cannot_be_written_to_is_closed_and_others_are_notified(harness):
-    ends, provider = [End(harness) for _ in range(3)], End(harness)
-    provider.say(protocol.Attach(lease="a"))
-    for end in ends:
-        end.say(protocol.Subscribe(id=1, service="orders"))
-    ends[1].transport.write = broken
+async def test_write_failure_closes_only_the_affected_session(harness):
+    clients, provider = [FakeClient(harness) for _ in range(3)], FakeClient(harness)
+    provider.send(protocol.Attach(lease="a"))
+    for client in clients:
+        client.send(protocol.Subscribe(id=1, service="orders"))
+    clients[1].transport.write = raise_error
     with structlog.testing.capture_logs() as logged:
-        await turn()
+        await run_loop_once()
         harness.sessions.announce_initial_sync()
-        ends[1].say(protocol.Ping())
+        clients[1].send(protocol.Ping())
     expected = [protocol.Snapshot, protocol.Settled]
-    assert [end.kinds() for end in ends] == [expected, [], expected]
-    assert [end.transport.closed for end in ends] == [False, True, False]
+    assert [client.received_types() for client in clients] == [expected, [], expected]
+    assert [client.transport.closed for client in clients] == [False, True, False]
     assert [e["event"] for e in logged] == ["session_failed"], "logged once"
 
 
 async def test_a_goodbye_that_fails_for_one_client_reaches_the_others(harness, monkeypatch):
-    ends = [End(harness) for _ in range(3)]
-    close_well = ServerWebSocket.close
+    clients = [FakeClient(harness) for _ in range(3)]
+    original_close = ServerWebSocket.close
 
     def close(socket, *how):
-        (broken if socket is ends[1].socket else lambda _: close_well(socket, *how))(how)
+        (raise_error if socket is clients[1].socket else lambda _: original_close(socket, *how))(how)
 
     monkeypatch.setattr(ServerWebSocket, "close", close)
-    parting = asyncio.create_task(harness.sessions.stop_sessions("over"))
-    await turn()
-    assert [protocol.Goodbye(reason="over") for _ in ends[::2]] == [end.first() for end in ends[::2]]
-    assert [end.transport.closed for end in ends] == [False, True, False]
-    for end in ends:
-        end.socket.connection_lost(None)
-    await parting
+    stopping = asyncio.create_task(harness.sessions.stop_sessions("over"))
+    await run_loop_once()
+    assert [protocol.Goodbye(reason="over") for _ in clients[::2]] == [
+        client.first() for client in clients[::2]
+    ]
+    assert [client.transport.closed for client in clients] == [False, True, False]
+    for client in clients:
+        client.socket.connection_lost(None)
+    await stopping
 
 
 async def test_session_checks_continue_after_a_failure(harness, monkeypatch):
-    looked = asyncio.Event()
+    checked = asyncio.Event()
     failures = iter([ValueError("a bug")])
 
-    def look():
+    def check_sessions():
         for error in failures:
             raise error
-        looked.set()
+        checked.set()
 
     monkeypatch.setattr(harness.sessions, "_check_interval", 0.001)
-    monkeypatch.setattr(harness.sessions, "close_unresponsive", look)
+    monkeypatch.setattr(harness.sessions, "close_unresponsive", check_sessions)
     running = asyncio.create_task(harness.sessions.run_session_checks())
-    await asyncio.wait_for(looked.wait(), 10)
+    await asyncio.wait_for(checked.wait(), 10)
     running.cancel()
 
 
-async def test_a_client_with_too_many_unread_responses_is_closed_without_more_messages(harness, monkeypatch):
+async def test_session_is_closed_when_unsent_responses_exceed_the_byte_limit(harness, monkeypatch):
     monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 10_000)
-    end, provider = End(harness), End(harness)
-    provider.say(protocol.Attach(lease="a"))
+    client, provider = FakeClient(harness), FakeClient(harness)
+    provider.send(protocol.Attach(lease="a"))
     for n in range(10):
-        provider.say(protocol.Register(id=n, entries=[an_entry(service=f"service-{n}" + "x" * 100)]))
-    end.socket.pause_writing()
+        provider.send(protocol.Register(id=n, entries=[an_entry(service=f"service-{n}" + "x" * 100)]))
+    client.socket.pause_writing()
     handled = []
-    take = end.socket._listener.session._handle_request
+    handle_request = client.socket._listener.session._handle_request
     monkeypatch.setattr(
-        type(end.socket._listener.session),
+        type(client.socket._listener.session),
         "_handle_request",
-        lambda _, frame: (handled.append(frame), take(frame)),
+        lambda _, frame: (handled.append(frame), handle_request(frame)),
     )
-    # Each is answered with more than a thousand bytes.
-    end.say(*(protocol.Follow(id=n, pattern="*") for n in range(100)))
+    # Each response is larger than 1,000 bytes.
+    client.send(*(protocol.Follow(id=n, pattern="*") for n in range(100)))
     assert len(handled) < 10
-    await turn()
-    await turn()
-    assert len(harness.sessions) == 1, "the provider's"
-    assert int.from_bytes(end.transport.written[2:4]) == connections.SessionCloseCode.NOT_READING
-    assert len(end.transport.written) < 200
-    end.socket.resume_writing()
-    end.say(protocol.Ping())
+    await run_loop_once()
+    await run_loop_once()
+    assert len(harness.sessions) == 1, "only the provider's session should remain"
+    assert int.from_bytes(client.transport.written[2:4]) == connections.SessionCloseCode.NOT_READING
+    assert len(client.transport.written) < 200
+    client.socket.resume_writing()
+    client.send(protocol.Ping())
     assert len(handled) < 10

@@ -1,4 +1,4 @@
-"""The messages of one session, without sockets."""
+"""Tests for session message handling, without sockets."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class Timer:
         self.call = None
 
 
-class Talk(Subscriber):
-    """A client's session, with all received frames in order: responses and pushes."""
+class FakeClient(Subscriber):
+    """A session client that records responses and pushes in the order of arrival."""
 
     client_ip = "127.0.0.1"
 
@@ -51,7 +51,7 @@ class Talk(Subscriber):
         self.timers.append(Timer(self.harness.now + seconds, call))
         return self.timers[-1]
 
-    def say(self, *frames):
+    def send(self, *frames):
         """Send frames; return the responses, without pushes."""
         before = len(self.received)
         for frame in frames:
@@ -59,7 +59,7 @@ class Talk(Subscriber):
         return self.received[before:]
 
     def attach(self, lease="a"):
-        (attached,) = self.say(protocol.Attach(lease=lease))
+        (attached,) = self.send(protocol.Attach(lease=lease))
         return attached
 
     def pushed(self):
@@ -68,7 +68,7 @@ class Talk(Subscriber):
         self.harness.registry.subscriptions.send_pending(1000)
         return self.received[before:]
 
-    def pending(self):
+    def pending_timers(self):
         return [t for t in self.timers if t.call is not None]
 
 
@@ -78,10 +78,10 @@ class RegistryHarness:
         settings = RegistrySettings(data_dir=directory, auth="none")
         self.registry = Registry(settings, clock=lambda: self.now, wall=lambda: self.now)
 
-    def passes(self, seconds, *talks):
+    def advance_time(self, seconds, *clients):
         self.now += seconds
-        for talk in talks:
-            for timer in talk.pending():
+        for client in clients:
+            for timer in client.pending_timers():
                 if timer.at <= self.now:
                     timer.call()
 
@@ -93,33 +93,33 @@ def harness(tmp_path):
 
 @pytest.fixture
 def provider(harness):
-    talk = Talk(harness)
-    talk.attach()
-    return talk
+    client = FakeClient(harness)
+    client.attach()
+    return client
 
 
 @pytest.fixture
 def caller(harness):
-    """A client that has the empty list of orders."""
-    talk = Talk(harness)
-    assert talk.say(protocol.Subscribe(id=1, service="orders")) == []
-    (snapshot,) = talk.pushed()
-    talk.say(protocol.Ack(service="orders", revision=snapshot.revision))
-    return talk
+    """A client that has subscribed to ``orders`` and acknowledged the empty snapshot."""
+    client = FakeClient(harness)
+    assert client.send(protocol.Subscribe(id=1, service="orders")) == []
+    (snapshot,) = client.pushed()
+    client.send(protocol.Ack(service="orders", revision=snapshot.revision))
+    return client
 
 
 def test_a_response_comes_before_the_push_that_it_causes(provider):
-    provider.say(protocol.Subscribe(id=1, service="orders"))
-    answers = provider.say(protocol.Register(id=2, entries=[an_entry()]), protocol.Ping(n=3))
+    provider.send(protocol.Subscribe(id=1, service="orders"))
+    answers = provider.send(protocol.Register(id=2, entries=[an_entry()]), protocol.Ping(n=3))
     assert [type(a) for a in answers] == [protocol.Done, protocol.Pong]
     assert [type(p) for p in provider.pushed()] == [protocol.Snapshot]
 
 
-def test_all_changes_of_a_packet_are_one_push_additions_before_removals(provider, caller):
-    provider.say(protocol.Register(id=1, entries=[an_entry(1)]))
+def test_changes_in_one_packet_are_combined_into_one_delta(provider, caller):
+    provider.send(protocol.Register(id=1, entries=[an_entry(1)]))
     (first,) = caller.pushed()
-    caller.say(protocol.Ack(service="orders", revision=first.revision))
-    provider.say(
+    caller.send(protocol.Ack(service="orders", revision=first.revision))
+    provider.send(
         protocol.Register(id=2, entries=[an_entry(2)]),
         protocol.Deregister(id=3, entries=[a_ref(1)]),
         protocol.Register(id=4, entries=[an_entry(3)]),
@@ -129,61 +129,61 @@ def test_all_changes_of_a_packet_are_one_push_additions_before_removals(provider
     assert delta.drop == ["10.0.0.1:1:DEFAULT"]
 
 
-def test_a_barrier_without_waiting_subscribers_is_answered_at_once_and_leaves_no_timer(provider):
-    (done,) = provider.say(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
+def test_barrier_without_pending_subscribers_completes_immediately(provider):
+    (done,) = provider.send(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
     assert (done.id, done.complete) == (5, True)
-    assert provider.pending() == []
+    assert provider.pending_timers() == []
 
 
-def test_a_barrier_is_answered_when_all_have_acknowledged(harness, provider, caller):
-    provider.say(protocol.Register(id=1, entries=[an_entry()]))
-    assert provider.say(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0)) == []
+def test_barrier_completes_when_all_subscribers_have_acknowledged(harness, provider, caller):
+    provider.send(protocol.Register(id=1, entries=[an_entry()]))
+    assert provider.send(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0)) == []
     (delta,) = caller.pushed()
-    caller.say(protocol.Ack(service="orders", revision=delta.revision))
+    caller.send(protocol.Ack(service="orders", revision=delta.revision))
     assert provider.received[-1] == protocol.Done(id=5, complete=True)
-    assert provider.pending() == []
+    assert provider.pending_timers() == []
     assert not harness.registry.subscriptions._barriers
 
 
-def test_a_barrier_that_times_out_is_answered_once(harness, provider, caller):
-    provider.say(protocol.Register(id=1, entries=[an_entry()]))
-    provider.say(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
-    harness.passes(8.9, provider)
+def test_timed_out_barrier_gets_only_one_response(harness, provider, caller):
+    provider.send(protocol.Register(id=1, entries=[an_entry()]))
+    provider.send(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
+    harness.advance_time(8.9, provider)
     assert [f.id for f in provider.received if isinstance(f, protocol.Done)] == [1]
-    harness.passes(0.2, provider)
+    harness.advance_time(0.2, provider)
     assert provider.received[-1] == protocol.Done(id=5, complete=False)
     (delta,) = caller.pushed()
-    caller.say(protocol.Ack(service="orders", revision=delta.revision))
+    caller.send(protocol.Ack(service="orders", revision=delta.revision))
     assert [f.id for f in provider.received if isinstance(f, protocol.Done)] == [1, 5]
 
 
 def test_the_end_of_a_session_removes_its_barriers_and_detaches_its_lease(harness, provider, caller):
-    provider.say(protocol.Register(id=1, entries=[an_entry()]))
-    provider.say(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
+    provider.send(protocol.Register(id=1, entries=[an_entry()]))
+    provider.send(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
     provider.session.end_session()
-    assert provider.pending() == []
+    assert provider.pending_timers() == []
     assert not harness.registry.subscriptions._barriers
     assert harness.registry.catalog.get_lease("a").holder is None
     assert [type(f) for f in provider.received] == [protocol.Attached, protocol.Done]
 
 
 def test_the_end_of_a_session_releases_the_barriers_of_others(provider, caller):
-    provider.say(protocol.Register(id=1, entries=[an_entry()]))
-    provider.say(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
+    provider.send(protocol.Register(id=1, entries=[an_entry()]))
+    provider.send(protocol.Barrier(id=5, services=[tuple(ORDERS)], timeout=9.0))
     caller.session.end_session()
     assert provider.received[-1] == protocol.Done(id=5, complete=True)
 
 
-def test_an_acknowledgement_without_a_subscription_is_ignored_and_an_invalid_one_refused(caller):
-    assert caller.say(protocol.Ack(service="invoices", revision="x.1")) == []
-    (refused,) = caller.say(protocol.Ack(service="a b", revision="x.1"))
+def test_ack_without_a_subscription_is_ignored_and_invalid_ack_is_rejected(caller):
+    assert caller.send(protocol.Ack(service="invoices", revision="x.1")) == []
+    (refused,) = caller.send(protocol.Ack(service="a b", revision="x.1"))
     assert (refused.problem.code, refused.problem.field) == ("bad_value", "service")
 
 
 def test_an_accepted_heartbeat_has_no_response(harness, provider):
-    provider.say(protocol.Register(id=1, entries=[an_entry()]))
+    provider.send(protocol.Register(id=1, entries=[an_entry()]))
     harness.now += 20.0
-    assert provider.say(protocol.Beat(term=1)) == []
-    refused, ended = provider.say(protocol.Beat(term=1, down=[a_ref(65536)]), protocol.Beat(term=0))
+    assert provider.send(protocol.Beat(term=1)) == []
+    refused, ended = provider.send(protocol.Beat(term=1, down=[a_ref(65536)]), protocol.Beat(term=0))
     assert (refused.problem.code, refused.problem.field) == ("bad_value", "down[0].port")
     assert isinstance(ended, protocol.LeaseEnded)

@@ -1,4 +1,4 @@
-"""Sessions over real sockets: all messages, invalid ones, and broken connections."""
+"""Tests for sessions over real sockets: valid messages, invalid messages, and broken connections."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rollbook_registry.api.sessions import connections
 from rollbook_registry.api.sessions.connections import SessionConnection
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
@@ -34,10 +34,10 @@ async def speaker(request, registry):
     return await registry.speaker(request.param)
 
 
-# --- the usual course -----------------------------------------------------------------------------------
+# --- normal operation -----------------------------------------------------------------------------------
 
 
-async def test_the_usual_course(registry, speaker):
+async def test_session_lifecycle_from_attach_to_release(registry, speaker):
     attached = await speaker.attach(term=4)
     assert (attached.term, attached.resumed, attached.settled) == (5, False, False)
     assert attached.boot == registry.core.boot
@@ -67,13 +67,13 @@ async def test_the_usual_course(registry, speaker):
     assert again.term > ended.term
 
 
-async def test_both_ports_take_sessions(registry):
+async def test_both_ports_accept_sessions(registry):
     for port in (registry.server.http_port, registry.server.session_port):
         speaker = await registry.speaker(port=port)
         assert isinstance(await speaker.ask(protocol.Ping()), protocol.Pong)
 
 
-async def test_a_client_with_the_current_list_gets_no_list(registry, speaker):
+async def test_client_with_a_matching_digest_receives_no_snapshot(registry, speaker):
     await speaker.attach()
     await speaker.register(an_entry())
     held = format_digest(registry.catalog.get_service(ORDERS).digest)
@@ -83,7 +83,7 @@ async def test_a_client_with_the_current_list_gets_no_list(registry, speaker):
     assert (current.digest, current.settled) == (held, False)
 
 
-async def test_all_clients_are_notified_of_the_initial_syncs_end(start):
+async def test_clients_are_notified_when_the_initial_sync_completes(start):
     registry = await start(unhealthy_after=0.2, remove_after=1.0, heartbeat_interval=0.1, expiry_tick=0.02)
     speaker = await registry.speaker()
     await speaker.ask(protocol.Ping())
@@ -91,19 +91,19 @@ async def test_all_clients_are_notified_of_the_initial_syncs_end(start):
     assert (await speaker.ask(SUBSCRIBE, protocol.Snapshot)).settled
 
 
-async def test_broadcasts_go_to_a_limited_number_in_each_iteration(registry, monkeypatch):
+async def test_broadcast_is_spread_over_several_loop_iterations(registry, monkeypatch):
     monkeypatch.setattr(connections, "ITEMS_PER_STEP", 2)
     speakers = [await registry.speaker() for _ in range(5)]
     for speaker in speakers:
         await speaker.ask(protocol.Ping(), protocol.Pong)
     responses = []
     monkeypatch.setattr(
-        SessionConnection, "send_response", lambda line, frame: responses.append((line, frame))
+        SessionConnection, "send_response", lambda connection, frame: responses.append((connection, frame))
     )
     registry.server.sessions.announce_initial_sync()
     assert len(responses) == 2
     await until(lambda: len(responses) == 5)
-    assert len({line for line, _ in responses}) == 5
+    assert len({connection for connection, _ in responses}) == 5
     assert {type(frame) for _, frame in responses} == {protocol.Settled}
 
 
@@ -117,7 +117,7 @@ async def test_a_full_heartbeat_registers_missing_instances_after_the_response(r
     assert {i.weight for i in service.instances.values()} == {1.0}
 
 
-async def test_addresses_are_the_same_however_they_are_spelt(registry, speaker):
+async def test_ipv6_addresses_are_normalized(registry, speaker):
     attached = await speaker.attach()
     await speaker.register(an_entry(ip="2001:DB8::1"))
     service = registry.catalog.get_service(ORDERS)
@@ -127,7 +127,7 @@ async def test_addresses_are_the_same_however_they_are_spelt(registry, speaker):
     assert not service.instances
 
 
-async def test_a_barrier_waits_for_subscribers_and_reports_missing_acknowledgements(registry, speaker):
+async def test_a_barrier_waits_for_subscribers_and_reports_missing_acknowledgments(registry, speaker):
     await speaker.attach()
     other = await registry.speaker()
     snapshot = await other.ask(SUBSCRIBE, protocol.Snapshot)
@@ -152,7 +152,7 @@ async def test_a_barrier_ends_with_its_session(registry):
     await until(lambda: not registry.core.subscriptions._barriers)
 
 
-async def test_the_operators_frames(registry, speaker):
+async def test_operator_can_sync_close_and_fence_pods(registry, speaker):
     await speaker.attach("op", kind="operator", epoch=2)
     await speaker.register(an_entry(owner="u", ready=False, beats_required=True), an_entry(81, owner="v"))
     assert (await speaker.ask(protocol.Synced(id=2), protocol.Done)).id == 2
@@ -165,7 +165,7 @@ async def test_the_operators_frames(registry, speaker):
     assert (problem.code, problem.status) == ("pod_terminating", 410)
 
 
-async def test_a_fence_finds_the_address_however_it_is_spelt(registry, speaker):
+async def test_fence_normalizes_and_validates_addresses(registry, speaker):
     sdk = await registry.speaker()
     await sdk.attach("sdk")
     await sdk.register(an_entry(ip="2001:db8::1"))
@@ -178,7 +178,7 @@ async def test_a_fence_finds_the_address_however_it_is_spelt(registry, speaker):
     assert registry.catalog.pods.fenced_count == 1
 
 
-async def test_an_operator_that_was_replaced_is_refused(registry):
+async def test_an_operator_that_was_replaced_is_rejected(registry):
     old, new = await registry.speaker(), await registry.speaker()
     await old.attach("old", kind="operator", epoch=1)
     await new.attach("new", kind="operator", epoch=2)
@@ -195,7 +195,7 @@ async def test_an_operator_that_was_replaced_is_refused(registry):
 
 # --- bad frames -----------------------------------------------------------------------------------------
 
-ATTACHED_BAD = [
+INVALID_FRAMES = [
     (protocol.Register(id=1, entries=[an_entry(), an_entry(81, ip="x y")]), "bad_value", "entries[1].ip"),
     (protocol.Register(id=1, entries=[an_entry(81, weight=-1.0)]), "bad_value", "entries[0].weight"),
     (protocol.Register(id=1, entries=[an_entry(81, ready=True)]), "forbidden", "entries[0].ready"),
@@ -217,8 +217,8 @@ ATTACHED_BAD = [
 ]
 
 
-@pytest.mark.parametrize(("frame", "code", "field"), ATTACHED_BAD)
-async def test_invalid_frames_are_refused_and_the_session_continues(registry, speaker, frame, code, field):
+@pytest.mark.parametrize(("frame", "code", "field"), INVALID_FRAMES)
+async def test_invalid_frames_are_rejected_and_the_session_continues(registry, speaker, frame, code, field):
     await speaker.attach()
     await speaker.register(an_entry())
     answer = await speaker.ask(frame, protocol.Refused)
@@ -234,13 +234,13 @@ async def test_invalid_frames_are_refused_and_the_session_continues(registry, sp
     ("lease", "kind"),
     [("", "session"), ("a b", "session"), ("http/10.0.0.1:80", "session"), ("x" * 257, "operator")],
 )
-async def test_a_bad_lease_is_refused(registry, speaker, lease, kind):
+async def test_a_bad_lease_is_rejected(registry, speaker, lease, kind):
     problem = await speaker.refused(protocol.Attach(lease=lease, kind=kind))
     assert (problem.code, problem.field) == ("bad_value", "lease")
     assert registry.catalog.lease_count == 0
 
 
-async def test_a_timeout_that_is_no_number_is_refused(registry):
+async def test_nan_timeout_is_rejected(registry):
     speaker = await registry.speaker(protocol.MSGPACK_SUBPROTOCOL)
     await speaker.attach()
     problem = await speaker.refused(protocol.Barrier(id=1, services=[], timeout=float("nan")))
@@ -259,7 +259,7 @@ async def test_a_timeout_that_is_no_number_is_refused(registry):
     ],
     ids=lambda frame: type(frame).__name__,
 )
-async def test_messages_that_need_a_lease_are_refused_without_one(speaker, frame):
+async def test_messages_that_need_a_lease_are_rejected_without_one(speaker, frame):
     problem = await speaker.refused(frame)
     assert (problem.code, problem.field, problem.accepted) == ("bad_frame", "type", "an attach message")
     assert isinstance(await speaker.ask(protocol.Ping()), protocol.Pong)
@@ -267,7 +267,7 @@ async def test_messages_that_need_a_lease_are_refused_without_one(speaker, frame
 
 @pytest.mark.parametrize("what", ["bytes", "text"])
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
-async def test_malformed_messages_are_refused_and_the_session_continues(registry, subprotocol, what):
+async def test_malformed_messages_are_rejected_and_the_session_continues(registry, subprotocol, what):
     speaker = await registry.speaker(subprotocol)
     for garbage in (b"", b"{}", b"[[", b"[" * 50_000, b'{"a":' * 5000, b'{"type":"nonsense"}'):
         if what == "bytes":
@@ -285,13 +285,13 @@ async def test_an_unknown_field_is_named(registry):
     assert (problem.code, problem.field) == ("bad_frame", "trem")
 
 
-async def test_numbers_beyond_all_bounds_are_borne(registry):
+async def test_huge_integers_do_not_break_sessions(registry):
     speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
     await speaker.ws.send_str('{"type":"ping","n":123456789012345678901234567890}')
     assert (await speaker.hear(protocol.Pong)).n == 123456789012345678901234567890
     await speaker.ws.send_str('{"type":"attach","lease":"a","term":123456789012345678901234567890}')
     assert (await speaker.hear(protocol.Refused)).problem.field == "term"
-    # Clients that use MessagePack are not affected by them later.
+    # The oversized term was not stored, so a MessagePack client can still attach.
     assert (await (await registry.speaker()).attach()).term == 1
 
 
@@ -310,14 +310,14 @@ async def test_numbers_beyond_all_bounds_are_borne(registry):
         ),
     ],
 )
-async def test_a_pattern_that_cannot_be_is_refused_and_not_followed(registry, fields, field):
+async def test_invalid_pattern_is_rejected_without_subscribing(registry, fields, field):
     speaker = await registry.speaker()
     problem = await speaker.refused(protocol.Follow(id=1, **fields))
     assert (problem.code, problem.field) == ("bad_value", field)
     assert registry.core.subscriptions.pattern_count == 0
 
 
-async def test_limits_are_named(start):
+async def test_limit_errors_name_the_exceeded_limit(start):
     registry = await start(max_entries=2, max_subscriptions=1, max_patterns=1)
     speaker = await registry.speaker()
     attached = await speaker.attach()
@@ -345,7 +345,7 @@ async def test_limits_are_named(start):
 
 async def test_a_frame_that_is_too_large_ends_the_session(registry, speaker):
     await speaker.ask(protocol.Ping(), protocol.Pong)
-    # It stops reading in the middle, so that the rest may find the connection closed.
+    # The registry may close the connection before the client has sent the whole frame.
     with contextlib.suppress(ConnectionError):
         await speaker.say(
             b" " * (MAX_FRAME_BYTES + 1) if speaker.codec.is_binary else " " * (MAX_FRAME_BYTES + 1)
@@ -365,7 +365,7 @@ async def test_a_frame_that_is_too_large_ends_the_session(registry, speaker):
         ),
     ],
 )
-async def test_requests_that_are_no_session_are_refused(registry, headers, field):
+async def test_invalid_websocket_handshake_is_rejected(registry, headers, field):
     problem = await registry.problem("GET", "/session", headers=headers)
     assert (problem["status"], problem["field"]) == (400, field)
     assert problem["accepted"]
@@ -375,9 +375,9 @@ async def test_requests_that_are_no_session_are_refused(registry, headers, field
 
 
 def abort(registry):
-    """Break every connection without a close frame, as a network does."""
-    for line in list(registry.server.sessions._connections):
-        line._socket._transport.abort()
+    """Drop every connection without a close frame, as a network failure would."""
+    for connection in list(registry.server.sessions._connections):
+        connection._socket._transport.abort()
 
 
 async def test_a_lease_survives_a_broken_session(registry):
@@ -399,7 +399,7 @@ async def test_a_session_that_breaks_leaves_no_subscriptions_behind(registry):
     assert len(registry.server.sessions) == 0
 
 
-async def test_late_messages_of_a_broken_connection_are_refused_after_the_client_has_returned(registry):
+async def test_messages_on_the_old_connection_are_rejected_after_a_reconnect(registry):
     old, new = await registry.speaker(), await registry.speaker()
     await old.attach("a")
     await new.attach("a", term=1)
@@ -418,8 +418,8 @@ async def test_late_messages_of_a_broken_connection_are_refused_after_the_client
     assert registry.catalog.get_lease("a").holder is not None
 
 
-async def test_a_client_that_asks_without_reading_and_leaves_is_cleaned_up(registry):
-    """Its answers fill the socket, so that reader and writer both wait when the connection breaks."""
+async def test_session_that_disconnects_under_backpressure_is_cleaned_up(registry):
+    """Unread responses fill the socket, so both reading and writing are paused when it disconnects."""
     speaker = await registry.speaker()
     await speaker.attach()
     await speaker.register(*[an_entry(n + 1, metadata={"x": "y" * 4000}) for n in range(500)])
@@ -427,18 +427,18 @@ async def test_a_client_that_asks_without_reading_and_leaves_is_cleaned_up(regis
     speaker.ws._response.connection.transport.pause_reading()
     ping = msgspec.msgpack.encode({"type": "ping"})
     again = speaker.codec.encode_frame(SUBSCRIBE)
-    (line,) = registry.server.sessions._connections
+    (connection,) = registry.server.sessions._connections
 
     async def flood():
         while True:
             await speaker.ws.send_bytes(again)
             for _ in range(200):
                 await speaker.ws.send_bytes(ping)
-            # The registry is on this loop, and has its turn before megabytes wait in the socket.
+            # The registry shares this event loop. Yield so that megabytes do not pile up in the socket.
             await asyncio.sleep(0)
 
     flooding = asyncio.create_task(flood())
-    await until(lambda: len(line._unsent) > 1000)
+    await until(lambda: len(connection._unsent) > 1000)
     flooding.cancel()
     await asyncio.gather(flooding, return_exceptions=True)
     abort(registry)
@@ -449,10 +449,10 @@ async def test_a_client_that_asks_without_reading_and_leaves_is_cleaned_up(regis
 
 async def test_an_ended_session_is_freed_without_garbage_collection(registry):
     gc.collect()
-    # What failed or still runs elsewhere in this process may keep its own.
+    # Ignore sessions that other tests in this process have left behind.
     others = {id(o) for o in gc.get_objects() if isinstance(o, (SessionConnection, RegistrySession))}
 
-    def ours():
+    def live_session_types():
         return [
             type(o)
             for o in gc.get_objects()
@@ -468,14 +468,14 @@ async def test_an_ended_session_is_freed_without_garbage_collection(registry):
         await speaker.say(protocol.Barrier(id=6, services=[tuple(ORDERS)], timeout=10))
         await until(lambda: registry.core.subscriptions._barriers)
         await speaker.ask(protocol.Barrier(id=7, services=[tuple(key_of("none"))]), protocol.Done)
-        assert ours() == [SessionConnection, RegistrySession]
+        assert live_session_types() == [SessionConnection, RegistrySession]
         abort(registry)
-        await until(lambda: not ours())
+        await until(lambda: not live_session_types())
     finally:
         gc.enable()
 
 
-async def test_instances_that_the_rules_forbid_now_are_removed_when_they_register_again(registry):
+async def test_instance_forbidden_by_new_rules_is_removed_on_reregistration(registry):
     operator = await registry.speaker(protocol.SUBPROTOCOLS[0])
     await operator.attach(kind="operator", epoch=1)
     there = an_entry(owner="uid-1", kubernetes="shop")
@@ -511,14 +511,14 @@ async def test_a_registry_that_stops_sends_goodbye(start, tmp_path):
     await asyncio.wait_for(stopping, 10)
 
 
-async def test_a_client_that_returns_during_the_goodbye_is_redirected(start, connect):
+async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
     registry = await start()
     slow = await connect(registry.server.session_port)
     await slow.say(UPGRADE)
     await asyncio.wait_for(slow.reader.readuntil(b"\r\n\r\n"), 10)
     speaker = await registry.speaker()
     await speaker.ask(protocol.Ping())
-    # It ends with the slow client, which does not answer the close frame.
+    # Shutdown waits for the slow client, which never responds to the close frame.
     stopping = asyncio.create_task(registry.server.__aexit__(None, None, None))
     await speaker.hear(protocol.Goodbye)
     for port in (registry.server.http_port, registry.server.session_port):
@@ -531,23 +531,23 @@ async def test_a_client_that_returns_during_the_goodbye_is_redirected(start, con
     assert len(registry.server.sessions) == 0
 
 
-async def test_a_handshake_that_ends_after_the_goodbye_creates_no_session(start, connect, monkeypatch):
+async def test_handshake_that_completes_after_shutdown_creates_no_session(start, connect, monkeypatch):
     registry = await start()
-    under_way, go_on = asyncio.Event(), asyncio.Event()
+    started, resume = asyncio.Event(), asyncio.Event()
     prepare = WebSocketHandshake.prepare
 
-    async def slowly(upgrade, request):
-        under_way.set()
-        await go_on.wait()
+    async def delayed_prepare(upgrade, request):
+        started.set()
+        await resume.wait()
         return await prepare(upgrade, request)
 
-    monkeypatch.setattr(WebSocketHandshake, "prepare", slowly)
+    monkeypatch.setattr(WebSocketHandshake, "prepare", delayed_prepare)
     raw = await connect(registry.server.session_port)
     await raw.say(UPGRADE)
-    await under_way.wait()
+    await started.wait()
     await registry.server.sessions.stop_sessions("the registry is stopping")
-    go_on.set()
-    # No frame comes.
+    resume.set()
+    # The connection closes without any WebSocket frames.
     response = await raw.closed()
     assert not response or response.endswith(b"\r\n\r\n")
     assert len(registry.server.sessions) == 0

@@ -1,4 +1,4 @@
-"""Nacos' gRPC API: requests, pushes, and how connections begin and end."""
+"""Tests for the Nacos gRPC API: requests, pushes, and the connection lifecycle."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ OK = {"resultCode": 200, "errorCode": 0, "success": True}
 
 @pytest.fixture
 async def registry(start):
-    # It connects to no instance: these have made-up addresses.
+    # Health checks are disabled because the instances have fictitious addresses.
     return await start(nacos_grpc=True, grpc_port=0, check_type="none")
 
 
 @pytest.fixture
 async def connect(registry):
-    """Make clients; they end with the test."""
+    """Return a factory for clients that are closed when the test ends."""
     made = []
 
     async def connect(*, set_up=True):
@@ -42,7 +42,7 @@ async def connect(registry):
         await raw.close()
 
 
-def listed(registry, key=ORDERS):
+def registered_ports(registry, key=ORDERS):
     service = registry.catalog.get_service(key)
     return sorted(i.port for i in service.instances.values()) if service else []
 
@@ -51,7 +51,7 @@ def without(body, *names):
     return {k: v for k, v in body.items() if k not in names}
 
 
-# --- setting up -------------------------------------------------------------------------------------------
+# --- connection setup -------------------------------------------------------------------------------------
 
 
 async def test_server_check_needs_no_connection_setup(connect):
@@ -62,7 +62,7 @@ async def test_server_check_needs_no_connection_setup(connect):
     assert body == OK | {"supportAbilityNegotiation": True}
 
 
-async def test_request_without_connection_setup_is_refused(connect):
+async def test_request_without_connection_setup_is_rejected(connect):
     raw = await connect(set_up=False)
     kind, body = await raw.ask("HealthCheckRequest")
     assert kind == "ErrorResponse"
@@ -74,7 +74,7 @@ async def test_request_without_connection_setup_is_refused(connect):
     }
 
 
-async def test_client_with_abilities_gets_those_of_the_server(connect):
+async def test_client_that_sends_an_ability_table_receives_the_server_abilities(connect):
     raw = await connect(set_up=False)
     kind, body = await raw.set_up(clientVersion="Nacos-Java-Client:v2.5.1")
     assert kind == "SetupAckRequest"
@@ -85,10 +85,10 @@ async def test_client_with_abilities_gets_those_of_the_server(connect):
     }
 
 
-async def test_client_without_abilities_gets_none(registry, connect):
+async def test_client_without_an_ability_table_receives_no_setup_ack(registry, connect):
     raw = await connect(set_up=False)
     raw.call = await raw.stream()
-    # As Go's SDK does.
+    # The Go SDK sends this form of the request.
     await raw.say("ConnectionSetupRequest", clientVersion="Nacos-Go-Client:v2.2.7", clientAbilities={})
     await until(lambda: len(registry.server.nacos_grpc))
     await raw.subscribe()
@@ -133,7 +133,7 @@ async def test_silent_stream_is_terminated(registry, connect):
 
 
 async def test_secondary_stream_gets_the_same_messages(registry, connect):
-    """As two clients of nacos-sdk-python in one process, which share their HTTP/2 connection."""
+    """Two nacos-sdk-python clients in one process share an HTTP/2 connection in this way."""
     raw, other = await connect(), await connect()
     await raw.register(1)
     first, second = raw.call, await raw.stream()
@@ -151,7 +151,7 @@ async def test_secondary_stream_gets_the_same_messages(registry, connect):
     second.cancel()
     raw.call = first
     await raw.register(3, service="more")
-    assert listed(registry) == [1]
+    assert registered_ports(registry) == [1]
     assert await raw.ask("HealthCheckRequest") == ("HealthCheckResponse", OK)
 
 
@@ -164,10 +164,10 @@ async def test_secondary_stream_ends_with_the_first(registry, connect):
     first.cancel()
     assert await raw.over() is grpc.StatusCode.UNAVAILABLE
     await until(lambda: len(registry.server.nacos_grpc) == 0)
-    assert listed(registry) == []
+    assert registered_ports(registry) == []
 
 
-async def test_connection_limit_refuses_clients(start):
+async def test_connection_limit_rejects_clients(start):
     registry = await start(nacos_grpc=True, grpc_port=0, max_nacos_connections=1)
     async with connected(registry.server.grpc_port) as raw:
         other = Raw(registry.server.grpc_port)
@@ -234,34 +234,34 @@ async def test_register_and_deregister(registry, connect):
     }
     # The address in the request does not matter.
     assert await raw.deregister(9999) == ("InstanceResponse", OK | {"type": "deregisterInstance"})
-    assert listed(registry) == []
+    assert registered_ports(registry) == []
 
 
-async def test_registration_replaces_the_clients_earlier_ones(registry, connect):
+async def test_registration_replaces_the_previous_instances_of_the_client(registry, connect):
     raw = await connect()
     await raw.register(1)
     await raw.register(2)
-    assert listed(registry) == [2]
+    assert registered_ports(registry) == [2]
     assert await raw.batch(3, 4, 5) == (
         "BatchInstanceResponse",
         OK | {"type": "batchRegisterInstance"},
     )
-    assert listed(registry) == [3, 4, 5]
+    assert registered_ports(registry) == [3, 4, 5]
     await raw.batch(5)
-    assert listed(registry) == [5]
+    assert registered_ports(registry) == [5]
     await raw.batch()
-    assert listed(registry) == []
+    assert registered_ports(registry) == []
 
 
-async def test_two_clients_at_one_address(registry, connect):
+async def test_two_clients_at_one_address_are_merged_only_if_identical(registry, connect):
     one, other = await connect(), await connect()
     await one.register(1)
     await other.register(1)
-    assert listed(registry) == [1]
+    assert registered_ports(registry) == [1]
     await other.register(1, metadata={"v": "2"})
-    assert listed(registry) == [1, 1]
+    assert registered_ports(registry) == [1, 1]
     await one.close()
-    await until(lambda: listed(registry) == [1])
+    await until(lambda: registered_ports(registry) == [1])
 
 
 async def test_persistent_instance_outlives_its_client_and_any_client_deletes_it(registry, connect):
@@ -271,9 +271,9 @@ async def test_persistent_instance_outlives_its_client_and_any_client_deletes_it
     assert answer == ("InstanceResponse", OK | {"type": "registerInstance"})
     await one.close()
     await until(lambda: len(registry.server.nacos_grpc) == 1)
-    assert listed(registry) == [1]
+    assert registered_ports(registry) == [1]
     await other.about("PersistentInstanceRequest", type="deregisterInstance", **persistent)
-    assert listed(registry) == []
+    assert registered_ports(registry) == []
     answer = await other.about("PersistentInstanceRequest", type="deregisterInstance", **persistent)
     assert answer == ("InstanceResponse", OK | {"type": "deregisterInstance"})
 
@@ -302,7 +302,7 @@ async def test_service_is_either_ephemeral_or_persistent(connect):
     )
 
 
-async def test_disabled_instances_are_hidden_and_unhealthy_ones_on_request(connect):
+async def test_query_omits_disabled_instances_and_optionally_unhealthy_ones(connect):
     raw = await connect()
     await raw.register(1, enabled=False)
     other = await connect()
@@ -316,12 +316,12 @@ async def test_disabled_instances_are_hidden_and_unhealthy_ones_on_request(conne
 
     assert await query() == [2, 3]
     assert await query(healthyOnly=True) == [3]
-    assert await query(healthOnly=True) == [3], "as the Python SDK spells it"
+    assert await query(healthOnly=True) == [3], "the Python SDK uses this spelling"
     await other.ask("HealthCheckRequest")
-    assert await query(healthyOnly=True) == [3], "it keeps the health that its client registered"
+    assert await query(healthyOnly=True) == [3], "a keepalive must not change the registered health"
 
 
-async def test_cluster_filter_is_applied_and_repeated(connect):
+async def test_cluster_filter_is_applied_and_echoed(connect):
     raw = await connect()
     await raw.register(1, clusterName="A")
     other = await connect()
@@ -350,7 +350,7 @@ async def test_services_are_listed_by_namespace_group_and_page(connect):
         ["s2", "s3"],
     )
     assert await names(namespace="", groupName="G", pageNo=1, pageSize=10, selector=None) == (1, ["orders"])
-    # As Spring Cloud asks for all.
+    # Spring Cloud uses this page size to request all services.
     count, found = await names(namespace="public", groupName="DEFAULT_GROUP", pageNo=1, pageSize=2**31 - 1)
     assert count == len(found) == 5
     assert await names(namespace="public", groupName="NONE", pageNo=1, pageSize=10) == (0, [])
@@ -376,7 +376,7 @@ async def test_errors_are_protocol_responses_that_name_the_field(connect, kind, 
     answer, problem = await raw.ask(kind, requestId="9", **body)
     assert (answer, problem["errorCode"], problem["success"]) == ("ErrorResponse", code, False)
     assert message in problem["message"]
-    assert await raw.ask("HealthCheckRequest") == ("HealthCheckResponse", OK), "and nothing has broken"
+    assert await raw.ask("HealthCheckRequest") == ("HealthCheckResponse", OK), "the connection should survive"
 
 
 ILLEGAL = "is illegal, illegal characters should not appear in the param."
@@ -444,14 +444,14 @@ async def test_instance_fields_are_converted_like_nacos(connect):
 async def test_registration_cost_does_not_depend_on_other_services(registry, connect):
     raw = await connect()
     (connection,) = registry.server.nacos_grpc
-    looked_at = []
+    scan_counts = []
     for count in (2, 40):
         for number in range(count):
             await raw.register(1, service=f"s{number}")
         connection.published_entries = Counted(connection.published_entries)
         await raw.register(1, service="s0")
-        looked_at.append(connection.published_entries.steps)
-    assert looked_at[0] == looked_at[1]
+        scan_counts.append(connection.published_entries.steps)
+    assert scan_counts[0] == scan_counts[1]
 
 
 async def test_unconvertible_field_is_named(connect):
@@ -515,9 +515,9 @@ async def test_login_is_required_with_nacos_auth(start):
     async with connected(registry.server.grpc_port) as raw:
         assert (await raw.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
         kind, body = await raw.register(1)
-        # After an ErrorResponse Java's client would not log in again.
+        # An ErrorResponse would keep the Java client from logging in again.
         assert (kind, body["resultCode"], body["errorCode"]) == ("InstanceResponse", 500, 403)
-        assert listed(registry) == []
+        assert registered_ports(registry) == []
 
 
 # --- pushes -----------------------------------------------------------------------------------------------
@@ -536,9 +536,9 @@ async def test_subscriber_gets_the_list_and_every_change(connect):
         times.append(info["lastRefTime"])
     await other.deregister()
     info = await raw.pushed()
-    assert ports(info) == [], "an empty list too"
+    assert ports(info) == [], "an empty list should also be pushed"
     times.append(info["lastRefTime"])
-    assert times == sorted(set(times)), "it grows with every change"
+    assert times == sorted(set(times)), "lastRefTime should increase with every change"
 
 
 async def test_each_subscribe_request_causes_a_push(
@@ -584,7 +584,7 @@ async def test_unsubscribed_client_gets_no_pushes(registry, connect):
     assert registry.core.subscriptions.subscription_count == 1
 
 
-async def test_barrier_waits_for_acknowledgements(registry, connect):
+async def test_barrier_waits_for_acknowledgments(registry, connect):
     raw, other = await connect(), await connect()
     await raw.subscribe()
     await other.register(1)
@@ -606,7 +606,7 @@ async def test_ack_timeout_ends_the_connection_and_keeps_instances(start):
         await other.register(1)
         await raw.hear("NotifySubscriberRequest")
         await raw.over()
-        assert listed(registry, ServiceKey("public", "DEFAULT_GROUP", "carts")) == [9]
+        assert registered_ports(registry, ServiceKey("public", "DEFAULT_GROUP", "carts")) == [9]
 
 
 async def test_unexpected_responses_are_ignored(connect):
@@ -666,7 +666,7 @@ async def test_connections_subscriptions_and_requests_are_counted(registry, conn
     assert counted("rollbook_subscribers", transport="grpc") == 0
 
 
-# --- the end ----------------------------------------------------------------------------------------------
+# --- disconnects ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["channel", "cancel", "half"])
@@ -701,102 +701,109 @@ async def test_instances_survive_a_registry_restart(start):
         await ending
         await registry.server.__aexit__(None, None, None)
         assert await stays.over() is grpc.StatusCode.UNAVAILABLE
-    assert listed(registry) == [1, 2]
+    assert registered_ports(registry) == [1, 2]
     again = await start(nacos_grpc=True, grpc_port=0)
-    assert listed(again) == [1, 2]
+    assert registered_ports(again) == [1, 2]
     async with connected(again.server.grpc_port) as raw:
         number = again.catalog.get_service(ORDERS).version
         await raw.register(1)
-        assert again.catalog.get_service(ORDERS).version == number, "its redo changes no list"
+        assert again.catalog.get_service(ORDERS).version == number, "re-registering should change nothing"
 
 
 @pytest.fixture
-async def watched(start):
-    """A registry whose gRPC server has a clock that a test sets."""
+async def clocked_registry(start):
+    """A registry whose gRPC server reads the time from ``registry.now``."""
     registry = await start(nacos_grpc=True, grpc_port=0)
     registry.now = 1000.0
     server = registry.server.nacos_grpc
     server._clock = lambda: registry.now
-    # This is independent of the machine's clock.
+    # Reset the timestamps that were taken from the real clock.
     server._last_check_at, server._stall_ended_at = registry.now, 0.0
     return registry
 
 
-async def test_client_that_left_during_a_stall_keeps_its_instances(watched):
-    server = watched.server.nacos_grpc
-    async with connected(watched.server.grpc_port) as first, connected(watched.server.grpc_port) as second:
-        async with connected(watched.server.grpc_port) as third:
+async def test_client_that_left_during_a_stall_keeps_its_instances(clocked_registry):
+    server = clocked_registry.server.nacos_grpc
+    async with (
+        connected(clocked_registry.server.grpc_port) as first,
+        connected(clocked_registry.server.grpc_port) as second,
+    ):
+        async with connected(clocked_registry.server.grpc_port) as third:
             for number, raw in enumerate((first, second, third), start=1):
                 await raw.register(number)
             server.check_silent_clients()
-            watched.now += 13.0
+            clocked_registry.now += 13.0
             await first.close()
             await until(lambda: len(server) == 2)
             server.check_silent_clients()
             await second.close()
             await until(lambda: len(server) == 1)
-            assert listed(watched) == [1, 2, 3]
+            assert registered_ports(clocked_registry) == [1, 2, 3]
             left = [
                 lease
-                for lease in map(watched.catalog.get_lease, watched.catalog.leases.own_lease_ids())
+                for lease in map(
+                    clocked_registry.catalog.get_lease, clocked_registry.catalog.leases.own_lease_ids()
+                )
                 if not lease.holder
             ]
-            assert [lease.last_heartbeat > watched.core.now() for lease in left] == [True, True], (
-                "they have more time"
+            assert [lease.last_heartbeat > clocked_registry.core.now() for lease in left] == [True, True], (
+                "the detached leases should be extended"
             )
             for _ in range(3):
-                watched.now += 1.0
+                clocked_registry.now += 1.0
                 server.check_silent_clients()
             await third.ask("HealthCheckRequest")
         await until(lambda: not len(server))
-        assert listed(watched) == [1, 2], "who closes later does so for reasons of its own"
+        assert registered_ports(clocked_registry) == [1, 2], (
+            "a disconnect well after the stall should deregister"
+        )
 
 
-async def test_silent_client_is_detected_and_disconnected_but_keeps_its_instances(watched):
-    server = watched.server.nacos_grpc
-    async with connected(watched.server.grpc_port) as raw:
+async def test_silent_client_is_detected_and_disconnected_but_keeps_its_instances(clocked_registry):
+    server = clocked_registry.server.nacos_grpc
+    async with connected(clocked_registry.server.grpc_port) as raw:
         await raw.register(1)
-        for watched.now in (1009.9, 1010.1, 1014.0):
+        for clocked_registry.now in (1009.9, 1010.1, 1014.0):
             server.check_silent_clients()
         kind, body = await raw.hear()
         assert (kind, body["module"]) == ("ClientDetectionRequest", "internal")
         assert body["requestId"]
         assert len(server) == 1
-        watched.now = 1015.2
+        clocked_registry.now = 1015.2
         server.check_silent_clients()
-        # Not OK: nacos-sdk-python would take no notice of that.
+        # nacos-sdk-python does not notice when a stream closes with status OK.
         assert await raw.over() is grpc.StatusCode.UNAVAILABLE
         await until(lambda: len(server) == 0)
-        assert listed(watched) == [1]
+        assert registered_ports(clocked_registry) == [1]
 
 
 @pytest.mark.parametrize("answers", [False, True], ids=["silent", "answers"])
-async def test_unreachable_client_that_closes_keeps_its_instances(watched, answers):
-    server = watched.server.nacos_grpc
-    async with connected(watched.server.grpc_port) as raw:
+async def test_unreachable_client_that_closes_keeps_its_instances(clocked_registry, answers):
+    server = clocked_registry.server.nacos_grpc
+    async with connected(clocked_registry.server.grpc_port) as raw:
         await raw.register(1)
-        for watched.now in (1002.0, 1004.0, 1006.0, 1008.0, 1010.1):
+        for clocked_registry.now in (1002.0, 1004.0, 1006.0, 1008.0, 1010.1):
             server.check_silent_clients()
         await raw.hear("ClientDetectionRequest")
         if answers:
-            watched.now += 0.1
+            clocked_registry.now += 0.1
             await raw.ask("HealthCheckRequest")
     await until(lambda: len(server) == 0)
-    assert listed(watched) == ([] if answers else [1])
+    assert registered_ports(clocked_registry) == ([] if answers else [1])
 
 
-async def test_client_that_answers_detection_stays(watched):
-    server = watched.server.nacos_grpc
-    async with connected(watched.server.grpc_port) as raw:
+async def test_client_that_responds_to_detection_stays_connected(clocked_registry):
+    server = clocked_registry.server.nacos_grpc
+    async with connected(clocked_registry.server.grpc_port) as raw:
         await raw.register(1)
-        watched.now = 1010.1
+        clocked_registry.now = 1010.1
         server.check_silent_clients()
         _, body = await raw.hear("ClientDetectionRequest")
-        watched.now = 1012.0
+        clocked_registry.now = 1012.0
         await raw.say("ClientDetectionResponse", requestId=body["requestId"], resultCode=200)
         (connection,) = server
-        await until(lambda: connection.last_active_at == watched.now)
-        for watched.now in (1015.2, 1021.9):
+        await until(lambda: connection.last_active_at == clocked_registry.now)
+        for clocked_registry.now in (1015.2, 1021.9):
             server.check_silent_clients()
         assert await raw.ask("HealthCheckRequest") == ("HealthCheckResponse", OK)
 
@@ -807,10 +814,10 @@ async def test_client_is_registered_again_after_its_lease_expired(registry, conn
     (connection,) = registry.server.nacos_grpc
     lease = connection.lease_id
     registry.core.apply(lambda c, now: c.registrations.release_lease(lease, now))
-    assert listed(registry) == []
+    assert registered_ports(registry) == []
     connection._last_renewed_at -= 5
     await raw.ask("HealthCheckRequest")
-    assert listed(registry) == [1]
+    assert registered_ports(registry) == [1]
 
 
 async def test_reset_asks_a_client_to_reconnect(registry, connect):
@@ -821,7 +828,7 @@ async def test_reset_asks_a_client_to_reconnect(registry, connect):
     assert body["connectionId"] == connection.id
 
 
-async def test_refused_registration_after_expiry_is_retried(start):
+async def test_rejected_registration_after_expiry_is_retried(start):
     registry = await start(nacos_grpc=True, grpc_port=0, max_instances=2)
     async with connected(registry.server.grpc_port) as raw:
         await raw.register(1)
@@ -833,7 +840,7 @@ async def test_refused_registration_after_expiry_is_retried(start):
             await other.register(3, service="more")
             connection._last_renewed_at -= 5
             assert await raw.ask("HealthCheckRequest") == ("HealthCheckResponse", OK)
-            assert listed(registry) == [1]
+            assert registered_ports(registry) == [1]
         await until(lambda: len(registry.server.nacos_grpc) == 1)
         connection._last_renewed_at -= 5
         await raw.ask("HealthCheckRequest")
@@ -850,7 +857,7 @@ async def test_instances_and_cluster_filters_of_a_client_are_limited(start):
         ):
             assert (answer[0], answer[1]["errorCode"]) == ("ErrorResponse", 503)
             assert "--max-entries" in answer[1]["message"]
-        assert listed(registry) == [1, 2]
+        assert registered_ports(registry) == [1, 2]
         for n in range(32):
             await raw.subscribe(clusters=f"c{n}")
         assert (await raw.subscribe(clusters="more"))[1]["errorCode"] == 503
@@ -880,6 +887,6 @@ async def test_closed_connections_leak_nothing(registry):
         async with connected(registry.server.grpc_port) as raw:
             await raw.register(1)
             await raw.subscribe()
-    await until(lambda: len(registry.server.nacos_grpc) == 0 and listed(registry) == [])
+    await until(lambda: len(registry.server.nacos_grpc) == 0 and registered_ports(registry) == [])
     assert registry.core.subscriptions.subscription_count == 0
     assert registry.catalog.lease_count == 0

@@ -1,4 +1,4 @@
-"""The port of Nacos' gRPC API."""
+"""Tests for opening and closing the Nacos gRPC port, and for loading its libraries on demand."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_port_is_not_shared_with_another_registry(registry, tmp_path):
     server = RegistryServer(settings)
     with pytest.raises(OSError, match=rf"127\.0\.0\.1 port {port} \(--grpc-port\): Address already in use"):
         await server.__aenter__()
-    # What it had opened before is closed again.
+    # The ports that were opened before the failure have been closed.
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection("127.0.0.1", server.session_port)
 
@@ -48,8 +48,8 @@ async def test_port_is_closed_with_the_registry(start):
         await asyncio.open_connection("127.0.0.1", registry.server.grpc_port)
 
 
-async def test_first_frame_has_only_http_2_settings(registry):
-    """nginx' module for Nacos hangs up at a setting that it does not know."""
+async def test_first_frame_contains_only_standard_http2_settings(registry):
+    """The Nacos module for nginx disconnects if it receives an unknown setting."""
     reader, writer = await asyncio.open_connection("127.0.0.1", registry.server.grpc_port)
     no_settings = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
     writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + no_settings)
@@ -74,7 +74,7 @@ async def test_listens_on_ipv6(start):
 
 @pytest.fixture
 async def run(tmp_path):
-    """Run the command, as users start it (on uvloop), and return it with the first line that it logs."""
+    """Return a function that starts a registry process and returns it with its first log event."""
     processes = []
 
     async def run(*flags):
@@ -98,30 +98,30 @@ async def run(tmp_path):
         await process.communicate()
 
 
-def loaded(process):
+def is_protobuf_loaded(process):
     return "_upb" in Path(f"/proc/{process.pid}/maps").read_text()
 
 
 def frame(kind, payload):
-    """A frame of HTTP/2 that belongs to no stream."""
+    """Build a connection-level HTTP/2 frame (stream 0)."""
     return len(payload).to_bytes(3, "big") + bytes([kind]) + bytes(5) + payload
 
 
-linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="looks into /proc")
+linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="requires /proc")
 
 
 def logged_events(lines):
-    """Return what a registry has logged, but for what its machine did to it."""
+    """Return the logged event names, except for ``stalled``, which depends on the machine's load."""
     return [event for event in (json.loads(line)["event"] for line in lines) if event != "stalled"]
 
 
 @linux
-async def test_libraries_are_loaded_for_the_first_clients_and_all_of_them_are_served(run):
+async def test_first_clients_are_all_served_while_libraries_load_on_demand(run):
     process, serving = await run("--grpc-port", "0")
-    assert (serving["event"], loaded(process)) == ("serving", False)
+    assert (serving["event"], is_protobuf_loaded(process)) == ("serving", False)
     clients = [Raw(serving["grpc"]) for _ in range(20)]
     await asyncio.gather(*(raw.set_up() for raw in clients))
-    assert loaded(process)
+    assert is_protobuf_loaded(process)
     await asyncio.gather(*(raw.close() for raw in clients))
 
 
@@ -140,7 +140,7 @@ async def test_first_client_waits_while_the_libraries_cannot_be_loaded(start, mo
         assert (len(registry.server.nacos_grpc), failures) == (1, [])
 
 
-async def test_port_without_a_client_is_free_after_the_end(start):
+async def test_unused_port_is_released_at_shutdown(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     await registry.server._stack.aclose()
     with pytest.raises(ConnectionRefusedError):
@@ -170,7 +170,7 @@ async def test_goaway_text_is_not_logged(run):
     )
     await writer.drain()
     writer.write_eof()
-    # It has been read when the next to come is answered.
+    # By the time the server responds to another client, it has read the GOAWAY frame.
     async with connected(serving["grpc"]):
         pass
     process.send_signal(signal.SIGTERM)
@@ -183,7 +183,7 @@ async def test_goaway_text_is_not_logged(run):
 @linux
 async def test_command_runs_without_grpc(run):
     process, serving = await run("--nacos-grpc", "false")
-    assert (serving["event"], serving["grpc"], loaded(process)) == ("serving", "off", False)
+    assert (serving["event"], serving["grpc"], is_protobuf_loaded(process)) == ("serving", "off", False)
 
 
 async def test_taken_port_is_reported_with_its_flag(run):

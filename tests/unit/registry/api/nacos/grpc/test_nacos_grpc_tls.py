@@ -1,4 +1,4 @@
-"""TLS on the port of Nacos' gRPC API, and clients with and without it on one port."""
+"""Tests for TLS on the Nacos gRPC port, including TLS and plaintext clients that share the port."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import counted
 from tests.support.registry.servers import until
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 LOOPS = ("asyncio", "uvloop")
 
 
@@ -20,7 +20,7 @@ def tls(tmp_path):
     return Authority(tmp_path)
 
 
-async def refused(raw):
+async def get_error_code(raw):
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await raw.ask("ServerCheckRequest")
     await raw.close()
@@ -34,7 +34,7 @@ async def test_client_registers_and_gets_pushes_over_tls(start, tls):
         await subscriber.subscribe()
         await publisher.register(8080)
         assert ports(await subscriber.pushed()) == [8080]
-    assert await refused(Raw(port)) is grpc.StatusCode.UNAVAILABLE
+    assert await get_error_code(Raw(port)) is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_renewed_certificate_is_used_for_new_connections(start, tls, tmp_path):
@@ -47,7 +47,7 @@ async def test_renewed_certificate_is_used_for_new_connections(start, tls, tmp_p
     async with connected(port, tls) as before:
         other.issue(into=certificate_file.parent)
         async with connected(port, other):
-            assert await refused(Raw(port, authority=tls)) is grpc.StatusCode.UNAVAILABLE
+            assert await get_error_code(Raw(port, authority=tls)) is grpc.StatusCode.UNAVAILABLE
             assert (await before.register(8080))[0] == "InstanceResponse"
 
 

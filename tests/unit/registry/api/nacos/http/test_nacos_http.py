@@ -1,4 +1,4 @@
-"""Nacos' HTTP API: all calls, their errors, and parameters in query and form."""
+"""Tests for the endpoints and errors of the Nacos HTTP API, with query and form parameters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.record_kinds import Override
 from rollbook_registry.runtime.essential_tasks import TaskFailure
 
-HERE = {"serviceName": "orders", "ip": "10.0.0.1", "port": 8080}
+INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1", "port": 8080}
 HOST = {
     "instanceId": "10.0.0.1#8080#DEFAULT#DEFAULT_GROUP@@orders",
     "ip": "10.0.0.1",
@@ -40,7 +40,7 @@ HOST = {
 
 @pytest.fixture
 async def registry(start):
-    """A registry that connects to no instance: these have made-up addresses."""
+    """A registry with health checks disabled, because the instances have fictitious addresses."""
     return await start(check_type="none")
 
 
@@ -54,16 +54,16 @@ def nacos2(registry):
     return Nacos(registry, "v2")
 
 
-def enter_pod(registry, **fields):
-    """Have an operator enter an instance of a pod."""
+def register_pod(registry, **fields):
+    """Register a pod's instance as the operator."""
 
-    def enter(catalog, now):
+    def register(catalog, now):
         catalog.registrations.attach_lease(
             "o", kind=LeaseKind.OPERATOR, term=0, holder=object(), now=now, epoch=1
         )
         catalog.registrations.register_entries("o", [an_entry(owner="pod-1", ready=True, **fields)], now)
 
-    registry.core.apply(enter)
+    registry.core.apply(register)
 
 
 # --- v1: instances -----------------------------------------------------------------------------------------
@@ -73,9 +73,9 @@ def enter_pod(registry, **fields):
 async def test_instance_is_registered_by_query_form_or_both(nacos, way):
     more = {"weight": "2", "metadata": '{"a":"1"}', "ephemeral": "true", "enable": "true"}
     options = {
-        "query": {**HERE, **more},
-        "form": {"form": {**HERE, **more}},
-        "both": {"form": more, **HERE},
+        "query": {**INSTANCE, **more},
+        "form": {"form": {**INSTANCE, **more}},
+        "both": {"form": more, **INSTANCE},
     }[way]
     assert await nacos.ask("POST", "/ns/instance", **options) == (200, "ok", TEXT)
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
@@ -94,8 +94,8 @@ async def test_instance_is_registered_by_query_form_or_both(nacos, way):
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"])
-async def test_instance_is_registered_by_a_form_with_parts(registry, version):
-    form = aiohttp.FormData({name: str(value) for name, value in HERE.items()}, default_to_multipart=True)
+async def test_instance_is_registered_with_a_multipart_form(registry, version):
+    form = aiohttp.FormData({name: str(value) for name, value in INSTANCE.items()}, default_to_multipart=True)
     async with (
         aiohttp.ClientSession() as session,
         session.post(f"{registry.url}/nacos/{version}/ns/instance", data=form) as response,
@@ -111,7 +111,7 @@ async def test_missing_parameter_is_named(nacos):
         ("ip", "Param 'ip' is required."),
         ("port", "Param 'port' is required."),
     ]:
-        given = {name: value for name, value in HERE.items() if name != left_out}
+        given = {name: value for name, value in INSTANCE.items() if name != left_out}
         assert await nacos.ask("POST", "/ns/instance", **given) == (400, text, TEXT)
 
 
@@ -133,33 +133,34 @@ async def test_invalid_parameter_is_named_and_nothing_registered(registry, nacos
         ({"metadata": "nothing"}, 400, "metadata format incorrect:nothing"),
         ({"metadata": '{"a":{}}'}, 400, "metadata format incorrect:"),
     ]:
-        answer = await nacos.ask("POST", "/ns/instance", **(HERE | wrong))
+        answer = await nacos.ask("POST", "/ns/instance", **(INSTANCE | wrong))
         assert (answer.status, answer.media) == (status, TEXT)
         assert answer.body.startswith(text)
         assert not len(registry.catalog.services)
 
 
 async def test_instance_with_port_0_is_listed(registry, nacos):
-    # Dubbo's consumers register so, to be seen.
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"port": 0}))
+    # Dubbo consumers register with port 0 only to make themselves visible.
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 0}))
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert [h["port"] for h in listed["hosts"]] == [0]
     (shown,) = (await registry.request("GET", "/services/orders"))[1]["instances"]
     assert shown["port"] == 0
-    await nacos.ok("DELETE", "/ns/instance", **(HERE | {"port": 0}))
+    await nacos.ok("DELETE", "/ns/instance", **(INSTANCE | {"port": 0}))
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
 
 
 @pytest.mark.parametrize("ip", ["[2001:db8:0:0:0:0:0:1]", "2001:DB8::0001", "[2001:db8::1]"])
 async def test_lists_show_the_address_as_the_client_wrote_it(registry, nacos, ip):
-    # Spring Cloud Alibaba registers brackets, looks for itself by this text, and makes URLs of it.
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"ip": ip}))
+    # Spring Cloud Alibaba registers IPv6 addresses in brackets. It uses that exact string to find its own
+    # instance and to build URLs.
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"ip": ip}))
     (host,) = (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]
     assert (host["ip"], host["instanceId"]) == (ip, f"{ip}#8080#DEFAULT#DEFAULT_GROUP@@orders")
     (shown,) = (await registry.request("GET", "/services/orders"))[1]["instances"]
     assert shown["ip"] == "2001:db8::1"
-    assert (await nacos.ok("PUT", "/ns/instance/beat", **(HERE | {"ip": ip})))["code"] == 10200
-    await nacos.ok("DELETE", "/ns/instance", **(HERE | {"ip": ip}))
+    assert (await nacos.ok("PUT", "/ns/instance/beat", **(INSTANCE | {"ip": ip})))["code"] == 10200
+    await nacos.ok("DELETE", "/ns/instance", **(INSTANCE | {"ip": ip}))
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
 
 
@@ -167,7 +168,7 @@ async def test_snowflake_ids_are_numbers(nacos):
     ids = set()
     for port in (8080, 8081, 8080):
         metadata = json.dumps({"preserved.instance.id.generator": "snowflake"})
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}), metadata=metadata)
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}), metadata=metadata)
         for host in (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]:
             assert host["instanceIdGenerator"] == "snowflake"
             number, cluster, service = host["instanceId"].split("#")
@@ -178,13 +179,13 @@ async def test_snowflake_ids_are_numbers(nacos):
 
 async def test_invalid_timeouts_in_metadata_are_ignored(nacos):
     metadata = {"preserved.heart.beat.interval": "x", "preserved.ip.delete.timeout": "31536000000", "a": "1"}
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata=json.dumps(metadata))
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata=json.dumps(metadata))
     (host,) = (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]
     assert host["metadata"] == {"a": "1", "preserved.ip.delete.timeout": "86400000"}
     assert (host["instanceHeartBeatInterval"], host["ipDeleteTimeout"]) == (5000, 86_400_000)
 
 
-async def test_invalid_percent_encoding_is_refused(nacos):
+async def test_invalid_percent_encoding_is_rejected(nacos):
     for query, text in [
         ("serviceName=%zz", "invalid percent-encoding in a parameter"),
         ("serviceName=%ff", "a parameter is not valid UTF-8"),
@@ -195,21 +196,21 @@ async def test_invalid_percent_encoding_is_refused(nacos):
         assert answer.body.startswith(text)
 
 
-async def test_unknown_parameters_are_ignored_and_the_first_value_counts(nacos):
+async def test_unknown_parameters_are_ignored_and_the_first_duplicate_wins(nacos):
     raw = "serviceName=orders&ip=10.0.0.1&port=8080&port=81&app=x&nonsense=1&&=&x"
     assert (await nacos.ask("POST", "/ns/instance", raw=raw)).status == 200
     answer = await nacos.ask("POST", "/ns/instance", raw=raw, form={"ip": "10.0.0.2", "port": "82"})
     assert answer.status == 200
     json_body = {"Content-Type": "application/json"}
-    answer = await nacos.ask("POST", "/ns/instance", form=HERE, headers=json_body)
+    answer = await nacos.ask("POST", "/ns/instance", form=INSTANCE, headers=json_body)
     assert answer.body == "Param 'serviceName' is required."
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert [(h["ip"], h["port"]) for h in listed["hosts"]] == [("10.0.0.1", 8080)]
 
 
-async def test_grouped_and_plain_names_in_separate_namespaces(nacos):
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"serviceName": "G@@orders"}))
-    await nacos.ok("POST", "/ns/instance", **HERE, namespaceId="dev")
+async def test_grouped_names_are_resolved_and_namespaces_are_isolated(nacos):
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"serviceName": "G@@orders"}))
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, namespaceId="dev")
     for query in ({"serviceName": "G@@orders"}, {"serviceName": "orders", "groupName": "G"}):
         listed = await nacos.ok("GET", "/ns/instance/list", **query)
         assert (listed["name"], listed["groupName"], len(listed["hosts"])) == ("G@@orders", "G", 1)
@@ -220,7 +221,7 @@ async def test_grouped_and_plain_names_in_separate_namespaces(nacos):
 
 async def test_list_is_filtered_by_clusters_and_health(nacos):
     for port, cluster, healthy in ((1, "", True), (2, "eu", True), (3, "eu", False), (4, "us", True)):
-        here = HERE | {"port": port, "clusterName": cluster}
+        here = INSTANCE | {"port": port, "clusterName": cluster}
         await nacos.ok("POST", "/ns/instance", **here, healthy=str(healthy).lower())
 
     async def ports(**query):
@@ -236,7 +237,7 @@ async def test_list_is_filtered_by_clusters_and_health(nacos):
 
 
 async def test_disabled_instance_is_described(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, enabled="false", metadata="a=1")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, enabled="false", metadata="a=1")
     shown = {
         "service": "DEFAULT_GROUP@@orders",
         "ip": "10.0.0.1",
@@ -247,15 +248,15 @@ async def test_disabled_instance_is_described(nacos):
         "instanceId": "10.0.0.1#8080#DEFAULT#DEFAULT_GROUP@@orders",
         "metadata": {"a": "1"},
     }
-    assert await nacos.ok("GET", "/ns/instance", **HERE) == shown
+    assert await nacos.ok("GET", "/ns/instance", **INSTANCE) == shown
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"] == []
-    assert await nacos.ask("GET", "/ns/instance", **(HERE | {"port": 1})) == (
+    assert await nacos.ask("GET", "/ns/instance", **(INSTANCE | {"port": 1})) == (
         404,
         "no matched ip found!",
         TEXT,
     )
-    other = await nacos.ask("GET", "/ns/instance", **(HERE | {"serviceName": "other"}))
+    other = await nacos.ask("GET", "/ns/instance", **(INSTANCE | {"serviceName": "other"}))
     assert other.body == "no ips found for cluster DEFAULT in service DEFAULT_GROUP@@other"
     assert await nacos.ok("GET", "/ns/instance/statuses", key="DEFAULT_GROUP@@orders") == {
         "ips": ["10.0.0.1:8080_true"]
@@ -263,37 +264,37 @@ async def test_disabled_instance_is_described(nacos):
 
 
 async def test_instance_is_deregistered_in_any_cluster(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, clusterName="eu")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, clusterName="eu")
     for _ in range(2):
-        assert await nacos.ok("DELETE", "/ns/instance", **HERE) == "ok"
+        assert await nacos.ok("DELETE", "/ns/instance", **INSTANCE) == "ok"
         listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
         assert listed["hosts"] == []
 
 
-# --- v1: beats ---------------------------------------------------------------------------------------------
+# --- v1: heartbeats ----------------------------------------------------------------------------------------
 
 
 def heartbeat_response(code, interval=5000):
     return {"clientBeatInterval": interval, "code": code, "lightBeatEnabled": True}
 
 
-def full(**fields):
+def full_heartbeat(**fields):
     info = {"serviceName": "DEFAULT_GROUP@@orders", "ip": "10.0.0.1", "port": 8080, "cluster": "DEFAULT"}
     return json.dumps({**info, "weight": 2.0, "metadata": {}, "scheduled": False, **fields})
 
 
 async def test_light_heartbeat_renews_known_instances_only(registry, nacos):
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(20404)
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(10200)
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(20404)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(10200)
     counts = registry.server.api.metrics.heartbeats.counts
     assert (counts["nacos", "unknown"], counts["nacos", "heard"]) == (1, 1)
 
 
 @pytest.mark.parametrize("way", ["query", "form"])
 async def test_full_heartbeat_registers_an_unknown_instance(nacos, way):
-    options = {"beat": full()} if way == "query" else {"form": {"beat": full()}}
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, **options) == heartbeat_response(10200)
+    options = {"beat": full_heartbeat()} if way == "query" else {"form": {"beat": full_heartbeat()}}
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE, **options) == heartbeat_response(10200)
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert [h["weight"] for h in listed["hosts"]] == [2.0]
 
@@ -301,38 +302,44 @@ async def test_full_heartbeat_registers_an_unknown_instance(nacos, way):
 async def test_full_heartbeat_right_after_deregistration_is_ignored(start):
     registry = await start(heartbeat_interval=0.2)
     nacos = Nacos(registry)
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    await nacos.ok("DELETE", "/ns/instance", **HERE)
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200, 200)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE)
+    assert await nacos.ok(
+        "PUT", "/ns/instance/beat", **INSTANCE, beat=full_heartbeat()
+    ) == heartbeat_response(10200, 200)
     assert not registry.catalog.get_service(ORDERS).instances
     assert registry.server.api.metrics.heartbeats.counts["nacos", "late"] == 1
     later = registry.core.now() + 1
     registry.core._stall_free_clock.read_clock = lambda _: later
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200, 200)
+    assert await nacos.ok(
+        "PUT", "/ns/instance/beat", **INSTANCE, beat=full_heartbeat()
+    ) == heartbeat_response(10200, 200)
     assert registry.catalog.get_service(ORDERS).instances
 
 
-async def test_heartbeats_after_expiry(registry, nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+async def test_only_a_full_heartbeat_restores_an_expired_instance(registry, nacos):
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     lease = http_lease_id(a_ref())
     registry.core.apply(lambda c, now: c.expiry.expire_leases([lease], now + 31))
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(20404)
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200)
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(20404)
+    assert await nacos.ok(
+        "PUT", "/ns/instance/beat", **INSTANCE, beat=full_heartbeat()
+    ) == heartbeat_response(10200)
     assert registry.catalog.get_service(ORDERS).instances
 
 
 async def test_heartbeat_interval_from_metadata(nacos):
     metadata = '{"preserved.heart.beat.interval":"1000"}'
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata=metadata)
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(10200, 1000)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata=metadata)
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(10200, 1000)
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"][0]["instanceHeartBeatInterval"] == 1000
-    await nacos.ok("PUT", "/ns/instance", **HERE, metadata='{"preserved.heart.beat.interval":"2000"}')
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(10200, 2000)
+    await nacos.ok("PUT", "/ns/instance", **INSTANCE, metadata='{"preserved.heart.beat.interval":"2000"}')
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(10200, 2000)
 
 
-# What official clients send, to be converted as Nacos does.
-BEATS = {
+# Heartbeats as the official clients send them. Their fields need the same type coercion as in Nacos.
+HEARTBEATS = {
     "C++": {
         "port": "8080",
         "ip": "10.0.0.1",
@@ -384,7 +391,7 @@ BEATS = {
 }
 
 
-@pytest.mark.parametrize("beat", BEATS.values(), ids=BEATS)
+@pytest.mark.parametrize("beat", HEARTBEATS.values(), ids=HEARTBEATS)
 async def test_heartbeat_fields_are_converted_like_nacos(nacos, beat):
     service = {"serviceName": "DEFAULT_GROUP@@orders"}
     for _ in ("it registers", "it is renewed"):
@@ -398,13 +405,13 @@ async def test_heartbeat_fields_are_converted_like_nacos(nacos, beat):
 async def test_heartbeat_accepts_any_weight(nacos, weight, kept):
     beat = json.dumps({"ip": "10.0.0.1", "port": 8080, "weight": weight})
     await nacos.ok("PUT", "/ns/instance/beat", serviceName="orders", beat=beat)
-    assert (await nacos.ok("GET", "/ns/instance", **HERE))["weight"] == kept
+    assert (await nacos.ok("GET", "/ns/instance", **INSTANCE))["weight"] == kept
 
 
 async def test_json_metadata_is_converted_like_nacos(nacos):
     metadata = '{"version":1.50,"canary":true,"build":7,"none":null}'
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata=metadata)
-    found = await nacos.ok("GET", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata=metadata)
+    found = await nacos.ok("GET", "/ns/instance", **INSTANCE)
     assert found["metadata"] == {"version": "1.50", "canary": "true", "build": "7"}
 
 
@@ -417,8 +424,8 @@ async def test_json_metadata_is_converted_like_nacos(nacos):
         ('{"ip":"10.0.0.1","metadata":{"a":[]}}', "invalid metadata.a []: must be a string"),
     ],
 )
-async def test_unreadable_heartbeat_is_refused_and_names_the_field(nacos, beat, message):
-    answer = await nacos.ask("PUT", "/ns/instance/beat", **HERE, beat=beat)
+async def test_unreadable_heartbeat_is_rejected_and_names_the_field(nacos, beat, message):
+    answer = await nacos.ask("PUT", "/ns/instance/beat", **INSTANCE, beat=beat)
     assert (answer.status, answer.media) == (400, TEXT)
     assert answer.body.startswith(f"Param 'beat' is illegal: {message}")
 
@@ -427,44 +434,46 @@ async def test_unreadable_heartbeat_is_refused_and_names_the_field(nacos, beat, 
 
 
 async def test_update_overrides_later_registrations(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata="a=1,b=1", weight=2)
-    assert await nacos.ok("PUT", "/ns/instance", **HERE, metadata="b=2", weight=5) == "ok"
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata="a=1,b=1", weight=2)
+    assert await nacos.ok("PUT", "/ns/instance", **INSTANCE, metadata="b=2", weight=5) == "ok"
 
     async def shown():
-        found = await nacos.ok("GET", "/ns/instance", **HERE)
+        found = await nacos.ok("GET", "/ns/instance", **INSTANCE)
         return found["weight"], found["metadata"]
 
     assert await shown() == (5.0, {"a": "1", "b": "2"})
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata="a=3,c=3", weight=7)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata="a=3,c=3", weight=7)
     assert await shown() == (5.0, {"a": "3", "b": "2", "c": "3"})
-    await nacos.ok("DELETE", "/ns/instance", **HERE)
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     assert await shown() == (5.0, {"b": "2"})
 
 
 async def test_update_of_an_unknown_instance_applies_when_it_registers(nacos):
-    answer = await nacos.ask("PUT", "/ns/instance", **HERE, weight=5)
+    answer = await nacos.ask("PUT", "/ns/instance", **INSTANCE, weight=5)
     assert answer.status == 400
     assert answer.body.startswith("service not found")
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"port": 1}))
-    await nacos.ok("PUT", "/ns/instance", **HERE, weight=5)
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    assert (await nacos.ok("GET", "/ns/instance", **HERE))["weight"] == 5.0
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 1}))
+    await nacos.ok("PUT", "/ns/instance", **INSTANCE, weight=5)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    assert (await nacos.ok("GET", "/ns/instance", **INSTANCE))["weight"] == 5.0
 
 
 async def test_endpoint_is_found_in_any_cluster(registry, nacos):
-    """To Nacos an endpoint is a client, and the cluster is no part of its name."""
-    there = HERE | {"clusterName": "C1"}
+    """Nacos identifies a client by its IP address and port, regardless of the instance cluster."""
+    there = INSTANCE | {"clusterName": "C1"}
     await nacos.ok("POST", "/ns/instance", **there)
-    assert (await nacos.ok("PUT", "/ns/instance/beat", **HERE))["code"] == 10200
+    assert (await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE))["code"] == 10200
     beat = json.dumps({"ip": "10.0.0.1", "port": 8080, "serviceName": "DEFAULT_GROUP@@orders"})
-    assert (await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=beat))["code"] == 10200
-    await nacos.ok("PUT", "/ns/instance", **HERE, weight=7)
+    assert (await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE, beat=beat))["code"] == 10200
+    await nacos.ok("PUT", "/ns/instance", **INSTANCE, weight=7)
     (host,) = (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]
     assert (host["clusterName"], host["weight"]) == ("C1", 7.0)
     persistent = there | {"serviceName": "persistent", "ephemeral": "false"}
     await nacos.ok("POST", "/ns/instance", **persistent)
-    await nacos.ok("DELETE", "/ns/instance", **(HERE | {"serviceName": "persistent", "ephemeral": "false"}))
+    await nacos.ok(
+        "DELETE", "/ns/instance", **(INSTANCE | {"serviceName": "persistent", "ephemeral": "false"})
+    )
     assert not registry.catalog.durable_records.persistent_instances
 
 
@@ -473,47 +482,52 @@ async def test_heartbeat_cost_does_not_depend_on_the_services_size(start):
     # On a busy machine the first instances would expire before the last ones register.
     registry = await start(check_type="none", unhealthy_after=1800.0, remove_after=3600.0)
     nacos = Nacos(registry)
-    looked_at = []
+    scan_counts = []
     for count in (20, 400):
         for port in range(1, count + 1):
-            await nacos.ok("PUT", "/ns/instance/beat", serviceName="orders", beat=full(port=port))
+            await nacos.ok("PUT", "/ns/instance/beat", serviceName="orders", beat=full_heartbeat(port=port))
         service = registry.catalog.get_service(ORDERS)
         service.instances = counted = Counted(service.instances)
-        await nacos.ok("PUT", "/ns/instance/beat", serviceName="orders", beat=full(port=1000 + count))
+        await nacos.ok(
+            "PUT", "/ns/instance/beat", serviceName="orders", beat=full_heartbeat(port=1000 + count)
+        )
         assert len(service.instances) > count
-        looked_at.append(counted.steps)
-    assert looked_at[0] == looked_at[1]
+        scan_counts.append(counted.steps)
+    assert scan_counts[0] == scan_counts[1]
 
 
 async def test_service_tracks_its_clusters(registry, nacos):
     for cluster in ("C1", "C2"):
-        await nacos.ok("POST", "/ns/instance", **HERE, clusterName=cluster)
+        await nacos.ok("POST", "/ns/instance", **INSTANCE, clusterName=cluster)
     service = registry.catalog.get_service(ORDERS)
     assert set(service.clusters) == {"C1", "C2"}
-    await nacos.ok("DELETE", "/ns/instance", **HERE, clusterName="C1")
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"port": 1}), clusterName="C3")
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE, clusterName="C1")
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 1}), clusterName="C3")
     assert set(service.clusters) == {"C2", "C3"}
 
 
 async def test_override_of_an_administrator_survives_the_cleanup(registry, nacos):
     for port in (1, 2):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}))
-        await nacos.ok("PUT", "/ns/instance", **(HERE | {"port": port}), weight=2)
-        await nacos.ok("DELETE", "/ns/instance", **(HERE | {"port": port}))
-    swept, record_writer = registry.server.nacos_http.instance_overrides, registry.server.record_writer
-    await swept.remove_stale_overrides()
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
+        await nacos.ok("PUT", "/ns/instance", **(INSTANCE | {"port": port}), weight=2)
+        await nacos.ok("DELETE", "/ns/instance", **(INSTANCE | {"port": port}))
+    nacos_overrides, record_writer = (
+        registry.server.nacos_http.instance_overrides,
+        registry.server.record_writer,
+    )
+    await nacos_overrides.remove_stale_overrides()
     later = registry.core.now() + instance_overrides.ABSENT_OVERRIDE_TTL
     registry.core._stall_free_clock.read_clock = lambda _: later
     delete_override_if = record_writer.delete_override_if
 
-    async def slowly(ref, **options):
-        # Another client has changed both overrides before the first one is deleted.
+    async def delete_after_race(ref, **options):
+        # Both overrides stop being stale just before the cleanup deletes the first one.
         await record_writer.write_override(a_ref(1), Override(enabled=False, reason="disk swap"))
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": 2}))
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 2}))
         return await delete_override_if(ref, **options)
 
-    record_writer.delete_override_if = slowly
-    await swept.remove_stale_overrides()
+    record_writer.delete_override_if = delete_after_race
+    await nacos_overrides.remove_stale_overrides()
     overrides = registry.catalog.durable_records.overrides
     assert overrides[a_ref(1)].reason == "disk swap"
     assert overrides[a_ref(2)].weight == 2.0
@@ -523,44 +537,44 @@ async def test_service_is_persistent_while_its_first_instance_is_written(registr
     record_writer = registry.server.record_writer
     define = record_writer.write_persistent_instance
 
-    async def meanwhile(definition):
-        answer = await nacos.ask("POST", "/ns/instance", **(HERE | {"port": 1}))
+    async def write_after_race(definition):
+        answer = await nacos.ask("POST", "/ns/instance", **(INSTANCE | {"port": 1}))
         assert answer.status == 400
         assert "is persistent service" in answer.body
         return await define(definition)
 
-    record_writer.write_persistent_instance = meanwhile
-    await nacos.ok("POST", "/ns/instance", **HERE, ephemeral="false")
+    record_writer.write_persistent_instance = write_after_race
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral="false")
     assert len(registry.catalog.get_service(ORDERS).instances) == 1
 
 
 async def test_patch_changes_single_fields(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata="a=1")
-    await nacos.ok("PATCH", "/ns/instance", **HERE, weight=4)
-    await nacos.ok("PATCH", "/ns/instance", **HERE, metadata="b=2")
-    found = await nacos.ok("GET", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata="a=1")
+    await nacos.ok("PATCH", "/ns/instance", **INSTANCE, weight=4)
+    await nacos.ok("PATCH", "/ns/instance", **INSTANCE, metadata="b=2")
+    found = await nacos.ok("GET", "/ns/instance", **INSTANCE)
     assert (found["weight"], found["metadata"]) == (4.0, {"a": "1", "b": "2"})
-    await nacos.ok("PATCH", "/ns/instance", **HERE, enabled="false")
+    await nacos.ok("PATCH", "/ns/instance", **INSTANCE, enabled="false")
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
-    assert (await nacos.ask("PATCH", "/ns/instance", **(HERE | {"port": 1}))).status == 404
+    assert (await nacos.ask("PATCH", "/ns/instance", **(INSTANCE | {"port": 1}))).status == 404
 
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
 async def test_update_without_weight_and_enabled_sets_defaults(nacos, method):
-    await nacos.ok("POST", "/ns/instance", **HERE, weight=3, enabled="false")
-    await nacos.ok(method, "/ns/instance", **HERE, metadata="a=1")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, weight=3, enabled="false")
+    await nacos.ok(method, "/ns/instance", **INSTANCE, metadata="a=1")
     for _ in ("at once", "and after it has registered again"):
         (host,) = (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]
         assert (host["weight"], host["metadata"]) == (1.0, {"a": "1"})
-        await nacos.ok("POST", "/ns/instance", **HERE, weight=5, enabled="false")
+        await nacos.ok("POST", "/ns/instance", **INSTANCE, weight=5, enabled="false")
 
 
 async def test_patch_keeps_fields_of_earlier_patches(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    await nacos.ok("PATCH", "/ns/instance", **HERE, enabled="false")
-    await nacos.ok("PATCH", "/ns/instance", **HERE, weight=4)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    await nacos.ok("PATCH", "/ns/instance", **INSTANCE, enabled="false")
+    await nacos.ok("PATCH", "/ns/instance", **INSTANCE, weight=4)
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
-    await nacos.ok("PATCH", "/ns/instance", **HERE, enabled="true")
+    await nacos.ok("PATCH", "/ns/instance", **INSTANCE, enabled="true")
     (host,) = (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"]
     assert host["weight"] == 4.0
 
@@ -570,7 +584,7 @@ BATCH = "/ns/instance/metadata/batch"
 
 async def test_metadata_batch_changes_persistent_instances(nacos):
     for port in (1, 2):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}), ephemeral="false", weight=3)
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}), ephemeral="false", weight=3)
     named = json.dumps([{"ip": "10.0.0.1", "port": "1", "ephemeral": "false"}])
     batch = {"serviceName": "orders", "consistencyType": "persist"}
     answer = await nacos.ok("PUT", BATCH, **batch, instances=named, metadata="a=1")
@@ -583,7 +597,7 @@ async def test_metadata_batch_changes_persistent_instances(nacos):
 
 async def test_metadata_batch_is_committed_together(registry, nacos):
     for port in range(1, 41):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}))
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
     before = registry.server._record_store.commit_count
     assert len((await nacos.ok("PUT", BATCH, serviceName="orders", metadata="a=1"))["updated"]) == 40
     assert registry.server._record_store.commit_count - before <= 10
@@ -592,13 +606,13 @@ async def test_metadata_batch_is_committed_together(registry, nacos):
 @pytest.mark.parametrize("instances", ["", "[]", "null"])
 async def test_metadata_batch_without_instances_changes_the_whole_service(nacos, instances):
     for port in (1, 2):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}))
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
     answer = await nacos.ok("PUT", BATCH, serviceName="orders", instances=instances, metadata="a=1")
     assert len(answer["updated"]) == 2
 
 
 async def test_metadata_batch_names_instances_with_cluster(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, clusterName="C1")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, clusterName="C1")
     for fields, count in [({}, 0), ({"clusterName": "C1"}, 1)]:
         named = json.dumps([{"ip": "10.0.0.1", "port": 8080, **fields}])
         answer = await nacos.ok("PUT", BATCH, serviceName="orders", instances=named, metadata="a=1")
@@ -607,7 +621,7 @@ async def test_metadata_batch_names_instances_with_cluster(nacos):
 
 async def test_metadata_batch_with_an_administrators_override_changes_nothing(registry, nacos):
     for port in (1, 8080):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}))
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
     await registry.server.record_writer.write_override(a_ref(), Override(enabled=False))
     answer = await nacos.ask("PUT", BATCH, serviceName="orders", metadata="a=1")
     assert answer.status == 403
@@ -615,7 +629,7 @@ async def test_metadata_batch_with_an_administrators_override_changes_nothing(re
 
 
 async def test_unreadable_metadata_batch_changes_nothing(registry, nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     for instances, message in [
         ("[", "invalid JSON"),
         ('[{"ip":"10.0.0.1","port":8080},{"ip":"10.0.0.1","port":"x"}]', "invalid [1].port 'x'"),
@@ -626,8 +640,8 @@ async def test_unreadable_metadata_batch_changes_nothing(registry, nacos):
     assert not registry.catalog.durable_records.overrides
 
 
-async def test_metadata_batch_over_the_limit_is_refused_early(registry, nacos, monkeypatch):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+async def test_metadata_batch_over_the_limit_is_rejected_early(registry, nacos, monkeypatch):
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     monkeypatch.setattr(instance_handlers, "_make_ref", None)
     named = json.dumps([{"ip": "10.0.0.1", "port": 8080}] * 10_000)
     answer = await nacos.ask(
@@ -641,7 +655,7 @@ async def test_metadata_batch_over_the_limit_is_refused_early(registry, nacos, m
 
 async def test_metadata_batch_cost_does_not_depend_on_the_services_size(registry, nacos):
     named = json.dumps([{"ip": "10.0.0.1", "port": port} for port in range(1, 21)])
-    looked_at = []
+    scan_counts = []
     for count in (20, 400):
         for port in range(1, count + 1):
             entry = an_entry(port)
@@ -654,14 +668,14 @@ async def test_metadata_batch_cost_does_not_depend_on_the_services_size(registry
         service.instances = counted = Counted(service.instances)
         answer = await nacos.ok("PUT", BATCH, serviceName="orders", instances=named, metadata=f"n={count}")
         assert len(answer["updated"]) == 20
-        looked_at.append(counted.steps)
-    assert looked_at[0] == looked_at[1]
+        scan_counts.append(counted.steps)
+    assert scan_counts[0] == scan_counts[1]
 
 
 async def test_metadata_batches_put_and_delete(registry, nacos):
     for port in (1, 2):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}), metadata="a=1")
-    enter_pod(registry, port=3)
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}), metadata="a=1")
+    register_pod(registry, port=3)
     named = json.dumps([{"ip": "10.0.0.1", "port": port} for port in (1, 9)])
     path = "/ns/instance/metadata/batch"
     answer = await nacos.ok("PUT", path, serviceName="orders", instances=named, metadata='{"c":"5"}')
@@ -670,7 +684,7 @@ async def test_metadata_batches_put_and_delete(registry, nacos):
     assert len(answer["updated"]) == 2
 
     async def metadata(port):
-        return (await nacos.ok("GET", "/ns/instance", **(HERE | {"port": port})))["metadata"]
+        return (await nacos.ok("GET", "/ns/instance", **(INSTANCE | {"port": port})))["metadata"]
 
     assert [await metadata(p) for p in (1, 2, 3)] == [
         {"a": "1", "c": "5", "d": "6"},
@@ -689,81 +703,83 @@ async def test_number_of_updates_is_limited_and_stale_ones_are_removed(start):
     registry = await start(max_nacos_updates=1)
     nacos = Nacos(registry)
     for port in (1, 2):
-        await nacos.ok("POST", "/ns/instance", **(HERE | {"port": port}))
-    await nacos.ok("PUT", "/ns/instance", **(HERE | {"port": 1}), weight=2)
-    await nacos.ok("PUT", "/ns/instance", **(HERE | {"port": 1}), weight=3)
-    answer = await nacos.ask("PUT", "/ns/instance", **(HERE | {"port": 2}), weight=2)
+        await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
+    await nacos.ok("PUT", "/ns/instance", **(INSTANCE | {"port": 1}), weight=2)
+    await nacos.ok("PUT", "/ns/instance", **(INSTANCE | {"port": 1}), weight=3)
+    answer = await nacos.ask("PUT", "/ns/instance", **(INSTANCE | {"port": 2}), weight=2)
     assert answer.status == 429
     assert "--max-nacos-updates" in answer.body
-    await nacos.ok("DELETE", "/ns/instance", **(HERE | {"port": 1}))
-    swept = registry.server.nacos_http.instance_overrides
-    await swept.remove_stale_overrides()
+    await nacos.ok("DELETE", "/ns/instance", **(INSTANCE | {"port": 1}))
+    nacos_overrides = registry.server.nacos_http.instance_overrides
+    await nacos_overrides.remove_stale_overrides()
     assert registry.catalog.durable_records.overrides
     later = registry.core.now() + instance_overrides.ABSENT_OVERRIDE_TTL
     registry.core._stall_free_clock.read_clock = lambda _: later
-    await swept.remove_stale_overrides()
+    await nacos_overrides.remove_stale_overrides()
     assert not registry.catalog.durable_records.overrides
-    assert (await nacos.ask("PUT", "/ns/instance", **(HERE | {"port": 2}), weight=2)).status == 200
+    assert (await nacos.ask("PUT", "/ns/instance", **(INSTANCE | {"port": 2}), weight=2)).status == 200
 
 
 async def test_override_of_an_administrator_is_not_changed(registry, nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     await registry.server.record_writer.write_override(a_ref(), Override(enabled=False))
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
-    answer = await nacos.ask("PUT", "/ns/instance", **HERE, enabled="true")
+    answer = await nacos.ask("PUT", "/ns/instance", **INSTANCE, enabled="true")
     assert answer.status == 403
     assert "10.0.0.1:8080 of DEFAULT_GROUP@@orders has an administrator's override" in answer.body
-    await nacos.ok("POST", "/ns/instance", **HERE, enabled="true")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, enabled="true")
     assert (await nacos.ok("GET", "/ns/instance/list", serviceName="orders"))["hosts"] == []
 
 
-# --- v1: pods' instances -----------------------------------------------------------------------------------
+# --- v1: pod instances -------------------------------------------------------------------------------------
 
 
 async def test_instance_of_a_pod_is_listed_but_not_changed(registry, nacos):
-    enter_pod(registry, metadata={"a": "1"}, instance_id="orders-0")
+    register_pod(registry, metadata={"a": "1"}, instance_id="orders-0")
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"] == [HOST | {"instanceId": "orders-0"}]
-    assert (await nacos.ok("GET", "/ns/instance", **HERE))["instanceId"] == "orders-0"
+    assert (await nacos.ok("GET", "/ns/instance", **INSTANCE))["instanceId"] == "orders-0"
     for method in ("DELETE", "PUT", "PATCH"):
-        answer = await nacos.ask(method, "/ns/instance", **HERE, weight=2)
+        answer = await nacos.ask(method, "/ns/instance", **INSTANCE, weight=2)
         assert answer.status == 403
         assert answer.body.startswith("instance 10.0.0.1:8080 of DEFAULT_GROUP@@orders belongs to pod pod-1")
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(20404)
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(20404)
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"] == [HOST | {"instanceId": "orders-0"}]
 
 
 async def test_client_in_a_pod_deregisters_only_its_own_instance(registry, nacos):
-    enter_pod(registry)
-    await nacos.ok("POST", "/ns/instance", **HERE, metadata="by=sdk")
+    register_pod(registry)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, metadata="by=sdk")
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert sorted(h["metadata"].get("by", "") for h in listed["hosts"]) == ["", "sdk"]
-    await nacos.ok("DELETE", "/ns/instance", **HERE)
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE)
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert [h["metadata"] for h in listed["hosts"]] == [{}]
 
 
 async def test_fencing_a_pod_removes_client_instances_at_its_address(registry, nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     registry.core.apply(
         lambda c, now: c.pod_removal.fence_pods([protocol.GonePod(uid="pod-1", ips=["10.0.0.1"])], now)
     )
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE, beat=full()) == heartbeat_response(10200)
+    assert await nacos.ok(
+        "PUT", "/ns/instance/beat", **INSTANCE, beat=full_heartbeat()
+    ) == heartbeat_response(10200)
     assert not registry.catalog.get_service(ORDERS).instances
 
 
 async def test_native_and_nacos_clients_see_each_other(registry, nacos):
     body = {"ip": "10.0.0.1", "port": 8080, "metadata": {"a": "1"}}
     await registry.request("POST", "/services/orders/instances", json=body)
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"port": 81}), metadata="a=2")
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 81}), metadata="a=2")
     _, listed, _ = await registry.request("GET", "/services/orders")
     assert [i["port"] for i in listed["instances"]] == [8080, 81]
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"][0] == HOST
-    # Clients of every HTTP API are plain HTTP clients.
-    assert await nacos.ok("PUT", "/ns/instance/beat", **HERE) == heartbeat_response(10200)
-    await nacos.ok("DELETE", "/ns/instance", **HERE)
+    # The native and Nacos HTTP APIs share leases, so either API can renew or remove the instance.
+    assert await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE) == heartbeat_response(10200)
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE)
     _, listed, _ = await registry.request("GET", "/services/orders")
     assert [i["port"] for i in listed["instances"]] == [81]
 
@@ -772,21 +788,21 @@ async def test_native_and_nacos_clients_see_each_other(registry, nacos):
 
 
 async def test_persistent_instance_stays_until_a_client_deletes_it(registry, nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, ephemeral="false", metadata="a=1")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral="false", metadata="a=1")
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"] == [HOST | {"ephemeral": False}]
-    await nacos.ok("DELETE", "/ns/instance", **HERE)
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE)
     assert registry.catalog.durable_records.persistent_instances
-    await nacos.ok("DELETE", "/ns/instance", **HERE, ephemeral="false")
-    await nacos.ok("DELETE", "/ns/instance", **HERE, ephemeral="false")
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE, ephemeral="false")
+    await nacos.ok("DELETE", "/ns/instance", **INSTANCE, ephemeral="false")
     assert not registry.catalog.durable_records.persistent_instances
 
 
 @pytest.mark.parametrize("ephemeral", [True, False])
 async def test_service_is_either_ephemeral_or_persistent(nacos, ephemeral):
     kinds = ["persistent", "ephemeral"]
-    await nacos.ok("POST", "/ns/instance", **HERE, ephemeral=str(ephemeral).lower())
-    answer = await nacos.ask("POST", "/ns/instance", **HERE, ephemeral=str(not ephemeral).lower())
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral=str(ephemeral).lower())
+    answer = await nacos.ask("POST", "/ns/instance", **INSTANCE, ephemeral=str(not ephemeral).lower())
     there, wanted = kinds[ephemeral], kinds[not ephemeral]
     message = f"Current service DEFAULT_GROUP@@orders is {there} service, can't register {wanted} instance. "
     assert answer == (400, f"errCode: 400, errMsg: {message}", TEXT)
@@ -823,13 +839,13 @@ async def test_service_is_created_updated_described_and_deleted(start):
         "protectThreshold": 0.2,
         "metadata": {},
     }
-    refused = await nacos.ask("POST", "/ns/instance", **HERE)
+    refused = await nacos.ask("POST", "/ns/instance", **INSTANCE)
     assert "is persistent service" in refused.body
     await nacos.ok("DELETE", "/ns/service", **service)
     assert await nacos.ok("GET", "/ns/service/list", pageNo=1, pageSize=9) == {"count": 0, "doms": []}
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    full_ = await nacos.ask("DELETE", "/ns/service", **service)
-    assert full_.body.startswith("Service DEFAULT_GROUP@@orders is not empty, can't be delete.")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    not_empty = await nacos.ask("DELETE", "/ns/service", **service)
+    assert not_empty.body.startswith("Service DEFAULT_GROUP@@orders is not empty, can't be delete.")
     assert (await nacos.ok("GET", "/ns/service", **service))["clusters"] == [
         {"name": "DEFAULT", "healthChecker": {"type": "TCP"}, "metadata": {}}
     ]
@@ -882,10 +898,10 @@ async def test_cluster_has_its_own_check_and_metadata(registry, nacos, nacos2):
 
 async def test_health_can_be_set_in_a_cluster_without_checks(start):
     nacos = Nacos(await start(check_deny=("10.0.0.0/8",)))
-    await nacos.ok("POST", "/ns/instance", **HERE, ephemeral="false")
-    assert (await nacos.ask("PUT", "/ns/health/instance", **HERE, healthy="false")).status == 400
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral="false")
+    assert (await nacos.ask("PUT", "/ns/health/instance", **INSTANCE, healthy="false")).status == 400
     await nacos.ok("PUT", "/ns/cluster", **(CLUSTER | {"healthChecker": "{}"}))
-    await nacos.ok("PUT", "/ns/health/instance", **HERE, healthy="false")
+    await nacos.ok("PUT", "/ns/health/instance", **INSTANCE, healthy="false")
 
 
 @pytest.mark.parametrize(
@@ -912,15 +928,15 @@ async def test_health_can_be_set_in_a_cluster_without_checks(start):
         ({"serviceName": "other"}, "service not found:other"),
     ],
 )
-async def test_invalid_cluster_settings_are_refused(registry, nacos, wrong, message):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+async def test_invalid_cluster_settings_are_rejected(registry, nacos, wrong, message):
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     answer = await nacos.ask("PUT", "/ns/cluster", **(CLUSTER | wrong))
     assert answer.status == 400
     assert answer.body.startswith(message)
     assert not registry.catalog.durable_records.service_settings
 
 
-async def test_invalid_service_settings_are_refused(nacos):
+async def test_invalid_service_settings_are_rejected(nacos):
     for method, given, text in [
         ("POST", {}, "Parameter 'serviceName' is missing"),
         ("DELETE", {}, "Parameter 'serviceName' is missing"),
@@ -962,8 +978,8 @@ async def test_services_are_listed_by_group_and_page(nacos):
 
 
 async def test_protect_threshold_shows_all_instances_as_healthy(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    await nacos.ok("POST", "/ns/instance", **(HERE | {"port": 81}), healthy="false")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": 81}), healthy="false")
 
     async def listed():
         found = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
@@ -977,7 +993,7 @@ async def test_protect_threshold_shows_all_instances_as_healthy(nacos):
 
 
 async def test_catalog_counts_and_lists_disabled_instances(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE, enabled="false", metadata="a=1")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, enabled="false", metadata="a=1")
     await nacos.ok("POST", "/ns/service", serviceName="empty")
     page = {"pageNo": 1, "pageSize": 10}
     found = await nacos.ok("GET", "/ns/catalog/services", **page, hasIpCount="true", namespaceId="")
@@ -1015,20 +1031,22 @@ async def test_catalog_counts_and_lists_disabled_instances(nacos):
 async def test_health_can_be_set_without_checks(start):
     registry = await start(check_type="none")
     nacos = Nacos(registry)
-    await nacos.ok("POST", "/ns/instance", **HERE, ephemeral="false")
-    assert await nacos.ok("PUT", "/ns/health/instance", **HERE, healthy="false") == "ok"
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral="false")
+    assert await nacos.ok("PUT", "/ns/health/instance", **INSTANCE, healthy="false") == "ok"
     listed = await nacos.ok("GET", "/ns/instance/list", serviceName="orders")
     assert [h["healthy"] for h in listed["hosts"]] == [False]
-    assert (await nacos.ask("PUT", "/ns/health/instance", **(HERE | {"port": 1}), healthy="1")).status == 404
+    assert (
+        await nacos.ask("PUT", "/ns/health/instance", **(INSTANCE | {"port": 1}), healthy="1")
+    ).status == 404
 
 
 async def test_health_cannot_be_set_with_checks(start):
     nacos = Nacos(await start())
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    answer = await nacos.ask("PUT", "/ns/health/instance", **HERE, healthy="false")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    answer = await nacos.ask("PUT", "/ns/health/instance", **INSTANCE, healthy="false")
     text = "health check is still working, service: DEFAULT_GROUP@@orders, cluster: DEFAULT"
     assert answer == (400, text, TEXT)
-    assert (await nacos.ask("PUT", "/ns/health", **HERE)).body == "Param 'healthy' is required."
+    assert (await nacos.ask("PUT", "/ns/health", **INSTANCE)).body == "Param 'healthy' is required."
 
 
 # --- v1: the server ----------------------------------------------------------------------------------------
@@ -1042,7 +1060,7 @@ async def test_server_state_and_metrics(registry, nacos):
     assert (await nacos.ok("GET", "/console/server/state"))["version"] == "2.5.1"
     for health in ("liveness", "readiness"):
         assert await nacos.ask("GET", f"/console/health/{health}") == (200, "OK", TEXT)
-    await nacos.ok("POST", "/ns/instance", **HERE, namespaceId="dev")
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, namespaceId="dev")
     shown = await nacos.ok("GET", "/console/namespaces")
     assert shown["code"] == 200
     assert [n["namespace"] for n in shown["data"]] == ["", "dev"]
@@ -1065,31 +1083,31 @@ async def test_switch_can_be_set_to_its_current_value(nacos, nacos2):
 
 
 async def test_light_beat_switch_is_sent_to_clients(nacos):
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     for light in (False, True):
         await nacos.ok("PUT", "/ns/operator/switches", entry="lightBeatEnabled", value=str(light).lower())
-        assert (await nacos.ok("PUT", "/ns/instance/beat", **HERE))["lightBeatEnabled"] is light
+        assert (await nacos.ok("PUT", "/ns/instance/beat", **INSTANCE))["lightBeatEnabled"] is light
 
 
-async def test_serverlist_has_the_requests_address(registry):
+async def test_serverlist_returns_the_address_that_the_client_used(registry):
     answer = await Nacos(registry, "serverlist").ask("GET", "", namespace="dev")
     assert answer == (200, f"127.0.0.1:{registry.server.http_port}\n", TEXT)
 
 
 async def test_prometheus_targets(registry):
     v1, root = Nacos(registry), Nacos(registry, "prometheus")
-    assert (await root.ask("GET", "")).status == 503, "Prometheus keeps the targets that it has"
+    assert (await root.ask("GET", "")).status == 503, "an error makes Prometheus keep its current targets"
     registry.core.subscriptions.end_initial_sync()
     assert await root.ask("GET", "") == (200, [], "application/json")
     metadata = {"app.kubernetes.io/part-of": "shop", "2nd": "x"}
-    await v1.ok("POST", "/ns/instance", **HERE, clusterName="C1", metadata=json.dumps(metadata))
+    await v1.ok("POST", "/ns/instance", **INSTANCE, clusterName="C1", metadata=json.dumps(metadata))
     for fields in (
         {"port": 0},
         {"ip": "2001:db8::1", "serviceName": "G@@orders"},
         {"port": 2, "serviceName": "carts"},
         {"port": 3, "namespaceId": "test"},
     ):
-        await v1.ok("POST", "/ns/instance", **(HERE | fields))
+        await v1.ok("POST", "/ns/instance", **(INSTANCE | fields))
     labels = {"__meta_clusterName": "C1", "app_kubernetes_io_part_of": "shop", "_2nd": "x"}
     assert {"targets": ["10.0.0.1:8080"], "labels": labels} in await root.ok("GET", "")
 
@@ -1158,8 +1176,8 @@ async def test_number_of_named_namespaces_is_limited(nacos, monkeypatch):
 
 
 async def test_page_size_may_be_javas_largest_integer(nacos, nacos2):
-    # Spring Cloud asks for all services so.
-    await nacos.ok("POST", "/ns/instance", **HERE)
+    # Spring Cloud uses this page size to request all services.
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
     most = {"pageNo": 1, "pageSize": 2**31 - 1}
     assert await nacos.ok("GET", "/ns/service/list", **most) == {"count": 1, "doms": ["orders"]}
     assert (await nacos2.ok("GET", "/ns/service/list", **most))["services"] == ["orders"]
@@ -1181,12 +1199,12 @@ async def test_unknown_paths_get_nacos_errors(registry):
 
 
 async def test_paths_may_end_with_a_slash(nacos, nacos2):
-    assert await nacos.ok("POST", "/ns/instance/", **HERE) == "ok"
+    assert await nacos.ok("POST", "/ns/instance/", **INSTANCE) == "ok"
     assert len((await nacos2.ok("GET", "/ns/instance/list/", serviceName="orders"))["hosts"]) == 1
 
 
 @pytest.mark.parametrize("path", ["/nacos", "/nacos/", "/nacos/index.html"])
-async def test_address_of_nacos_console_leads_to_the_console(registry, path):
+async def test_nacos_console_url_redirects_to_the_console(registry, path):
     async with aiohttp.ClientSession() as session, session.get(registry.url + path) as response:
         assert (response.status, response.url.path) == (200, "/console")
 
@@ -1203,7 +1221,7 @@ async def test_nacos_api_can_be_disabled(start):
     assert not registry.server.udp_port
 
 
-# --- errors that are not the calls' ------------------------------------------------------------------------
+# --- errors common to all endpoints ------------------------------------------------------------------------
 
 
 async def test_too_large_body_gets_nacos_error(registry, nacos):
@@ -1237,8 +1255,8 @@ async def test_connection_limit_gets_nacos_error(start, connect):
 async def test_instance_limit_gets_nacos_error(start):
     registry = await start(max_instances=1)
     nacos = Nacos(registry)
-    await nacos.ok("POST", "/ns/instance", **HERE)
-    answer = await nacos.ask("POST", "/ns/instance", **(HERE | {"port": 81}))
+    await nacos.ok("POST", "/ns/instance", **INSTANCE)
+    answer = await nacos.ask("POST", "/ns/instance", **(INSTANCE | {"port": 81}))
     assert answer.status == 429
     assert "--max-instances" in answer.body
 
@@ -1253,15 +1271,15 @@ async def test_internal_error_gets_nacos_error(registry, nacos, monkeypatch):
 
 
 async def test_v2_instances(nacos2):
-    assert await nacos2.ok("POST", "/ns/instance", form={**HERE, "metadata": '{"a":"1"}'}) == "ok"
+    assert await nacos2.ok("POST", "/ns/instance", form={**INSTANCE, "metadata": '{"a":"1"}'}) == "ok"
     listed = await nacos2.ok("GET", "/ns/instance/list", serviceName="orders")
     assert listed["hosts"] == [HOST]
-    shown = await nacos2.ok("GET", "/ns/instance", **HERE)
+    shown = await nacos2.ok("GET", "/ns/instance", **INSTANCE)
     assert shown["serviceName"] == "DEFAULT_GROUP@@orders"
     assert "service" not in shown
-    assert await nacos2.ok("PUT", "/ns/instance", form={**HERE, "weight": 3}) == "ok"
-    assert (await nacos2.ok("GET", "/ns/instance", **HERE))["weight"] == 3.0
-    assert await nacos2.ask("PATCH", "/ns/instance", **HERE, weight=4) == (200, "ok", TEXT)
+    assert await nacos2.ok("PUT", "/ns/instance", form={**INSTANCE, "weight": 3}) == "ok"
+    assert (await nacos2.ok("GET", "/ns/instance", **INSTANCE))["weight"] == 3.0
+    assert await nacos2.ask("PATCH", "/ns/instance", **INSTANCE, weight=4) == (200, "ok", TEXT)
     batch = {"serviceName": "orders", "metadata": '{"c":"5"}'}
     updated = {"updated": ["10.0.0.1:8080:unknown:DEFAULT:ephemeral"]}
     assert await nacos2.ok("PUT", "/ns/instance/metadata/batch", form=batch) == updated
@@ -1270,24 +1288,24 @@ async def test_v2_instances(nacos2):
     assert found["count"] == 1
     none = await nacos2.ok("GET", "/ns/catalog/instances", serviceName="orders", healthyOnly="false")
     assert none == {"instances": [], "count": 0}
-    assert await nacos2.ok("DELETE", "/ns/instance", **HERE) == "ok"
-    answer = await nacos2.ask("GET", "/ns/instance", **HERE)
+    assert await nacos2.ok("DELETE", "/ns/instance", **INSTANCE) == "ok"
+    answer = await nacos2.ask("GET", "/ns/instance", **INSTANCE)
     assert (answer.status, answer.body["code"], answer.body["message"]) == (404, 20004, "resource not found")
 
 
 async def test_1_is_true_in_v2_but_not_in_v1(nacos, nacos2):
     for one, listed in ((nacos2, 1), (nacos, 0)):
         for options in ({}, {"form": {"enabled": "1"}}):
-            await one.ok("POST", "/ns/instance", **HERE, **(options or {"enabled": "1"}))
+            await one.ok("POST", "/ns/instance", **INSTANCE, **(options or {"enabled": "1"}))
             hosts = (await nacos2.ok("GET", "/ns/instance/list", serviceName="orders", healthyOnly="1"))[
                 "hosts"
             ]
             assert len(hosts) == listed
 
 
-async def test_v2_refuses_unknown_booleans(registry, nacos2):
+async def test_v2_rejects_unknown_booleans(registry, nacos2):
     for options in ({"enabled": "maybe"}, {"form": {"enabled": "maybe"}}):
-        answer = await nacos2.ask("POST", "/ns/instance", **HERE, **options)
+        answer = await nacos2.ask("POST", "/ns/instance", **INSTANCE, **options)
         assert (answer.status, answer.body["code"]) == (400, 20002)
         assert answer.body["data"] == "invalid enabled 'maybe': must be true or false"
     assert not registry.core.catalog.services
@@ -1296,7 +1314,7 @@ async def test_v2_refuses_unknown_booleans(registry, nacos2):
 async def test_v2_names_missing_parameters(nacos2):
     for left_out, kind in [("serviceName", "String"), ("ip", "String"), ("port", "Integer")]:
         for method in ["POST", "PUT", "DELETE", "GET"]:
-            given = {name: value for name, value in HERE.items() if name != left_out}
+            given = {name: value for name, value in INSTANCE.items() if name != left_out}
             answer = await nacos2.ask(method, "/ns/instance", **given)
             text = f"Required parameter '{left_out}' type {kind} is not present"
             assert answer.status == 400
@@ -1310,12 +1328,12 @@ async def test_v2_error_codes(nacos2):
         ({"weight": "x"}, 20002),
         ({"ip": "a b"}, 20002),
     ]:
-        answer = await nacos2.ask("POST", "/ns/instance", form={**HERE, **wrong})
+        answer = await nacos2.ask("POST", "/ns/instance", form={**INSTANCE, **wrong})
         assert (answer.status, answer.body["code"]) == (400, code)
 
 
 async def test_parameter_filter_errors_are_the_same_in_v1_and_v2(nacos2):
-    answer = await nacos2.ask("POST", "/ns/instance", form={**HERE, "port": "70000"})
+    answer = await nacos2.ask("POST", "/ns/instance", form={**INSTANCE, "port": "70000"})
     assert answer == (
         400,
         "Param 'port' is illegal, the value should be between 0 and 65535.\r\n",
@@ -1324,10 +1342,10 @@ async def test_parameter_filter_errors_are_the_same_in_v1_and_v2(nacos2):
 
 
 async def test_v2_heartbeat_needs_a_grouped_name(nacos2):
-    grouped = HERE | {"serviceName": "DEFAULT_GROUP@@orders"}
-    await nacos2.ok("POST", "/ns/instance", **HERE)
+    grouped = INSTANCE | {"serviceName": "DEFAULT_GROUP@@orders"}
+    await nacos2.ok("POST", "/ns/instance", **INSTANCE)
     assert await nacos2.ok("PUT", "/ns/instance/beat", **grouped) == heartbeat_response(10200)
-    answer = await nacos2.ask("PUT", "/ns/instance/beat", **HERE)
+    answer = await nacos2.ask("PUT", "/ns/instance/beat", **INSTANCE)
     assert (answer.status, answer.body["code"]) == (400, 20002)
 
 
@@ -1352,24 +1370,24 @@ async def test_v2_services(nacos2):
     assert await nacos2.ok("GET", "/ns/service/list") == {"count": 1, "services": ["orders"]}
     assert await nacos2.ok("DELETE", "/ns/service", **service) == "ok"
     await nacos2.ok("POST", "/ns/service", form={**service, "ephemeral": "true"})
-    await nacos2.ok("POST", "/ns/instance", form=HERE)
-    full_ = await nacos2.ask("DELETE", "/ns/service", **service)
-    assert (full_.status, full_.body["code"]) == (400, 21009)
+    await nacos2.ok("POST", "/ns/instance", form=INSTANCE)
+    not_empty = await nacos2.ask("DELETE", "/ns/service", **service)
+    assert (not_empty.status, not_empty.body["code"]) == (400, 21009)
     assert (await nacos2.ok("GET", "/ns/service", **service))["ephemeral"] is True
 
 
 async def test_v2_persistent_instances(start):
     registry = await start(check_deny=("10.0.0.0/8",))
     nacos2 = Nacos(registry, "v2")
-    await nacos2.ok("POST", "/ns/instance", form={**HERE, "ephemeral": "false"})
+    await nacos2.ok("POST", "/ns/instance", form={**INSTANCE, "ephemeral": "false"})
     assert registry.catalog.durable_records.persistent_instances
-    kind = await nacos2.ask("POST", "/ns/instance", form=HERE)
+    kind = await nacos2.ask("POST", "/ns/instance", form=INSTANCE)
     assert (kind.status, kind.body["code"]) == (400, 30000)
-    health = await nacos2.ask("PUT", "/ns/health/instance", form={**HERE, "healthy": "false"})
+    health = await nacos2.ask("PUT", "/ns/health/instance", form={**INSTANCE, "healthy": "false"})
     assert (health.status, health.body["code"]) == (400, 30000)
-    missing = await nacos2.ask("PUT", "/ns/health/instance", form=HERE)
+    missing = await nacos2.ask("PUT", "/ns/health/instance", form=INSTANCE)
     assert missing.body["data"] == "Required parameter 'healthy' type Boolean is not present"
-    await nacos2.ok("DELETE", "/ns/instance", **HERE, ephemeral="false")
+    await nacos2.ok("DELETE", "/ns/instance", **INSTANCE, ephemeral="false")
     assert not registry.catalog.durable_records.persistent_instances
 
 
@@ -1382,8 +1400,8 @@ async def test_v2_server(nacos2):
 
 
 async def test_v2_clients(registry, nacos2):
-    await nacos2.ok("POST", "/ns/instance", form=HERE)
-    await nacos2.ok("POST", "/ns/instance", form={**HERE, "serviceName": "other", "ephemeral": "false"})
+    await nacos2.ok("POST", "/ns/instance", form=INSTANCE)
+    await nacos2.ok("POST", "/ns/instance", form={**INSTANCE, "serviceName": "other", "ephemeral": "false"})
     headers = {"User-Agent": JAVA}
     query = {"serviceName": "orders", "udpPort": 50000, "app": "shop"}
     await Nacos(registry).ok("GET", "/ns/instance/list", **query, headers=headers)
@@ -1462,14 +1480,14 @@ async def test_v2_clients(registry, nacos2):
 async def test_v3_client_api(registry):
     nacos = Nacos(registry, "v3")
     path = "/client/ns/instance"
-    answer = await nacos.ask("POST", path, **HERE, heartBeat="true")
+    answer = await nacos.ask("POST", path, **INSTANCE, heartBeat="true")
     assert answer.body == {"code": 21003, "message": "instance not found", "data": None}
-    assert await nacos.ok("POST", path, form={**HERE, "metadata": "a=1"}) == "ok"
-    assert await nacos.ok("POST", path, **HERE, heartBeat="true") == "ok"
+    assert await nacos.ok("POST", path, form={**INSTANCE, "metadata": "a=1"}) == "ok"
+    assert await nacos.ok("POST", path, **INSTANCE, heartBeat="true") == "ok"
     assert await nacos.ok("GET", f"{path}/list", serviceName="orders") == [HOST]
-    assert await nacos.ok("DELETE", path, **HERE) == "ok"
+    assert await nacos.ok("DELETE", path, **INSTANCE) == "ok"
     assert await nacos.ok("GET", f"{path}/list", serviceName="orders") == []
-    await nacos.ok("POST", path, **(HERE | {"serviceName": "other"}), ephemeral="false")
+    await nacos.ok("POST", path, **(INSTANCE | {"serviceName": "other"}), ephemeral="false")
     assert registry.catalog.durable_records.persistent_instances
     missing = await nacos.ask("POST", path, heartBeat="true")
     assert (missing.status, missing.body["code"]) == (400, 10000)

@@ -1,4 +1,4 @@
-"""Parameters of Nacos' HTTP calls."""
+"""Tests for parsing the parameters of Nacos HTTP requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=8)
 
 
-def as_read(text):
+def normalize(text):
     return text.strip() or ""
 
 
@@ -34,8 +34,8 @@ def test_encoded_parameters_are_decoded_from_query_and_form(pairs, split):
     for name, value in pairs:
         first.setdefault(name, value)
     for name, value in first.items():
-        assert read.get_text(name) == as_read(value)
-        assert (name in read) is bool(as_read(value))
+        assert read.get_text(name) == normalize(value)
+        assert (name in read) is bool(normalize(value))
 
 
 @given(
@@ -50,7 +50,7 @@ def test_encoded_parameters_are_decoded_from_query_and_form(pairs, split):
 @example(text='a=%5C"\\n%0A\n')
 @example(text="a=b%26c&a=d")
 @example(text="=b&c&&d==")
-def test_any_text_is_parsed_like_a_form_or_refused(text):
+def test_any_text_is_parsed_like_a_form_or_rejected(text):
     try:
         read = Parameters(text)
     except NacosError:
@@ -58,9 +58,9 @@ def test_any_text_is_parsed_like_a_form_or_refused(text):
     expected = {}
     for name, value in parse_qsl(text, keep_blank_values=True, encoding="latin-1"):
         if name:
-            # Bytes, one for each character, that are UTF-8 when all is decoded.
+            # Latin-1 maps each character to one byte. After unquoting, those bytes are decoded as UTF-8.
             expected.setdefault(*(part.encode("latin-1").decode() for part in (name, value)))
-    assert {name: read.get_text(name) for name in expected} == {n: as_read(v) for n, v in expected.items()}
+    assert {name: read.get_text(name) for name in expected} == {n: normalize(v) for n, v in expected.items()}
 
 
 @given(metadata=st.dictionaries(NAMES, TEXT, max_size=5))
@@ -79,7 +79,7 @@ def test_metadata_as_pairs(metadata):
     assert parse_nacos_metadata(",".join(f"{name}={value}" for name, value in metadata.items())) == metadata
 
 
-def test_metadata_values_of_other_types_become_texts():
+def test_metadata_values_are_converted_to_strings():
     assert parse_nacos_metadata('{"a":1,"b":true,"c":1.5,"d":null,"e":"x"}') == {
         "a": "1",
         "b": "true",
@@ -91,7 +91,7 @@ def test_metadata_values_of_other_types_become_texts():
 
 
 @pytest.mark.parametrize("text", ["a", "a=", "a=1=2", "a=1,b", "[1]", '{"a":[]}', '{"a"', "{" * 5000])
-def test_invalid_metadata_is_refused(text):
+def test_invalid_metadata_is_rejected(text):
     with pytest.raises(NacosError, match="metadata format incorrect"):
         parse_nacos_metadata(text)
 
@@ -183,7 +183,7 @@ def test_registration_query_describes_the_same_instance_as_its_parameters(parame
         assert read is None or read[0] == expected
 
 
-def test_usual_registration_query_is_read_at_once():
+def test_typical_registration_queries_share_their_parsed_common_fields():
     (first, common), (second, common_too) = (
         read_instance_query(f"weight=2&ip=10.0.0.{n}&serviceName=g%40%40s{n}&port=8{n}", V1) for n in (1, 2)
     )
