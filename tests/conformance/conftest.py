@@ -22,34 +22,34 @@ from rollbook import Client
 from sdks import BUILDS, GRPC_BUILDS, KINDS, BuildError, FaultyProxy, MissingError, Registry, Replicas, Sdk
 
 HERE = Path(__file__).parent
-PROBLEMS = pytest.StashKey[dict[str, Exception]]()
+BUILD_ERRORS = pytest.StashKey[dict[str, Exception]]()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run all tests in one event loop, and those of a file that share a registry in one process.
+    """Run all tests in one event loop, and assign each file's shared-registry tests to a single worker.
 
-    Tests with a registry of their own run first, because they take longest and can run in any process.
+    Tests that start their own registry run first, because they take longest and can run on any worker.
     """
     ours = [item for item in items if item.path.is_relative_to(HERE)]
     for item in ours:
         if item.get_closest_marker("asyncio"):
             item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
-        if _shares(item):
+        if _uses_shared_registry(item):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
-    ours.sort(key=_shares)
+    ours.sort(key=_uses_shared_registry)
     slots = [number for number, item in enumerate(items) if item.path.is_relative_to(HERE)]
     for number, item in zip(slots, ours, strict=True):
         items[number] = item
 
 
-def _shares(item: pytest.Item) -> bool:
+def _uses_shared_registry(item: pytest.Item) -> bool:
     return "registry" in getattr(item, "fixturenames", ())
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Build the clients, and etcd if a test needs it, outside the tests' time limits."""
     problems: dict[str, Exception] = {}
-    session.config.stash[PROBLEMS] = problems
+    session.config.stash[BUILD_ERRORS] = problems
     if session.config.option.collectonly or not any(i.path.is_relative_to(HERE) for i in session.items):
         return
     capture = session.config.pluginmanager.getplugin("capturemanager")
@@ -67,8 +67,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
                 problems["etcd"] = error
 
 
-def _check(config: pytest.Config, kind: str) -> None:
-    problem = config.stash[PROBLEMS].get(kind)
+def _require_build(config: pytest.Config, kind: str) -> None:
+    problem = config.stash[BUILD_ERRORS].get(kind)
     if isinstance(problem, MissingError):
         _skip(problem)
     if problem is not None:
@@ -77,24 +77,24 @@ def _check(config: pytest.Config, kind: str) -> None:
 
 def _skip(reason: Exception) -> NoReturn:
     if os.environ.get("CI", "").lower() in {"true", "1"}:
-        pytest.fail(f"under CI a test must not be skipped: {reason}", pytrace=False)
+        pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
     pytest.skip(str(reason))
 
 
 class ClientPool:
-    """Official clients of one registry, each started at its first use.
+    """A pool of official clients for one registry, each started on first use.
 
     Args:
-        server: the address of the registry, or of the proxy before it.
-        directory: for their files.
-        config: knows the clients that this machine can't build.
+        server: the address of the registry, or of a proxy in front of it.
+        directory: where the clients store their files.
+        config: the pytest configuration, which records the clients that could not be built.
     """
 
     def __init__(self, server: str, directory: Path, config: pytest.Config) -> None:
         self._server = server
         self._directory = directory
         self._config = config
-        self._known: dict[tuple[str, str], Sdk] = {}
+        self._shared_clients: dict[tuple[str, str], Sdk] = {}
         self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self):
@@ -106,29 +106,29 @@ class ClientPool:
     def require(self, *kinds: str) -> None:
         """Skip or fail the test unless these clients were built."""
         for kind in kinds:
-            _check(self._config, kind)
+            _require_build(self._config, kind)
 
-    async def fresh(self, kind: str, **options) -> Sdk:
+    async def start_client(self, kind: str, **options) -> Sdk:
         """Start a client that no other test uses."""
-        _check(self._config, kind)
+        _require_build(self._config, kind)
         directory = self._directory / f"{kind}-{secrets.token_hex(3)}"
         return await self._stack.enter_async_context(
             Sdk(kind, options.pop("server", self._server), directory, **options)
         )
 
     async def client(self, kind: str, role: str = "listens") -> Sdk:
-        """Return the shared client of this kind and role. Tests must not end it."""
-        if (kind, role) not in self._known:
+        """Return the shared client for this kind and role. Tests must not close or kill it."""
+        if (kind, role) not in self._shared_clients:
             # Some SDKs default to 3 seconds, which is too short on an overloaded machine.
-            self._known[kind, role] = await self.fresh(kind, request_timeout_ms=30_000)
-        return self._known[kind, role]
+            self._shared_clients[kind, role] = await self.start_client(kind, request_timeout_ms=30_000)
+        return self._shared_clients[kind, role]
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def registry(tmp_path_factory):
     """A registry with short timeouts. Tests share it and must not restart it.
 
-    It has no self-preservation: the instances that one test leaves would delay removals in the next.
+    Self-preservation is disabled, because instances left behind by one test would delay removals in the next.
     """
     flags = ("--check-interval", "1s", "--self-preservation-share", "1")
     async with Registry(tmp_path_factory.mktemp("registry"), *flags) as registry:
@@ -138,21 +138,21 @@ async def registry(tmp_path_factory):
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def client_pool(registry, tmp_path_factory, request):
-    """Shared clients of that registry."""
+    """Clients of the shared registry that are reused across tests."""
     async with ClientPool(registry.server, tmp_path_factory.mktemp("clients"), request.config) as client_pool:
         yield client_pool
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def own_clients(registry, tmp_path, request):
-    """Clients of that registry for one test, which may end them."""
+    """Per-test clients of the shared registry, which the test is free to close or kill."""
     async with ClientPool(registry.server, tmp_path, request.config) as client_pool:
         yield client_pool
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def start_registry(tmp_path, request):
-    """Start a registry with the given flags for one test. Returns it and clients of it."""
+    """A factory that starts a dedicated registry with the given flags, and returns it with a client pool."""
     async with contextlib.AsyncExitStack() as stack:
         started = []
 
@@ -172,7 +172,7 @@ async def start_registry(tmp_path, request):
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def replicas(tmp_path, request):
-    """Start three replicas with flags for one test. Returns them and clients that know all three."""
+    """A factory that starts three replicas, and returns them with a client pool configured for all three."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def start(*flags: str):
@@ -187,7 +187,7 @@ async def replicas(tmp_path, request):
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def etcd(tmp_path, request):
-    _check(request.config, "etcd")
+    _require_build(request.config, "etcd")
     async with etcd_cluster.Etcd(tmp_path / "etcd") as etcd:
         yield etcd
 
@@ -201,7 +201,7 @@ async def start_proxy():
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def session(registry):
-    """Rollbook's own SDK, connected to that registry."""
+    """A Rollbook SDK client connected to the shared registry."""
     async with Client(registry.address, http_port=registry.http_port) as client:
         yield client
 

@@ -96,7 +96,7 @@ async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bri
         await asyncio.gather(providers.pop(f"old-{n}").close(), replace_bridge())
     await wait_for_responses(*providers)
     for registry in sides.registries:
-        await registry.native_sees("greeter", lambda instances: len(instances) == replicas)
+        await registry.wait_for_native_instances("greeter", lambda instances: len(instances) == replicas)
     await wait_for_responses(*providers)
 
 

@@ -1,4 +1,4 @@
-"""Configurations: official clients read, publish and listen, also in a quiet minute and over a restart."""
+"""Official clients read, publish, and watch configurations, including across registry restarts."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.nacos.grpc_client import connected
 
 from sdks import GRPC, HTTP, KINDS, SdkError, until
-from sdks.registry_process import OFFSET
+from sdks.registry_process import GRPC_PORT_OFFSET
 
 LISTENS_PER_MINUTE = {"python": 12, "node": 2, "java1": 2}
-"""Python's client asks every 5 s for what doesn't exist. Those over HTTP wait for 30 s each time."""
+"""The Python client polls missing configurations every 5 seconds. HTTP clients long-poll for 30 seconds."""
 
 
 def md5(text):
     return hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
 
 
-def awkward_text():
-    """Return a text with a byte order mark, CRLF, Chinese and an emoji, whose md5 begins with a zero."""
+def edge_case_content():
+    """Return content that has a byte order mark, CRLF, Chinese, an emoji, and an MD5 with a leading zero."""
     texts = (
         f"\ufeffname: 杭州\r\nsmile: 😀 e\u0301\r\nnumber: {number}\r\n\r\n" for number in itertools.count()
     )
@@ -38,31 +38,31 @@ def awkward_text():
 
 
 async def publish(registry, data_id, text):
-    """Publish without a client of its own kind, so that the clients under test only listen."""
-    async with connected(registry.http_port + OFFSET) as raw:
+    """Publish over a raw gRPC connection, so that the clients under test only listen."""
+    async with connected(registry.http_port + GRPC_PORT_OFFSET) as raw:
         _, body = await raw.ask(
             "ConfigPublishRequest", dataId=data_id, group="DEFAULT_GROUP", tenant="", content=text
         )
         assert body["success"], body
 
 
-async def is_refused(publication):
-    """Return whether an old md5 was refused: Java's clients say ``False`` then, others raise an error."""
+async def is_rejected(publication):
+    """Return whether a stale MD5 was rejected. Java clients return ``False``, while the others raise."""
     try:
         return not await publication
     except SdkError as error:
         return "md5 may have changed" in str(error)
 
 
-async def test_all_clients_get_what_any_client_publishes(client_pool, service):
-    """Also what didn't exist when they began to listen, and that it is deleted."""
+async def test_configuration_changes_from_any_client_reach_all_clients(client_pool, service):
+    """The listeners start before the configuration exists, and observe its creation, update, and deletion."""
     clients = {kind: await client_pool.client(kind) for kind in KINDS}
     ids = {kind: f"{service}-{kind}.yaml" for kind in KINDS}
     for client in clients.values():
         for id_ in ids.values():
             assert await client.get_config(id_) is None
             await client.listen_config(id_)
-    text = awkward_text()
+    text = edge_case_content()
     for kind, client in clients.items():
         id_ = ids[kind]
         assert await client.publish_config(id_, text)
@@ -71,30 +71,32 @@ async def test_all_clients_get_what_any_client_publishes(client_pool, service):
         assert await client.publish_config(id_, "second: 2", md5=md5(text) if kind in GRPC else "")
         await asyncio.gather(*(each.sees_text(id_, "second: 2") for each in clients.values()))
         if kind in GRPC:
-            assert await is_refused(client.publish_config(id_, "lost: update", md5=md5(text)))
+            assert await is_rejected(client.publish_config(id_, "lost: update", md5=md5(text)))
         assert await client.get_config(id_) == "second: 2"
         assert await client.remove_config(id_)
         await asyncio.gather(*(each.sees_text(id_, None) for each in clients.values()))
         assert await client.get_config(id_) is None
         for each in clients.values():
-            # Node's client says first that there is none.
+            # The Node.js client emits an extra initial event for the missing configuration.
             assert each.seen_texts(id_)[each.kind == "node" :] == [text, "second: 2", None]
             await each.stop_config(id_)
 
 
 @pytest.mark.parametrize("kind", ["python", "go"])
-async def test_a_namespace_of_ones_own(own_clients, service, kind):
-    client, other = [await own_clients.fresh(kind, namespace=name) for name in (service[-20:], "public")]
+async def test_namespaces_have_separate_configurations(own_clients, service, kind):
+    client, other = [
+        await own_clients.start_client(kind, namespace=name) for name in (service[-20:], "public")
+    ]
     await client.listen_config("app.yaml")
     await client.publish_config("app.yaml", "a: 1")
     await client.sees_text("app.yaml", "a: 1")
     assert await other.get_config("app.yaml") is None
 
 
-async def test_encrypted_texts_stay_as_they_are(registry, own_clients, service):
-    """Java's clients encrypt them. Texts and keys are the same over HTTP, in the history and in zip files."""
-    clients = [await own_clients.fresh(kind) for kind in ("java", "java3")]
-    copy_reader = await own_clients.fresh("java3", namespace="copies")
+async def test_encrypted_content_and_data_keys_are_preserved(registry, own_clients, service):
+    """Content encrypted by a Java client survives the HTTP API, the history, and a ZIP export and import."""
+    clients = [await own_clients.start_client(kind) for kind in ("java", "java3")]
+    copy_reader = await own_clients.start_client("java3", namespace="copies")
     master_key = base64.b64encode(secrets.token_bytes(16)).decode()
     for client in (*clients, copy_reader):
         await client.do("join_cipher", key=master_key)
@@ -115,7 +117,7 @@ async def test_encrypted_texts_stay_as_they_are(registry, own_clients, service):
             entry = await response.json()
         assert (entry["content"], entry["encryptedDataKey"]) == (text, key)
 
-        # Nacos' export has no keys; Rollbook's is complete.
+        # Unlike Nacos, Rollbook includes the data keys in an export.
         async with http.get("configs", params=where | {"exportV2": "true"}) as response:
             archive = await response.read()
         form = aiohttp.FormData({"file": io.BytesIO(archive)})
@@ -149,15 +151,15 @@ async def test_clients_are_quiet_while_nothing_changes(start_registry, start_pro
     registry, client_pool = await start_registry()
     proxy = await start_proxy(registry)
     clients = await asyncio.gather(
-        *(client_pool.fresh(kind) for kind in GRPC),
-        *(client_pool.fresh(kind, server=proxy.server) for kind in HTTP),
+        *(client_pool.start_client(kind) for kind in GRPC),
+        *(client_pool.start_client(kind, server=proxy.server) for kind in HTTP),
     )
-    await publish(registry, "there.yaml", awkward_text())
+    await publish(registry, "there.yaml", edge_case_content())
     for client in clients:
         await client.listen_config("there.yaml")
         await client.listen_config("absent.yaml")
-    await asyncio.gather(*(client.sees_text("there.yaml", awkward_text()) for client in clients))
-    # Go and Python compare once more within 5 s.
+    await asyncio.gather(*(client.sees_text("there.yaml", edge_case_content()) for client in clients))
+    # The Go and Python clients send one more listen request within 5 seconds.
     await asyncio.sleep(6)
     before = await count_config_requests(registry)
     reads, polls = proxy.config_reads, proxy.config_polls
@@ -171,9 +173,9 @@ async def test_clients_are_quiet_while_nothing_changes(start_registry, start_pro
     assert listens <= sum(LISTENS_PER_MINUTE.values()) * seconds / 60 + len(LISTENS_PER_MINUTE)
 
 
-async def test_every_client_ends_with_the_last_of_back_to_back_publishes(start_registry):
+async def test_clients_converge_on_the_last_of_back_to_back_publishes(start_registry):
     registry, client_pool = await start_registry()
-    clients = await asyncio.gather(*(client_pool.fresh(kind) for kind in KINDS))
+    clients = await asyncio.gather(*(client_pool.start_client(kind) for kind in KINDS))
     # Each configuration runs its own rounds, so that the waits for repeated notifications overlap.
     data_ids = [f"app-{number}.yaml" for number in range(5)]
 
@@ -184,7 +186,7 @@ async def test_every_client_ends_with_the_last_of_back_to_back_publishes(start_r
             await client.listen_config(data_id)
         for number in range(100 // len(data_ids)):
             # Connect for each round, because the registry drops a connection that stays silent.
-            async with connected(registry.http_port + OFFSET) as raw:
+            async with connected(registry.http_port + GRPC_PORT_OFFSET) as raw:
                 _, first = await raw.ask("ConfigPublishRequest", **config, content=f"first: {number}")
                 # The second publish must sometimes arrive while a client is fetching the first.
                 await asyncio.sleep(gaps.uniform(0, 0.015))
@@ -212,9 +214,9 @@ async def test_every_client_ends_with_the_last_of_back_to_back_publishes(start_r
     )
 
 
-async def test_copies_survive_a_killed_registry_and_changes_made_meanwhile_arrive(start_registry):
+async def test_clients_keep_cached_content_and_resume_updates_after_a_registry_crash(start_registry):
     registry, client_pool = await start_registry()
-    clients = await asyncio.gather(*(client_pool.fresh(kind) for kind in KINDS))
+    clients = await asyncio.gather(*(client_pool.start_client(kind) for kind in KINDS))
     for data_id in ("changed.yaml", "same.yaml"):
         await publish(registry, data_id, "a: 1")
     for client in clients:
@@ -227,7 +229,7 @@ async def test_copies_survive_a_killed_registry_and_changes_made_meanwhile_arriv
             assert await client.get_config(data_id) == "a: 1"
     await registry.stop(kill=True)
     for client in clients:
-        if client.kind != "python":  # it raises an error instead
+        if client.kind != "python":  # the Python client raises an error instead of using its cache
             assert await client.get_config("same.yaml") == "a: 1"
         if client.kind != "go":
             await client.listen_config("new.yaml")
@@ -244,16 +246,16 @@ async def test_copies_survive_a_killed_registry_and_changes_made_meanwhile_arriv
         assert await until(read, lambda text: text is not None) == "a: 1"
 
 
-class Follower:
-    """Follows a configuration with the requests of official clients, of which few fit on a machine.
+class SimulatedListener:
+    """Imitates an official client's configuration listener, cheaply enough to run hundreds of them.
 
     Attributes:
-        text: its copy.
-        losses: answers by which clients delete their copies.
+        text: the cached content.
+        losses: the number of responses that would make a real client delete its cached copy.
     """
 
     def __init__(self, registry, data_id):
-        self._port = registry.http_port + OFFSET
+        self._port = registry.http_port + GRPC_PORT_OFFSET
         self._config = {"dataId": data_id, "group": "DEFAULT_GROUP", "tenant": ""}
         self.text = None
         self.losses = 0
@@ -263,10 +265,10 @@ class Follower:
             with contextlib.suppress(grpc.aio.AioRpcError, AssertionError, TimeoutError):
                 async with connected(self._port) as raw:
                     while True:
-                        await self._follow(raw)
+                        await self._listen_once(raw)
             await asyncio.sleep(0.2)
 
-    async def _follow(self, raw):
+    async def _listen_once(self, raw):
         contexts = [self._config | {"md5": md5(self.text) if self.text else ""}]
         _, answer = await raw.ask("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
         if not answer.get("changedConfigs"):
@@ -279,16 +281,16 @@ class Follower:
 
 
 @pytest.mark.thorough
-async def test_500_clients_keep_their_copies_over_a_killed_registry(start_registry):
+async def test_500_clients_keep_cached_content_across_a_registry_crash(start_registry):
     registry, _ = await start_registry()
     await publish(registry, "app.yaml", "a: 1")
-    followers = [Follower(registry, "app.yaml") for _ in range(500)]
+    listeners = [SimulatedListener(registry, "app.yaml") for _ in range(500)]
 
     async def texts():
-        return Counter(follower.text for follower in followers)
+        return Counter(listener.text for listener in listeners)
 
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(follower.run()) for follower in followers]
+        tasks = [group.create_task(listener.run()) for listener in listeners]
         await until(texts, lambda seen: seen == {"a: 1": 500})
         await registry.stop(kill=True)
         await registry.start()
@@ -296,11 +298,11 @@ async def test_500_clients_keep_their_copies_over_a_killed_registry(start_regist
         await until(texts, lambda seen: seen == {"a: 2": 500})
         for task in tasks:
             task.cancel()
-    assert sum(follower.losses for follower in followers) == 0
+    assert sum(listener.losses for listener in listeners) == 0
 
 
-async def test_a_fuzzy_watch_tells_which_configurations_exist(own_clients, client_pool, service):
-    client, writer = await own_clients.fresh("java3"), await client_pool.client("go")
+async def test_fuzzy_watch_reports_added_and_deleted_configurations(own_clients, client_pool, service):
+    client, writer = await own_clients.start_client("java3"), await client_pool.client("go")
     names = [f"{service}-{number}" for number in range(3)]
     await writer.publish_config(names[0], "a: 1")
     await client.watch_configs(f"{service}-*")

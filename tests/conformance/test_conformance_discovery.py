@@ -1,4 +1,4 @@
-"""Each client sees what the others register: official clients of each kind, Rollbook's SDK and plain HTTP."""
+"""Service discovery works across the official clients, the Rollbook SDK, and plain HTTP."""
 
 from __future__ import annotations
 
@@ -12,17 +12,19 @@ from sdks import KINDS, SdkError, addresses, entry
 METADATA = {"version": "2.1", "zone": "b", "note": 'tea, coffee = ünïcode 茶 {"x": [1]}'}
 
 
-async def all_see(client_pool, registry, session, service, *ports):
-    """Wait until all listeners and Rollbook's own API have exactly these ports."""
+async def wait_for_ports_everywhere(client_pool, registry, session, service, *ports):
+    """Wait until every subscriber and the native API report exactly these ports."""
     listeners = [await client_pool.client(kind) for kind in KINDS]
     await asyncio.gather(*(listener.sees_ports(service, *ports) for listener in listeners))
-    await registry.native_sees(service, lambda seen: sorted(i["port"] for i in seen) == sorted(ports))
+    await registry.wait_for_native_instances(
+        service, lambda seen: sorted(i["port"] for i in seen) == sorted(ports)
+    )
     subscription = await session.subscribe(service)
     async with asyncio.timeout(10):
         await subscription.wait_for(lambda seen: sorted(i.port for i in seen) == sorted(ports))
 
 
-async def all_listen(client_pool, session, service):
+async def subscribe_all(client_pool, session, service):
     await asyncio.gather(*[(await client_pool.client(kind)).subscribe(service) for kind in KINDS])
     await session.subscribe(service)
 
@@ -30,48 +32,48 @@ async def all_listen(client_pool, session, service):
 async def test_all_clients_see_registrations_and_deregistrations_of_each_kind(
     registry, client_pool, session, service, kind
 ):
-    # Some clients ignore an empty list, so one instance stays.
+    # Some clients ignore an empty list, so keep one instance registered throughout.
     async with session.register(Entry(service=service, ip="10.20.30.1", port=1)):
-        await all_listen(client_pool, session, service)
-        await all_see(client_pool, registry, session, service, 1)
+        await subscribe_all(client_pool, session, service)
+        await wait_for_ports_everywhere(client_pool, registry, session, service, 1)
         publisher = await client_pool.client(kind, "publishes")
         await publisher.register(service, entry(8080))
-        await all_see(client_pool, registry, session, service, 1, 8080)
+        await wait_for_ports_everywhere(client_pool, registry, session, service, 1, 8080)
         await publisher.deregister(service, entry(8080))
-        await all_see(client_pool, registry, session, service, 1)
+        await wait_for_ports_everywhere(client_pool, registry, session, service, 1)
 
 
-async def test_all_clients_see_registrations_of_rollbooks_sdk(registry, client_pool, session, service):
+async def test_all_clients_see_native_api_and_sdk_registrations(registry, client_pool, session, service):
     async with session.register(Entry(service=service, ip="10.20.30.1", port=1)):
-        await all_listen(client_pool, session, service)
+        await subscribe_all(client_pool, session, service)
         path = f"/services/{service}/instances"
         status, body = await registry.ask("POST", path, body={"ip": "10.20.30.40", "port": 8080})
         assert status == 201, body
-        await all_see(client_pool, registry, session, service, 1, 8080)
+        await wait_for_ports_everywhere(client_pool, registry, session, service, 1, 8080)
         async with session.register(Entry(service=service, ip="10.20.30.40", port=8081)):
-            await all_see(client_pool, registry, session, service, 1, 8080, 8081)
+            await wait_for_ports_everywhere(client_pool, registry, session, service, 1, 8080, 8081)
         status, body = await registry.ask("DELETE", f"{path}/10.20.30.40:8080")
         assert status == 204, body
-        await all_see(client_pool, registry, session, service, 1)
+        await wait_for_ports_everywhere(client_pool, registry, session, service, 1)
 
 
 async def test_metadata_and_weight_arrive_unchanged(registry, client_pool, session, service, kind):
     publisher = await client_pool.client(kind, "publishes")
-    await all_listen(client_pool, session, service)
+    await subscribe_all(client_pool, session, service)
     await publisher.register(service, entry(8080, weight=3.5, metadata=METADATA))
     for listener in [await client_pool.client(kind) for kind in KINDS]:
-        host = (await listener.sees_ports(service, 8080)).one("10.20.30.40:8080")
+        host = (await listener.sees_ports(service, 8080)).host_at("10.20.30.40:8080")
         assert host["metadata"] == METADATA, listener.kind
         assert host["weight"] == 3.5, listener.kind
         assert (host["healthy"], host["enabled"], host["ephemeral"]) == (True, True, True), listener.kind
         assert host["cluster"] == "DEFAULT", listener.kind
-    (instance,) = await registry.native(service)
+    (instance,) = await registry.native_instances(service)
     assert instance["metadata"] == METADATA
     assert instance["weight"] == 3.5
     await publisher.deregister(service, entry(8080))
 
 
-async def test_an_instance_has_the_id_that_nacos_gives_it(client_pool, registry, service, kind):
+async def test_instance_id_has_the_nacos_format(client_pool, registry, service, kind):
     publisher = await client_pool.client(kind, "publishes")
     await publisher.register(service, entry(8080, cluster="CL-A"))
     body = await registry.v1("GET", "instance/list", serviceName=service)
@@ -84,17 +86,17 @@ async def test_an_instance_has_the_id_that_nacos_gives_it(client_pool, registry,
     await publisher.deregister(service, entry(8080, cluster="CL-A"))
 
 
-async def test_an_instance_of_rollbooks_own_api_has_its_own_id(registry, client_pool, service):
+async def test_custom_id_of_a_native_instance_is_preserved(registry, client_pool, service):
     await asyncio.gather(*[(await client_pool.client(kind)).subscribe(service) for kind in KINDS])
     body = {"ip": "10.20.30.40", "port": 8080, "instance_id": "orders:8080:host-7"}
     status, answer = await registry.ask("POST", f"/services/{service}/instances", body=body)
     assert status == 201, answer
     for listener in [await client_pool.client(kind) for kind in KINDS]:
-        host = (await listener.sees_ports(service, 8080)).one("10.20.30.40:8080")
+        host = (await listener.sees_ports(service, 8080)).host_at("10.20.30.40:8080")
         assert host["id"] == "orders:8080:host-7", listener.kind
 
 
-async def test_a_health_change_of_an_instance_of_rollbooks_own_api_is_pushed(registry, client_pool, service):
+async def test_health_change_of_a_native_instance_is_pushed(registry, client_pool, service):
     await asyncio.gather(*[(await client_pool.client(kind)).subscribe(service) for kind in KINDS])
     instance = {
         "ip": "10.20.30.40",
@@ -113,23 +115,26 @@ async def test_a_health_change_of_an_instance_of_rollbooks_own_api_is_pushed(reg
             )
 
 
-async def test_only_rollbooks_own_api_lists_disabled_instances(registry, client_pool, session, service, kind):
+async def test_only_the_native_api_lists_disabled_instances(registry, client_pool, session, service, kind):
     publisher = await client_pool.client(kind, "publishes")
     listeners = [await client_pool.client(kind) for kind in KINDS]
     async with session.register(Entry(service=service, ip="10.20.30.1", port=1)):
-        await all_listen(client_pool, session, service)
+        await subscribe_all(client_pool, session, service)
         await publisher.register(service, entry(8080, enabled=False))
-        await registry.native_sees(service, lambda seen: len(seen) == 2)
-        assert {i["port"]: i["enabled"] for i in await registry.native(service)} == {1: True, 8080: False}
+        await registry.wait_for_native_instances(service, lambda seen: len(seen) == 2)
+        assert {i["port"]: i["enabled"] for i in await registry.native_instances(service)} == {
+            1: True,
+            8080: False,
+        }
         body = await registry.v1("GET", "instance/list", serviceName=service)
         assert addresses(body["hosts"]) == ["10.20.30.1:1"]
         for listener in listeners:
             await listener.sees_ports(service, 1)
             seen = {a for s in listener.seen(service) for a in s.addresses}
             assert seen == {"10.20.30.1:1"}, listener.kind
-        # Once enabled, it is listed.
+        # Enabling the instance makes it visible to Nacos clients.
         await publisher.register(service, entry(8080))
-        await all_see(client_pool, registry, session, service, 1, 8080)
+        await wait_for_ports_everywhere(client_pool, registry, session, service, 1, 8080)
         await publisher.deregister(service, entry(8080))
 
 
@@ -166,10 +171,10 @@ async def test_groups_are_isolated(registry, client_pool, session, service, kind
         await listener.subscribe(service, group=group)
         seen = await listener.sees_ports(service, port, group=group)
         assert seen.hosts[0]["id"].startswith(f"10.20.30.40#{port}#")
-        assert [i["port"] for i in await registry.native(service, group=group)] == [port]
+        assert [i["port"] for i in await registry.native_instances(service, group=group)] == [port]
         body = await registry.v1("GET", "instance/list", serviceName=f"{group}@@{service}")
         assert [h["port"] for h in body["hosts"]] == [port]
-    assert await registry.native(service) == []
+    assert await registry.native_instances(service) == []
     await publisher.deregister(service, entry(1), group="RED")
     await publisher.deregister(service, entry(2), group="BLUE")
 
@@ -177,28 +182,28 @@ async def test_groups_are_isolated(registry, client_pool, session, service, kind
 async def test_namespaces_are_isolated(registry, client_pool, own_clients, service, kind):
     here, there = (
         await client_pool.client(kind, "publishes"),
-        await own_clients.fresh(kind, namespace="elsewhere-1"),
+        await own_clients.start_client(kind, namespace="elsewhere-1"),
     )
     await here.register(service, entry(1))
     await there.register(service, entry(2))
     await there.subscribe(service)
     await there.sees_ports(service, 2)
-    assert [i["port"] for i in await registry.native(service)] == [1]
-    assert [i["port"] for i in await registry.native(service, namespace="elsewhere-1")] == [2]
+    assert [i["port"] for i in await registry.native_instances(service)] == [1]
+    assert [i["port"] for i in await registry.native_instances(service, namespace="elsewhere-1")] == [2]
     await here.deregister(service, entry(1))
 
 
 async def test_unhealthy_instances_are_listed_but_not_selected(registry, client_pool, service, kind):
     client = await client_pool.client(kind)
-    # Neither sends heartbeats. One has a longer timeout.
-    for port, patience in ((1, 600_000), (2, 1500)):
-        times = {"preserved.heart.beat.timeout": str(patience), "preserved.ip.delete.timeout": "900000"}
+    # Neither instance sends heartbeats, but the first has a timeout long enough to stay healthy.
+    for port, timeout_ms in ((1, 600_000), (2, 1500)):
+        times = {"preserved.heart.beat.timeout": str(timeout_ms), "preserved.ip.delete.timeout": "900000"}
         body = {"ip": "10.20.30.40", "port": port, "metadata": times}
         status, answer = await registry.ask("POST", f"/services/{service}/instances", body=body)
         assert status == 201, answer
     await client.subscribe(service)
     seen = await client.sees(service, lambda seen: [h["healthy"] for h in seen.hosts].count(False) == 1)
-    assert seen.one("10.20.30.40:2")["healthy"] is False
+    assert seen.host_at("10.20.30.40:2")["healthy"] is False
     assert addresses(await client.select(service, healthy=True)) == ["10.20.30.40:1"]
     assert addresses(await client.select(service, healthy=False)) == ["10.20.30.40:2"]
     body = await registry.v1("GET", "instance/list", serviceName=service, healthyOnly="true")
@@ -233,22 +238,22 @@ async def test_a_client_receives_nothing_after_unsubscribing(registry, client_po
         await witness.subscribe(service)
         async with session.register(Entry(service=service, ip="10.20.30.40", port=2)):
             await witness.sees_ports(service, 1, 2)
-            # Subscribers receive changes in order.
+            # Changes are delivered in order, so this one proves that the previous push has gone out.
             async with session.register(Entry(service=service, ip="10.20.30.40", port=3)):
                 await witness.sees_ports(service, 1, 2, 3)
         assert len(client.seen(service)) == received
         await witness.unsubscribe(service)
 
 
-async def test_an_invalid_cluster_name_is_refused(own_clients, service):
-    # Java's client checks the name itself. This client leaves it to the registry.
-    client = await own_clients.fresh("python")
+async def test_invalid_cluster_name_is_rejected(own_clients, service):
+    # The Java client validates the name locally, whereas the Python client sends it to the registry.
+    client = await own_clients.start_client("python")
     with pytest.raises(SdkError):
         await client.register(service, entry(8080, cluster="no good"))
 
 
 async def test_administrators_see_publishers_and_subscribers(registry, own_clients, service, kind):
-    client = await own_clients.fresh(kind)
+    client = await own_clients.start_client(kind)
     await client.subscribe(service)
     await client.register(service, entry(8080))
     await client.sees_ports(service, 8080)

@@ -9,7 +9,7 @@ import pytest
 from sdks import GRPC, HTTP, KINDS, addresses, entry
 
 DUBBO = "providers:org.acme.api.OrderService:1.0.0:"
-"""A service name of Dubbo: side, interface, version, and a group that may be empty."""
+"""A Dubbo service name, which consists of the side, interface, version, and an optional group."""
 
 
 @pytest.mark.parametrize("group", ["DEFAULT_GROUP", "mapping-a.b:c_D-1"])
@@ -38,9 +38,7 @@ async def test_an_ipv6_address_arrives_unchanged(client_pool, service, kind):
 
 
 @pytest.mark.parametrize("grpc_kind", GRPC)
-async def test_an_instance_over_grpc_keeps_the_health_that_its_client_reports(
-    registry, client_pool, service, grpc_kind
-):
+async def test_grpc_instance_keeps_its_client_reported_health(registry, client_pool, service, grpc_kind):
     publisher = await client_pool.client(grpc_kind, "publishes")
     listeners = [await client_pool.client(other) for other in KINDS]
     for listener in listeners:
@@ -51,7 +49,7 @@ async def test_an_instance_over_grpc_keeps_the_health_that_its_client_reports(
             await listener.sees(
                 service, lambda seen, wanted=healthy: [h["healthy"] for h in seen.hosts] == [wanted]
             )
-        assert [i["healthy"] for i in await registry.native(service)] == [healthy]
+        assert [i["healthy"] for i in await registry.native_instances(service)] == [healthy]
     await publisher.deregister(service, entry(8080))
 
 
@@ -64,12 +62,12 @@ async def test_an_instance_with_weight_0_is_listed_but_not_selected(client_pool,
     await publisher.deregister(service, entry(1))
 
 
-async def test_below_the_protection_threshold_only_nacos_clients_see_all_instances_as_healthy(
+async def test_protection_threshold_marks_instances_healthy_only_for_nacos_clients(
     registry, client_pool, service, kind
 ):
     client = await client_pool.client(kind)
-    for port, patience in ((1, 600_000), (2, 1500)):
-        times = {"preserved.heart.beat.timeout": str(patience), "preserved.ip.delete.timeout": "900000"}
+    for port, timeout_ms in ((1, 600_000), (2, 1500)):
+        times = {"preserved.heart.beat.timeout": str(timeout_ms), "preserved.ip.delete.timeout": "900000"}
         body = {"ip": "10.20.30.40", "port": port, "metadata": times}
         status, answer = await registry.ask("POST", f"/services/{service}/instances", body=body)
         assert status == 201, answer
@@ -77,7 +75,7 @@ async def test_below_the_protection_threshold_only_nacos_clients_see_all_instanc
     await client.sees(service, lambda seen: [h["healthy"] for h in seen.hosts].count(False) == 1)
     assert await registry.v1("PUT", "service", serviceName=service, protectThreshold="0.5") == "ok"
     await client.sees(service, lambda seen: [h["healthy"] for h in seen.hosts] == [True, True])
-    assert sorted(i["healthy"] for i in await registry.native(service)) == [False, True]
+    assert sorted(i["healthy"] for i in await registry.native_instances(service)) == [False, True]
     assert await registry.v1("PUT", "service", serviceName=service, protectThreshold="0.4") == "ok"
     await client.sees(service, lambda seen: [h["healthy"] for h in seen.hosts].count(False) == 1)
 
@@ -97,9 +95,9 @@ async def test_all_clients_receive_a_long_list(client_pool, service):
     await publisher.deregister(service, many[0])
 
 
-async def test_dozens_of_clients_of_one_service_discover_each_other(own_clients, service):
-    # Half of them use gRPC, half HTTP. Each registers an instance and subscribes.
-    clients = await asyncio.gather(*(own_clients.fresh(kind) for kind in ("go", "node") * 6))
+async def test_twelve_clients_of_one_service_discover_each_other(own_clients, service):
+    # Half of the clients use gRPC, and the other half use HTTP.
+    clients = await asyncio.gather(*(own_clients.start_client(kind) for kind in ("go", "node") * 6))
     await asyncio.gather(*(client.subscribe(service) for client in clients))
     await asyncio.gather(*(client.register(service, entry(port)) for port, client in enumerate(clients, 1)))
     all_ports = range(1, len(clients) + 1)
@@ -111,11 +109,13 @@ async def test_dozens_of_clients_of_one_service_discover_each_other(own_clients,
 
 
 @pytest.mark.parametrize("http_kind", HTTP)
-async def test_a_heartbeat_of_an_unknown_instance_registers_it(
+async def test_heartbeat_registers_an_unknown_instance(
     registry, client_pool, own_clients, service, http_kind
 ):
     # A running client restores an instance that an administrator has deleted.
-    client = await own_clients.fresh(http_kind, **({"first_beat": 1000} if http_kind == "node" else {}))
+    client = await own_clients.start_client(
+        http_kind, **({"first_beat": 1000} if http_kind == "node" else {})
+    )
     listener = await client_pool.client("java")
     await listener.subscribe(service)
     await client.register(service, entry(8080, metadata={"preserved.heart.beat.interval": "1000", "v": "1"}))

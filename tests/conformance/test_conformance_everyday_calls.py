@@ -1,4 +1,4 @@
-"""Calls that only some clients have, but many applications use."""
+"""Commonly used calls that only some of the SDKs provide."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ async def test_java_clients_administer_services_and_instances(registry, client_p
         assert await client.do("delete_service", **created)
         await client.register(service, entry(1))
         await client.update(service, entry(1, weight=7.0, metadata={"zone": "b"}))
-        (instance,) = await registry.native_sees(service, lambda seen: seen and seen[0]["weight"] == 7.0)
+        (instance,) = await registry.wait_for_native_instances(
+            service, lambda seen: seen and seen[0]["weight"] == 7.0
+        )
         assert instance["metadata"]["zone"] == "b"
         await client.deregister(service, entry(1))
-        await registry.native_sees(service, lambda seen: seen == [])
+        await registry.wait_for_native_instances(service, lambda seen: seen == [])
 
 
 async def test_java_clients_read_and_listen_in_one_call(client_pool, service):
@@ -56,14 +58,16 @@ async def test_a_go_client_searches_configurations(client_pool, service):
     assert sorted(pages[0]["names"] + pages[1]["names"]) == names
 
 
-async def test_pythons_client_of_nacos_1(registry, own_clients, client_pool, service):
-    client, other = await asyncio.gather(own_clients.fresh("python1"), client_pool.client("go"))
+async def test_python_1_client_supports_discovery_and_configurations(
+    registry, own_clients, client_pool, service
+):
+    client, other = await asyncio.gather(own_clients.start_client("python1"), client_pool.client("go"))
     await client.subscribe(service)
     await client.register(service, entry(1, metadata={"a": "1"}, weight=2.0))
     await client.sees_ports(service, 1)
     await other.register(service, entry(2))
     seen = await client.sees_ports(service, 1, 2)
-    assert seen.one("10.20.30.40:1")["metadata"] == {"a": "1"}
+    assert seen.host_at("10.20.30.40:1")["metadata"] == {"a": "1"}
     await other.deregister(service, entry(2))
     await client.sees_ports(service, 1)
 
@@ -76,8 +80,8 @@ async def test_pythons_client_of_nacos_1(registry, own_clients, client_pool, ser
     assert await client.remove_config(service)
     assert await other.get_config(service) is None
 
-    # Its heartbeats have kept the instance.
-    assert [instance["healthy"] for instance in await registry.native(service)] == [True]
+    # The client's heartbeats have kept the instance healthy.
+    assert [instance["healthy"] for instance in await registry.native_instances(service)] == [True]
     await client.deregister(service, entry(1))
-    assert await registry.native(service) == []
+    assert await registry.native_instances(service) == []
     await client.close()

@@ -38,7 +38,7 @@ async def test_a_watch_reports_which_services_exist(registry, client_pool, servi
 @pytest.mark.thorough
 async def test_a_client_catches_up_after_it_reconnects(start_registry):
     registry, client_pool = await start_registry()
-    client = await client_pool.fresh("java3")
+    client = await client_pool.start_client("java3")
     for name in ("kept", "removed"):
         await register(registry, name)
     await client.do("watch_services", service="*", group="*")

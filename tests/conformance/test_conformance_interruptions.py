@@ -1,4 +1,4 @@
-"""Stopped clients and broken connections: which instances expire, and what clients see afterwards."""
+"""Instance expiration and client recovery when clients are suspended or lose their connections."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 from sdks import GRPC, KINDS, entry
 
 
-async def test_the_instances_of_a_stopped_client_expire_and_return(start_registry, service):
+async def test_instances_of_a_suspended_client_expire_and_return_on_resume(start_registry, service):
     registry, client_pool = await start_registry(
         "--unhealthy-after", "6s", "--remove-after", "12s", "--beat-interval", "2s"
     )
-    clients = [await client_pool.fresh(kind) for kind in KINDS]
-    listener = await client_pool.fresh("go")
+    clients = [await client_pool.start_client(kind) for kind in KINDS]
+    listener = await client_pool.start_client("go")
     await listener.subscribe(service)
     for port, client in enumerate(clients, 1):
         await client.register(service, entry(port))
@@ -29,11 +29,11 @@ async def test_the_instances_of_a_stopped_client_expire_and_return(start_registr
     await listener.sees_ports(service, *all_ports)
     seen = await listener.sees(service, lambda seen: all(h["healthy"] for h in seen.hosts))
     assert len(seen.hosts) == len(KINDS)
-    assert {i["port"] for i in await registry.native(service)} == set(all_ports)
+    assert {i["port"] for i in await registry.native_instances(service)} == set(all_ports)
 
 
-async def test_a_short_pause_of_clients_expires_no_instance(registry, client_pool, own_clients, service):
-    clients = [await own_clients.fresh(kind) for kind in KINDS]
+async def test_briefly_suspended_clients_keep_their_instances(registry, client_pool, own_clients, service):
+    clients = [await own_clients.start_client(kind) for kind in KINDS]
     listener = await client_pool.client("java")
     await listener.subscribe(service)
     for port, client in enumerate(clients, 1):
@@ -47,7 +47,7 @@ async def test_a_short_pause_of_clients_expires_no_instance(registry, client_poo
     for client in clients:
         client.go_on()
     await asyncio.gather(*(client.status() for client in clients))
-    assert all(i["healthy"] for i in await registry.native(service))
+    assert all(i["healthy"] for i in await registry.native_instances(service))
     assert len(listener.seen(service)) == received
 
 
@@ -55,8 +55,8 @@ async def test_a_short_pause_of_clients_expires_no_instance(registry, client_poo
 async def test_a_client_registers_everything_again_after_its_connection_breaks(
     registry, client_pool, own_clients, start_proxy, service, grpc_kind
 ):
-    wire = await start_proxy(registry)
-    client = await own_clients.fresh(grpc_kind, server=wire.server)
+    proxy = await start_proxy(registry)
+    client = await own_clients.start_client(grpc_kind, server=proxy.server)
     listener = await client_pool.client("go" if grpc_kind != "go" else "java")
     await listener.subscribe(service)
     await client.register(service, entry(1))
@@ -65,13 +65,15 @@ async def test_a_client_registers_everything_again_after_its_connection_breaks(
     await client.sees_ports(service, 1)
     await listener.sees_ports(service, 1)
     cut = time.monotonic()
-    wire.cut()
+    proxy.cut()
     await listener.sees_ports(service)
-    wire.mend()
+    proxy.mend()
     back = await listener.sees_ports(service, 1)
-    await registry.native_sees(f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [2, 3])
-    print(f"{grpc_kind} was back after {back.at - cut:.1f} s")
-    # Its subscription works again, too.
+    await registry.wait_for_native_instances(
+        f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [2, 3]
+    )
+    print(f"{grpc_kind} recovered after {back.at - cut:.1f} s")
+    # The client's subscription is also restored.
     other = await client_pool.client("go", "publishes")
     await other.register(service, entry(9))
     await client.sees_ports(service, 1, 9)
@@ -81,39 +83,39 @@ async def test_a_client_registers_everything_again_after_its_connection_breaks(
 async def test_a_client_receives_changes_that_it_missed_while_traffic_was_blocked(
     registry, client_pool, own_clients, start_proxy, service, kind
 ):
-    wire = await start_proxy(registry)
-    client = await own_clients.fresh(kind, server=wire.server)
+    proxy = await start_proxy(registry)
+    client = await own_clients.start_client(kind, server=proxy.server)
     publisher = await client_pool.client("python" if kind != "python" else "go", "publishes")
     await client.subscribe(service)
     await publisher.register(service, entry(1))
     await client.sees_ports(service, 1)
-    wire.hold()
+    proxy.pause_forwarding()
     await publisher.register(service, entry(2))
-    await registry.native_sees(service, lambda seen: [i["port"] for i in seen] == [2])
-    wire.let_go()
+    await registry.wait_for_native_instances(service, lambda seen: [i["port"] for i in seen] == [2])
+    proxy.resume_forwarding()
     await client.sees_ports(service, 2)
     await publisher.deregister(service, entry(2))
 
 
-async def test_clients_return_after_their_traffic_was_blocked_for_long(start_registry, start_proxy, service):
+async def test_clients_recover_after_a_long_network_outage(start_registry, start_proxy, service):
     registry, client_pool = await start_registry(
         "--beat-interval", "1s", "--unhealthy-after", "4s", "--remove-after", "8s",
         "--nacos-detect-after", "6s", "--nacos-detect-timeout", "1s",
     )  # fmt: skip
-    wire = await start_proxy(registry)
-    clients = [await client_pool.fresh(kind, server=wire.server) for kind in GRPC]
+    proxy = await start_proxy(registry)
+    clients = [await client_pool.start_client(kind, server=proxy.server) for kind in GRPC]
     for port, client in enumerate(clients, 1):
         await client.register(service, entry(port))
         await client.subscribe(service)
     all_ports = list(range(1, len(clients) + 1))
     await asyncio.gather(*(client.sees_ports(service, *all_ports) for client in clients))
-    wire.hold()
-    await registry.native_sees(service, lambda seen: seen == [])
-    wire.let_go()
+    proxy.pause_forwarding()
+    await registry.wait_for_native_instances(service, lambda seen: seen == [])
+    proxy.resume_forwarding()
     # nacos-sdk-python checks only every 30 s whether it must register again.
-    await registry.native_sees(
+    await registry.wait_for_native_instances(
         service, lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports, timeout=75
     )
-    other = await client_pool.fresh("go")
+    other = await client_pool.start_client("go")
     await other.register(service, entry(9))
     await asyncio.gather(*(client.sees_ports(service, *all_ports, 9) for client in clients))

@@ -17,17 +17,19 @@ METHODS = ",".join(f"findCustomerOrdersByRegionAndStatus{n}" for n in range(280)
 async def test_java_1_registers_a_dubbo_service_with_280_methods(start_registry, service):
     registry, clients = await start_registry()
     metadata = {"methods": METHODS, "side": "provider", "preserved.heart.beat.interval": "500"}
-    java = await clients.fresh("java1")
+    java = await clients.start_client("java1")
     await java.register(service, entry(20880, metadata=metadata))
     assert [host["metadata"] for host in await java.list(service)] == [metadata]
     # Only a heartbeat can bring the instance back.
-    (instance,) = await registry.native(service)
+    (instance,) = await registry.native_instances(service)
     await registry.v1("DELETE", "instance", serviceName=service, ip=instance["ip"], port=20880)
-    await registry.native_sees(service, lambda found: [one["metadata"] for one in found] == [metadata])
+    await registry.wait_for_native_instances(
+        service, lambda found: [one["metadata"] for one in found] == [metadata]
+    )
 
 
 @pytest.mark.parametrize("size", [7_000, 100_000])
-async def test_publish_command_of_the_nacos_manual(registry, service, size):
+async def test_curl_example_from_the_nacos_manual_publishes_content(registry, service, size):
     content = ("a: {b: 1}\n" * size)[:size]
     url = f"http://{registry.server}/nacos/v1/cs/configs?dataId={service}&group=G"
     # With -G, curl appends the content to the URL, as in the manual.
@@ -79,5 +81,5 @@ async def test_persistent_instances_survive_a_restart(start_registry, service):
         )
     await registry.stop()
     await registry.start()
-    found = {instance["ip"]: instance["metadata"] for instance in await registry.native(service)}
+    found = {instance["ip"]: instance["metadata"] for instance in await registry.native_instances(service)}
     assert found == dict.fromkeys(addresses, metadata)

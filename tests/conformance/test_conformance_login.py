@@ -1,4 +1,4 @@
-"""Official clients of a registry that requires logins."""
+"""Official clients against a registry that requires authentication."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ TOKEN_SECONDS = 10
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def guarded(start_registry, tmp_path):
-    """A registry that requires logins, with tokens valid for 10 s, and clients of it."""
+async def secured_registry(start_registry, tmp_path):
+    """A registry that requires logins and issues short-lived tokens, along with its client pool."""
     secret = tmp_path / "password"
     secret.write_text(ADMIN["password"])
     return await start_registry(
@@ -25,8 +25,8 @@ async def guarded(start_registry, tmp_path):
     )  # fmt: skip
 
 
-async def insist(call, *arguments):
-    """Repeat a client's call. Clients notice only from an error that a token has ended too early."""
+async def retry_until_success(call, *arguments):
+    """Retry a call until it succeeds. Clients detect an invalidated token only when a request fails."""
     async with asyncio.timeout(90):
         while True:
             with contextlib.suppress(SdkError):
@@ -35,44 +35,49 @@ async def insist(call, *arguments):
             await asyncio.sleep(0.5)
 
 
-async def test_a_logged_in_client_can_register_and_subscribe_beyond_its_tokens_lifetime(guarded, service):
-    registry, client_pool = guarded
-    # At once: Java's client doesn't log in within a minute after it was refused.
-    clients = await asyncio.gather(*(client_pool.fresh(kind, **ADMIN) for kind in KINDS))
+async def test_clients_keep_working_after_their_first_token_expires(secured_registry, service):
+    registry, client_pool = secured_registry
+    # Start the clients concurrently. After a rejection, the Java client does not log in again for a minute.
+    clients = await asyncio.gather(*(client_pool.start_client(kind, **ADMIN) for kind in KINDS))
     all_ports = list(range(1, len(clients) + 1))
-    await asyncio.gather(*(insist(client.subscribe, service) for client in clients))
+    await asyncio.gather(*(retry_until_success(client.subscribe, service) for client in clients))
     await asyncio.gather(
-        *(insist(client.register, service, entry(port)) for port, client in enumerate(clients, 1))
+        *(
+            retry_until_success(client.register, service, entry(port))
+            for port, client in enumerate(clients, 1)
+        )
     )
     await asyncio.gather(*(client.sees_ports(service, *all_ports) for client in clients))
     await asyncio.sleep(TOKEN_SECONDS + 2)
-    assert {i["port"]: i["healthy"] for i in await registry.native(service)} == dict.fromkeys(all_ports, True)
+    assert {i["port"]: i["healthy"] for i in await registry.native_instances(service)} == dict.fromkeys(
+        all_ports, True
+    )
     later = f"{service}-later"
     await asyncio.gather(
-        *(insist(client.register, later, entry(port)) for port, client in enumerate(clients, 1))
+        *(retry_until_success(client.register, later, entry(port)) for port, client in enumerate(clients, 1))
     )
-    assert sorted(i["port"] for i in await registry.native(later)) == all_ports
+    assert sorted(i["port"] for i in await registry.native_instances(later)) == all_ports
 
 
 @pytest.mark.parametrize("login", [{}, {**ADMIN, "password": "wrong"}], ids=["nobody", "wrong"])
-async def test_a_client_without_a_valid_password_is_refused(guarded, service, login):
-    registry, client_pool = guarded
+async def test_client_without_a_valid_password_is_rejected(secured_registry, service, login):
+    registry, client_pool = secured_registry
 
-    async def refused(kind):
+    async def is_rejected(kind):
         try:
-            client = await client_pool.fresh(kind, **login)
+            client = await client_pool.start_client(kind, **login)
         except AssertionError:
-            return True  # Java's client does not even start
+            return True  # the Java client fails at startup
         with pytest.raises(SdkError):
             await client.register(service, entry(1))
         return True
 
-    assert all(await asyncio.gather(*map(refused, KINDS)))
-    assert await registry.native(service) == []
+    assert all(await asyncio.gather(*map(is_rejected, KINDS)))
+    assert await registry.native_instances(service) == []
 
 
-async def test_users_get_the_configurations_that_their_role_grants(guarded):
-    registry, client_pool = guarded
+async def test_users_receive_only_configurations_that_their_role_allows(secured_registry):
+    registry, client_pool = secured_registry
     _, login = await registry.ask("POST", "/nacos/v1/auth/login", **ADMIN)
     alice = {"username": "alice", "password": "another horse"}
     for path, query in (
@@ -85,14 +90,14 @@ async def test_users_get_the_configurations_that_their_role_grants(guarded):
         )
         assert status == 200, answer
     writer, *readers = await asyncio.gather(
-        client_pool.fresh("go", **ADMIN), *(client_pool.fresh(kind, **alice) for kind in GRPC)
+        client_pool.start_client("go", **ADMIN), *(client_pool.start_client(kind, **alice) for kind in GRPC)
     )
     for data_id in ("open-1", "closed"):
         for reader in readers:
             await reader.listen_config(data_id)
         await writer.publish_config(data_id, "a: 1")
     await asyncio.gather(*(reader.sees_text("open-1", "a: 1") for reader in readers))
-    # Beyond the lifetime of the first tokens.
+    # Wait for the initial tokens to expire.
     await asyncio.sleep(TOKEN_SECONDS + 2)
 
     async def change():
@@ -113,14 +118,16 @@ async def test_clients_with_the_right_password_are_never_locked_out(start_regist
     secret.write_text(ADMIN["password"])
     logins_on = ("--nacos-auth", "true", "--nacos-admin-password-file", str(secret))
     registry, client_pool = await start_registry()
-    clients = await asyncio.gather(*(client_pool.fresh(kind, **ADMIN) for kind in KINDS))
+    clients = await asyncio.gather(*(client_pool.start_client(kind, **ADMIN) for kind in KINDS))
 
-    async def register_all(step, call=insist):
+    async def register_all(step, call=retry_until_success):
         name = f"{service}-{step}"
         await asyncio.gather(
             *(call(client.register, name, entry(port)) for port, client in enumerate(clients, 1))
         )
-        assert sorted(i["port"] for i in await registry.native(name)) == list(range(1, len(clients) + 1))
+        assert sorted(i["port"] for i in await registry.native_instances(name)) == list(
+            range(1, len(clients) + 1)
+        )
 
     await register_all("logins-off")
 

@@ -236,8 +236,8 @@ async def test_other_operations_are_reported_as_unsupported(client_pool, registr
 async def test_replicas_share_changes_and_report_each_other(replicas, service):
     cluster, client_pool = await replicas()
     first, second, third = cluster.all
-    naming = Api(await client_pool.fresh("maintainer", server=first.server), "naming")
-    watcher = await client_pool.fresh("java3", server=second.server)
+    naming = Api(await client_pool.start_client("maintainer", server=first.server), "naming")
+    watcher = await client_pool.start_client("java3", server=second.server)
     await watcher.do("watch_services", service="*", group=GROUP)
     instance = {"ip": "10.0.0.1", "port": 1, "metadata": {"preserved.ip.delete.timeout": "300000"}}
     await naming.registerInstance(named(service, ephemeral=True), instance)
@@ -255,7 +255,9 @@ async def test_the_client_needs_a_login(start_registry, tmp_path, service):
     secret.write_text("correct horse")
     _, client_pool = await start_registry("--nacos-auth", "true", "--nacos-admin-password-file", str(secret))
     with pytest.raises(SdkError, match="403"):
-        await Api(await client_pool.fresh("maintainer"), "naming").createService(service)
-    naming = Api(await client_pool.fresh("maintainer", username="nacos", password="correct horse"), "naming")
+        await Api(await client_pool.start_client("maintainer"), "naming").createService(service)
+    naming = Api(
+        await client_pool.start_client("maintainer", username="nacos", password="correct horse"), "naming"
+    )
     assert await naming.createService(service) == "ok"
     assert len(await naming.listClusterNodes("", "")) == 1

@@ -16,10 +16,10 @@ from sdks import GRPC, entry
     ("ending", "reasons"), [("kill", ["disconnected"]), ("shut_down", [])], ids=["crash", "shutdown"]
 )
 async def test_only_a_crash_is_an_outage(registry, own_clients, service, grpc_kind, ending, reasons):
-    client = await own_clients.fresh(grpc_kind)
+    client = await own_clients.start_client(grpc_kind)
     await client.register(service, entry(8080))
-    await registry.native_sees(service, lambda seen: len(seen) == 1)
+    await registry.wait_for_native_instances(service, lambda seen: len(seen) == 1)
     await getattr(client, ending)()
-    await registry.native_sees(service, lambda seen: seen == [])
+    await registry.wait_for_native_instances(service, lambda seen: seen == [])
     report = (await registry.ask("GET", "/outages"))[1]
     assert [outage["reason"] for outage in report["outages"] if outage["service"] == service] == reasons

@@ -1,6 +1,4 @@
-"""Registration rules: one instance for each connection and service, batches, duplicate addresses,
-persistence.
-"""
+"""Registration semantics: replacement per connection, batches, duplicate addresses, and persistence."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ def grpc_kind(request):
     return request.param
 
 
-async def test_a_connections_second_instance_of_a_service_replaces_the_first(
+async def test_second_instance_on_a_grpc_connection_replaces_the_first(
     registry, client_pool, service, grpc_kind
 ):
     client, listener = await client_pool.client(grpc_kind, "publishes"), await client_pool.client("java")
@@ -30,7 +28,7 @@ async def test_a_connections_second_instance_of_a_service_replaces_the_first(
     await listener.sees_ports(service, 1)
     await client.register(service, entry(2))
     await listener.sees_ports(service, 2)
-    assert [i["port"] for i in await registry.native(service)] == [2]
+    assert [i["port"] for i in await registry.native_instances(service)] == [2]
     await client.deregister(service, entry(2))
     await listener.sees_ports(service)
 
@@ -48,8 +46,8 @@ async def test_a_second_instance_over_http_is_added_to_the_first(registry, clien
     await listener.sees_ports(service)
 
 
-async def test_deregistration_removes_the_connections_instance_whatever_its_address(client_pool, service):
-    # Go's client sends any address to the registry. The others check it first.
+async def test_grpc_deregistration_ignores_the_instance_address(client_pool, service):
+    # Only the Go client sends the address to the registry without checking it first.
     client, listener = await client_pool.client("go", "publishes"), await client_pool.client("java")
     await listener.subscribe(service)
     await client.register(service, entry(1))
@@ -64,21 +62,21 @@ async def test_a_smaller_batch_replaces_the_previous_one(registry, client_pool, 
     three = [entry(1, metadata={"n": "1"}), entry(2, weight=2.0), entry(3, cluster="CL-A")]
     await client.batch(service, *three)
     seen = await listener.sees_ports(service, 1, 2, 3)
-    assert seen.one("10.20.30.40:1")["metadata"] == {"n": "1"}
-    assert seen.one("10.20.30.40:2")["weight"] == 2.0
-    assert seen.one("10.20.30.40:3")["cluster"] == "CL-A"
+    assert seen.host_at("10.20.30.40:1")["metadata"] == {"n": "1"}
+    assert seen.host_at("10.20.30.40:2")["weight"] == 2.0
+    assert seen.host_at("10.20.30.40:3")["cluster"] == "CL-A"
     if grpc_kind in BATCH_DEREGISTER:
         await client.batch_deregister(service, three[1])
     else:
         await client.batch(service, three[0], three[2])
     await listener.sees_ports(service, 1, 3)
-    assert [len(s.hosts) for s in listener.seen(service) if s.hosts] == [3, 2], "seen in steps"
+    assert [len(s.hosts) for s in listener.seen(service) if s.hosts] == [3, 2], "batch was not atomic"
     if grpc_kind in BATCH_DEREGISTER:
         await client.batch_deregister(service, three[0], three[2])
     else:
         await client.deregister(service, three[0])
     await listener.sees_ports(service)
-    assert await registry.native(service) == []
+    assert await registry.native_instances(service) == []
 
 
 @pytest.mark.parametrize("updating", ["python", "go"])
@@ -90,7 +88,7 @@ async def test_an_update_changes_the_registered_instance(registry, client_pool, 
     await client.update(service, entry(1, metadata={"version": "2"}, weight=7.0))
     seen = await listener.sees(service, lambda seen: seen.hosts and seen.hosts[0]["weight"] == 7.0)
     assert seen.hosts[0]["metadata"] == {"version": "2"}
-    (instance,) = await registry.native(service)
+    (instance,) = await registry.native_instances(service)
     assert (instance["weight"], instance["metadata"]) == (7.0, {"version": "2"})
     await client.deregister(service, entry(1))
 
@@ -119,7 +117,7 @@ async def test_an_update_over_http_is_pushed_and_survives_the_next_registration(
     await client.deregister(service, entry(1))
 
 
-async def test_equal_registrations_of_one_address_are_listed_once(registry, client_pool, service):
+async def test_identical_registrations_of_one_address_are_listed_once(registry, client_pool, service):
     first, second = (
         await client_pool.client("python", "publishes"),
         await client_pool.client("go", "publishes"),
@@ -129,7 +127,7 @@ async def test_equal_registrations_of_one_address_are_listed_once(registry, clie
     await asyncio.gather(*(c.register(service, entry(1, metadata={"v": "1"})) for c in (first, second)))
     await listener.sees_ports(service, 1)
     await first.deregister(service, entry(1))
-    # The next change, which all clients receive, shows the result of the one before.
+    # That deregistration has no visible effect, so trigger a push to confirm that the instance remains.
     await first.register(service, entry(2))
     await listener.sees_ports(service, 1, 2)
     await first.deregister(service, entry(2))
@@ -164,14 +162,14 @@ async def listening():
         yield server.sockets[0].getsockname()[1], server
 
 
-async def test_a_persistent_instance_outlives_its_client_and_is_checked(
+async def test_persistent_instance_outlives_its_client_and_is_health_checked(
     registry, client_pool, own_clients, service, kind
 ):
     listener = await client_pool.client("java" if kind != "java" else "go")
     await listener.subscribe(service)
     async with listening() as (port, server):
         instance = entry(port, ip="127.0.0.1", ephemeral=False, metadata={"v": "1"})
-        publisher = await own_clients.fresh(kind)
+        publisher = await own_clients.start_client(kind)
         await publisher.register(service, instance)
         seen = await listener.sees_ports(service, port)
         assert (seen.hosts[0]["ephemeral"], seen.hosts[0]["healthy"]) == (False, True)
@@ -179,7 +177,7 @@ async def test_a_persistent_instance_outlives_its_client_and_is_checked(
         server.close()
         seen = await listener.sees(service, lambda seen: [h["healthy"] for h in seen.hosts] == [False])
         assert seen.hosts[0]["metadata"] == {"v": "1"}
-    # Any client can delete it.
+    # Any client can deregister a persistent instance.
     another = await client_pool.client(kind, "publishes")
     await another.deregister(service, instance)
     await listener.sees_ports(service)
@@ -188,9 +186,9 @@ async def test_a_persistent_instance_outlives_its_client_and_is_checked(
 async def test_a_service_cannot_have_ephemeral_and_persistent_instances(
     registry, client_pool, own_clients, service
 ):
-    async def refused(kind, instance):
+    async def registration_error(kind, instance):
         try:
-            await (await own_clients.fresh(kind)).register(service, instance)
+            await (await own_clients.start_client(kind)).register(service, instance)
         except Exception as error:  # noqa: BLE001
             return str(error)
         return ""
@@ -202,14 +200,14 @@ async def test_a_service_cannot_have_ephemeral_and_persistent_instances(
     status, text = await registry.ask("POST", path, **where)
     assert status == 400
     assert "is ephemeral service, can't register persistent instance" in text
-    assert "is ephemeral service, can't register persistent instance" in await refused(
+    assert "is ephemeral service, can't register persistent instance" in await registration_error(
         "python", entry(2, ephemeral=False)
     )
-    assert [i["port"] for i in await registry.native(service)] == [1]
+    assert [i["port"] for i in await registry.native_instances(service)] == [1]
     await first.deregister(service, entry(1))
 
 
-async def test_instances_of_rollbooks_sdk_and_of_a_nacos_client_at_one_address_are_both_listed(
+async def test_native_and_nacos_instances_at_the_same_address_are_both_listed(
     registry, client_pool, session, service
 ):
     client, listener = await client_pool.client("go", "publishes"), await client_pool.client("java")

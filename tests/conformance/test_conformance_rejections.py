@@ -10,7 +10,7 @@ from tests.support.registry.servers import starter
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from sdks import Sdk, SdkError, entry
-from sdks.registry_process import OFFSET, free_pair
+from sdks.registry_process import GRPC_PORT_OFFSET, free_port_pair
 
 
 @pytest.mark.parametrize("sdk", ["python", pytest.param("java", marks=pytest.mark.thorough)])
@@ -18,7 +18,7 @@ from sdks.registry_process import OFFSET, free_pair
     ("configs", "chart_value"), [(False, "configs.enabled"), (True, "configs.anonymousAccess")]
 )
 async def test_a_client_that_cannot_read_its_configuration_is_reported(tmp_path, sdk, configs, chart_value):
-    api, port = ApiServer(Key("k1")), free_pair()
+    api, port = ApiServer(Key("k1")), free_port_pair()
     async with api.server, starter(tmp_path) as start:
         registry = await start(
             ApiServerClient(api.url, ssl_context=None, token="own"),
@@ -26,7 +26,7 @@ async def test_a_client_that_cannot_read_its_configuration_is_reported(tmp_path,
             configs=configs,
             nacos_grpc=True,
             http_port=port,
-            grpc_port=port + OFFSET,
+            grpc_port=port + GRPC_PORT_OFFSET,
         )
         async with Sdk(sdk, f"127.0.0.1:{port}", tmp_path / "client") as client:
             await client.register("orders", entry(1))

@@ -1,4 +1,4 @@
-"""Three replicas behave as one registry for clients, also after one of them has died."""
+"""Three replicas appear to clients as a single registry, even after a replica crashes."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from sdks import GRPC, KINDS, entry
 TIMES = ("--beat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
 
 
-async def test_clients_of_all_replicas_discover_each_other_and_survive_the_loss_of_one(replicas, service):
+async def test_discovery_works_across_replicas_and_survives_a_replica_crash(replicas, service):
     three, client_pool = await replicas(*TIMES)
-    clients = {kind: await client_pool.fresh(kind) for kind in KINDS}
+    clients = {kind: await client_pool.start_client(kind) for kind in KINDS}
     ports = {kind: port for port, kind in enumerate(clients, 1)}
     for kind, client in clients.items():
         await client.subscribe(service)
         await client.register(service, entry(ports[kind]))
     all_ports = sorted(ports.values())
     await asyncio.gather(*(client.sees_ports(service, *all_ports) for client in clients.values()))
-    # Nacos 1 clients send heartbeats to changing replicas, for longer than the removal timeout.
+    # Nacos 1 clients spread their heartbeats across replicas. Let them do so past the unhealthy timeout.
     await asyncio.sleep(10)
 
     def all_healthy(seen):
@@ -35,17 +35,17 @@ async def test_clients_of_all_replicas_discover_each_other_and_survive_the_loss_
         for seen in client.seen(service)[received[kind] :]:
             assert sorted(h["port"] for h in seen.hosts) == all_ports, f"{kind} missed an instance"
 
-    # The lost replica's clients have moved to another one, where they register and receive changes.
+    # Clients of the killed replica have failed over, so they can still register and receive changes.
     for kind in GRPC:
         await clients[kind].register(f"{service}-later", entry(ports[kind]))
-    later = await client_pool.fresh("go", server=three.all[1].server)
+    later = await client_pool.start_client("go", server=three.all[1].server)
     await later.register(service, entry(100))
     await asyncio.gather(*(client.sees_ports(service, *all_ports, 100) for client in clients.values()))
     await three.see(f"{service}-later", lambda seen: len(seen) == len(GRPC))
 
 
-async def test_configurations_while_each_replica_is_killed_once(etcd, replicas):
-    """No client gets an old text after a new one, or loses its copy; changes made meanwhile arrive."""
+async def test_configurations_stay_consistent_while_replicas_are_killed_in_turn(etcd, replicas):
+    """Clients reach the latest version without reverting to older content or losing their cached copy."""
     three, client_pool = await replicas("--etcd-endpoints", ",".join(etcd.urls))
     versions = itertools.count(1)
 
@@ -57,7 +57,7 @@ async def test_configurations_while_each_replica_is_killed_once(etcd, replicas):
 
     same = await publish(three.all[0], "same.yaml")
     first = await publish(three.all[0])
-    clients = await asyncio.gather(*(client_pool.fresh(kind) for kind in KINDS))
+    clients = await asyncio.gather(*(client_pool.start_client(kind) for kind in KINDS))
     for client in clients:
         await client.listen_config("app.yaml")
         await client.listen_config("same.yaml")

@@ -10,16 +10,17 @@ import pytest
 from rollbook import Client, Entry
 from sdks import KINDS, entry
 
-PATIENCE = 75.0
-"""Seconds until the last client has returned: nacos-sdk-python checks only every 30 s."""
+RECOVERY_TIMEOUT = 75.0
+"""Seconds to wait for clients to register again. nacos-sdk-python checks only every 30 seconds."""
 
 
 @pytest.mark.parametrize("how", ["SIGTERM", "SIGKILL"])
 async def test_clients_restore_all_instances_after_a_restart(start_registry, service, how):
     registry, client_pool = await start_registry()
-    # The slowest client starts last. So its next check is 30 s away, within the grace period after a restart.
+    # Start the Python client last, so that its 30-second check falls within the post-restart grace period.
     clients = {
-        kind: await client_pool.fresh(kind) for kind in sorted(KINDS, key=lambda kind: kind == "python")
+        kind: await client_pool.start_client(kind)
+        for kind in sorted(KINDS, key=lambda kind: kind == "python")
     }
     ports = {kind: port for port, kind in enumerate(clients, 1)}
     async with (
@@ -39,35 +40,35 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
 
         async def watch():
             async for instances in subscription:
-                lists.append(instances)  # noqa: PERF401  # it ends by cancellation
+                lists.append(instances)  # noqa: PERF401  # the loop runs until it is canceled
 
         watching = asyncio.create_task(watch())
         restarted = time.monotonic()
         await registry.stop(kill=how == "SIGKILL")
         await registry.start()
         # Healthy instances of connected clients stay registered.
-        await registry.native_sees(
+        await registry.wait_for_native_instances(
             service,
             lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports,
-            PATIENCE,
+            RECOVERY_TIMEOUT,
         )
-        # ...also after the data from before the restart has expired.
+        # They remain registered even after the state restored from before the restart has expired.
         settled = asyncio.sleep(max(0.0, 34 - (time.monotonic() - restarted)))
         await settled
-        seen = await registry.native_sees(
+        seen = await registry.wait_for_native_instances(
             service,
             lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports,
-            PATIENCE,
+            RECOVERY_TIMEOUT,
         )
         assert {i["port"]: i["metadata"].get("by") for i in seen if i["port"] < 100} == {
             port: kind for kind, port in ports.items()
         }
-        await registry.native_sees(
-            f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [201, 202], PATIENCE
+        await registry.wait_for_native_instances(
+            f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [201, 202], RECOVERY_TIMEOUT
         )
         watching.cancel()
         for instances in lists:
-            assert sorted(i.port for i in instances) == all_ports, "missed by a session, falsely"
+            assert sorted(i.port for i in instances) == all_ports, "a subscriber saw a false removal"
         # All subscriptions work again: each client receives a new instance.
         async with own.register(Entry(service=service, ip="10.20.30.40", port=101)):
             await asyncio.gather(
@@ -77,14 +78,14 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
 
 async def test_a_persistent_instance_survives_a_restart_without_its_client(start_registry, service):
     registry, client_pool = await start_registry("--check-deny", "10.0.0.0/8")
-    client = await client_pool.fresh("go")
+    client = await client_pool.start_client("go")
     await client.register(service, entry(1, ephemeral=False, metadata={"v": "1"}))
     await client.kill()
     await registry.stop(kill=True)
     await registry.start()
-    (instance,) = await registry.native(service)
+    (instance,) = await registry.native_instances(service)
     assert (instance["port"], instance["ephemeral"], instance["metadata"]) == (1, False, {"v": "1"})
-    listener = await client_pool.fresh("java")
+    listener = await client_pool.start_client("java")
     await listener.subscribe(service)
     await listener.sees_ports(service, 1)
 

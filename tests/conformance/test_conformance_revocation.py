@@ -64,7 +64,7 @@ async def start_clients(client_pool, service, servers, login):
     """Start one client of each gRPC SDK, and let each of them subscribe and register."""
 
     async def start(port, kind, server):
-        client = await client_pool.fresh(kind, server=server, request_timeout_ms=30_000, **login)
+        client = await client_pool.start_client(kind, server=server, request_timeout_ms=30_000, **login)
         await client.subscribe(service)
         await client.register(service, entry(port))
         return client
@@ -104,7 +104,7 @@ async def test_idle_clients_keep_their_instances_and_pushes_after_their_tokens_e
         await client.listen_config("app.yaml")
 
     async def check_and_list_connections():
-        instances = await registry.native(service)
+        instances = await registry.native_instances(service)
         assert {i["port"]: i["healthy"] for i in instances} == dict.fromkeys(ports, True)
         return await list_subscribed_connections([registry])
 

@@ -1,9 +1,9 @@
 """Compares responses with those recorded from a real Nacos 2.5.1.
 
-In ``samples``, ``http.json`` has sessions, each of which begins with an empty registry, ``grpc.json`` has
-the messages of one gRPC connection, and ``udp.json`` has pushes. ``"<any>"`` stands for a value that changes
-each time, ``"<number>"`` for any number. Where Rollbook differs on purpose, ``differs`` has the reason, and
-the sample is Rollbook's response.
+In ``samples``, ``http.json`` contains request sequences that each start with an empty registry, ``grpc.json``
+contains the messages of one gRPC connection, and ``udp.json`` contains pushes. ``"<any>"`` matches any value,
+and ``"<number>"`` matches any number. Where Rollbook deviates intentionally, the sample contains Rollbook's
+response and the ``differs`` field explains why.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ import grpc.aio
 import pytest
 
 from rollbook_common.nacos.payload import Payload, decode_payload, encode_payload
-from sdks.registry_process import OFFSET
+from sdks.registry_process import GRPC_PORT_OFFSET
 
 SAMPLES = Path(__file__).parent / "samples"
 SESSIONS = json.loads((SAMPLES / "http.json").read_text())
 GRPC_SESSION = json.loads((SAMPLES / "grpc.json").read_text())
 PUSHES = json.loads((SAMPLES / "udp.json").read_text())
-PLAIN_LIMIT = 1024
-"""Bytes above which a datagram is compressed."""
+COMPRESSION_THRESHOLD = 1024
+"""The size in bytes at which datagrams start to be compressed."""
 
 
 def differences(wanted, found, where=""):
@@ -38,13 +38,13 @@ def differences(wanted, found, where=""):
         return
     if wanted == "<number>":
         if not isinstance(found, int | float) or isinstance(found, bool):
-            yield f"{where}: {found!r} is no number"
+            yield f"{where}: {found!r} is not a number"
     elif isinstance(wanted, Mapping) and isinstance(found, Mapping):
         for key in wanted.keys() | found.keys():
             if key not in found:
                 yield f"{where}/{key} is missing"
             elif key not in wanted:
-                yield f"{where}/{key} is too much: {found[key]!r}"
+                yield f"{where}/{key} is unexpected: {found[key]!r}"
             else:
                 yield from differences(wanted[key], found[key], f"{where}/{key}")
     elif isinstance(wanted, list) and isinstance(found, list) and len(wanted) == len(found):
@@ -56,13 +56,13 @@ def differences(wanted, found, where=""):
                 return
             rest.remove(match)
     elif wanted != found or isinstance(wanted, bool) is not isinstance(found, bool):
-        yield f"{where}: {found!r}, wanted {wanted!r}"
+        yield f"{where}: {found!r}, expected {wanted!r}"
 
 
 @pytest.mark.parametrize("name", SESSIONS)
-async def test_http_responses_equal_those_of_nacos(start_registry, name):
+async def test_http_responses_match_nacos_recordings(start_registry, name):
     registry, _ = await start_registry()
-    wrong = []
+    mismatches = []
     async with aiohttp.ClientSession() as http:
         for sample in SESSIONS[name]:
             request = sample["request"]
@@ -76,27 +76,27 @@ async def test_http_responses_equal_those_of_nacos(start_registry, name):
                 text = await response.text()
             found = []
             if response.status != sample["status"]:
-                found.append(f"status {response.status}, wanted {sample['status']}")
+                found.append(f"status {response.status}, expected {sample['status']}")
             media = response.headers.get("Content-Type", "").replace(" ", "").lower()
             if media != sample["type"].lower():
-                found.append(f"type {media!r}, wanted {sample['type']!r}")
+                found.append(f"type {media!r}, expected {sample['type']!r}")
             try:
                 found += differences(sample["json"], json.loads(text)) if "json" in sample else []
             except ValueError:
-                found.append("no JSON")
+                found.append("invalid JSON")
             if "text" in sample and text != sample["text"]:
-                found.append(f"wanted {sample['text']!r}")
+                found.append(f"expected {sample['text']!r}")
             if found:
-                wrong.append(
+                mismatches.append(
                     f"{request}\n    got {response.status} {text[:600]!r}\n    " + "\n    ".join(found)
                 )
-    assert not wrong, f"{len(wrong)} of {len(SESSIONS[name])}:\n" + "\n".join(wrong)
+    assert not mismatches, f"{len(mismatches)} of {len(SESSIONS[name])}:\n" + "\n".join(mismatches)
 
 
-def body_of(payload, wanted_type, wanted):
+def compare_payload(payload, wanted_type, wanted):
     """Return the differences between a payload and the expected body."""
     if payload.type != wanted_type:
-        return [f"a {payload.type}: {payload.body}"]
+        return [f"unexpected {payload.type}: {payload.body}"]
     return list(differences(wanted, json.loads(payload.body)))
 
 
@@ -106,12 +106,12 @@ async def compare_message(stream, kind, wanted):
     Nacos delays pushes by 500 ms and merges the changes in that time. Rollbook does not, so older lists may
     come first.
     """
-    found = ["nothing came"]
+    found = ["no message received"]
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(10):
             while found:
                 payload = decode_payload(await stream.read())
-                found = body_of(payload, kind, wanted)
+                found = compare_payload(payload, kind, wanted)
                 if payload.type != "NotifySubscriberRequest":
                     break
                 number = json.loads(payload.body)["requestId"]
@@ -120,10 +120,10 @@ async def compare_message(stream, kind, wanted):
     return found
 
 
-async def test_grpc_messages_equal_those_of_nacos(start_registry):
+async def test_grpc_messages_match_nacos_recordings(start_registry):
     registry, _ = await start_registry()
-    wrong = []
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{registry.http_port + OFFSET}") as channel:
+    mismatches = []
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{registry.http_port + GRPC_PORT_OFFSET}") as channel:
         # Without serializers, gRPC passes the envelopes as bytes, which are encoded and decoded here.
         ask = channel.unary_unary("/Request/request")
         stream = channel.stream_stream("/BiRequestStream/requestBiStream")()
@@ -138,50 +138,55 @@ async def test_grpc_messages_equal_those_of_nacos(start_registry):
                     continue
                 else:
                     request = encode_payload(Payload(step["request"], json.dumps(step["body"]).encode()))
-                    found = body_of(decode_payload(await ask(request)), step["answer"], step["json"])
+                    found = compare_payload(decode_payload(await ask(request)), step["answer"], step["json"])
             if found:
-                wrong.append(f"{step}\n    " + "\n    ".join(found))
-    assert not wrong, "\n".join(wrong)
+                mismatches.append(f"{step}\n    " + "\n    ".join(found))
+    assert not mismatches, "\n".join(mismatches)
 
 
-async def test_udp_pushes_equal_those_of_nacos(start_registry):
+async def test_udp_pushes_match_nacos_recordings(start_registry):
     registry, _ = await start_registry()
     loop = asyncio.get_running_loop()
     agent = {"User-Agent": "Nacos-Java-Client:v1.4.8", "Client-Version": "Nacos-Java-Client:v1.4.8"}
     where = {"serviceName": "DEFAULT_GROUP@@cap", "namespaceId": "public"}
-    with contextlib.closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as ours:
-        ours.setblocking(False)
-        ours.bind(("127.0.0.1", 0))
+    with contextlib.closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as udp_socket:
+        udp_socket.setblocking(False)
+        udp_socket.bind(("127.0.0.1", 0))
         async with aiohttp.ClientSession(headers=agent) as http:
-            query = {**where, "clusters": "", "udpPort": str(ours.getsockname()[1]), "healthyOnly": "false"}
+            query = {
+                **where,
+                "clusters": "",
+                "udpPort": str(udp_socket.getsockname()[1]),
+                "healthyOnly": "false",
+            }
             async with http.get(f"{registry.url}/nacos/v1/ns/instance/list", params=query) as response:
                 assert response.status == 200
-            there: set[int] = set()
+            registered: set[int] = set()
             for push in PUSHES:
-                for port in there ^ set(push["ports"]):
+                for port in registered ^ set(push["ports"]):
                     instance = {**where, "ip": "10.3.3.3", "port": str(port), "metadata": '{"k":"v"}'}
                     async with http.request(
-                        "DELETE" if port in there else "POST",
+                        "DELETE" if port in registered else "POST",
                         f"{registry.url}/nacos/v1/ns/instance",
                         params=instance,
                     ) as response:
                         assert response.status == 200
-                there = set(push["ports"])
-                found = ["nothing came"]
+                registered = set(push["ports"])
+                found = ["no message received"]
                 while found:
-                    # A push between two registrations has fewer instances.
+                    # Skip intermediate pushes, which reflect only some of the registrations.
                     try:
                         async with asyncio.timeout(10):
-                            data, sender = await loop.sock_recvfrom(ours, 1 << 16)
+                            data, sender = await loop.sock_recvfrom(udp_socket, 1 << 16)
                     except TimeoutError:
                         pytest.fail("\n".join(found))
                     compressed = data[:2] == b"\x1f\x8b"
                     plain = gzip.decompress(data) if compressed else data
-                    assert compressed is (len(plain) >= PLAIN_LIMIT)
+                    assert compressed is (len(plain) >= COMPRESSION_THRESHOLD)
                     packet = json.loads(plain)
                     ack = {"type": "push-ack", "lastRefTime": str(packet["lastRefTime"]), "data": ""}
-                    await loop.sock_sendto(ours, json.dumps(ack).encode(), sender)
-                    assert packet["lastRefTime"] < 1 << 53, "more than a double holds exactly"
+                    await loop.sock_sendto(udp_socket, json.dumps(ack).encode(), sender)
+                    assert packet["lastRefTime"] < 1 << 53, "too large to represent exactly as a double"
                     packet["data"] = json.loads(packet["data"])
                     found = list(differences(push["json"], packet))
                 assert compressed is push["compressed"]

@@ -10,7 +10,7 @@ import pytest
 from tests.support.programs.debian_packages import unpacked
 
 from sdks import entry
-from sdks.registry_process import OFFSET, free_pair, until
+from sdks.registry_process import GRPC_PORT_OFFSET, free_port_pair, until
 
 LIBRARIES = ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
 
@@ -34,12 +34,14 @@ TCP = {"mode": "tcp", "protocol": "", "reuse": ""}
 @contextlib.asynccontextmanager
 async def haproxy(registry, directory, options):
     """Run HAProxy in front of the gRPC port, and yield the server address for clients."""
-    port = free_pair()
+    port = free_port_pair()
     libraries = {str(path.parent) for name in LIBRARIES for path in unpacked(name).rglob("*.so.*")}
-    with socket.create_server(("127.0.0.1", port + OFFSET)) as listener:
+    with socket.create_server(("127.0.0.1", port + GRPC_PORT_OFFSET)) as listener:
         file = directory / "haproxy.cfg"
         file.write_text(
-            CONFIGURATION.format(listener=listener.fileno(), port=registry.http_port + OFFSET, **options)
+            CONFIGURATION.format(
+                listener=listener.fileno(), port=registry.http_port + GRPC_PORT_OFFSET, **options
+            )
         )
         process = await asyncio.create_subprocess_exec(
             unpacked("haproxy") / "usr/sbin/haproxy", "-f", file,
@@ -62,11 +64,11 @@ def list_ports(instances):
 async def test_a_second_client_on_the_same_host_cannot_replace_the_first(start_registry, tmp_path, sdk):
     registry, clients = await start_registry()
     async with haproxy(registry, tmp_path, HTTP_2) as server:
-        first = await clients.fresh(sdk, server=server)
+        first = await clients.start_client(sdk, server=server)
         await first.register("orders", entry(1))
 
         async def register_second():
-            second = await clients.fresh(sdk, server=server)
+            second = await clients.start_client(sdk, server=server)
             await second.register("orders", entry(2))
 
         # Depending on the SDK, the client fails at startup, fails to register, or keeps retrying.
@@ -79,7 +81,7 @@ async def test_a_second_client_on_the_same_host_cannot_replace_the_first(start_r
             (outcome,) = await asyncio.gather(attempt, return_exceptions=True)
         assert outcome is not None, "the second client must not be able to register"
         assert "needs TCP forwarding" in report["rejections"][0]["error"]
-        assert list_ports(await registry.native("orders")) == [1]
+        assert list_ports(await registry.native_instances("orders")) == [1]
         await first.subscribe("carts")
         await first.register("carts", entry(3))
         await first.sees_ports("carts", 3)
@@ -88,10 +90,10 @@ async def test_a_second_client_on_the_same_host_cannot_replace_the_first(start_r
 async def test_clients_stay_separate_with_tcp_forwarding(start_registry, tmp_path):
     registry, clients = await start_registry()
     async with haproxy(registry, tmp_path, TCP) as server:
-        first, second = [await clients.fresh("go", server=server) for _ in range(2)]
+        first, second = [await clients.start_client("go", server=server) for _ in range(2)]
         await first.register("orders", entry(1))
         await second.register("orders", entry(2))
-        assert list_ports(await registry.native("orders")) == [1, 2]
+        assert list_ports(await registry.native_instances("orders")) == [1, 2]
         await second.kill()
-        await registry.native_sees("orders", lambda instances: list_ports(instances) == [1])
+        await registry.wait_for_native_instances("orders", lambda instances: list_ports(instances) == [1])
     assert (await registry.ask("GET", "/rejections"))[1]["rejections"] == []

@@ -1,4 +1,4 @@
-"""Spring Cloud Alibaba applications register themselves, discover each other, and follow configurations."""
+"""Spring Cloud Alibaba applications register themselves, discover each other, and watch configurations."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ async def test_spring_applications_discover_and_call_each_other_and_deregister(
     registry, own_clients, service
 ):
     names = [f"{name}-{service[-6:]}" for name in ("orders", "stock")]
-    orders, stock = await asyncio.gather(*(own_clients.fresh("spring", name=name) for name in names))
+    orders, stock = await asyncio.gather(*(own_clients.start_client("spring", name=name) for name in names))
     assert await orders.do("call", service=names[1]) == names[1]
     assert await stock.do("call", service=names[0]) == names[0]
     assert set(names) <= set(await orders.do("services"))
-    (instance,) = await registry.native(names[1])
+    (instance,) = await registry.native_instances(names[1])
     assert instance["metadata"]["preserved.register.source"] == "SPRING_CLOUD"
     (found,) = await orders.do("list", service=names[1])
     assert found["uri"] == f"http://127.0.0.1:{instance['port']}"
 
     # The application receives the change without a request to the registry.
-    other = await own_clients.fresh("go")
+    other = await own_clients.start_client("go")
     await other.register(names[1], entry(9))
 
     async def ports():
@@ -31,7 +31,7 @@ async def test_spring_applications_discover_and_call_each_other_and_deregister(
     await other.deregister(names[1], entry(9))
     await until(ports, lambda seen: seen == [instance["port"]])
 
-    # An instance that is taken offline at its own endpoint is not discovered until it is online again.
+    # An application that sets its own status to DOWN is hidden from discovery until it is UP again.
     await stock.do("set_status", status="DOWN")
     await until(ports, lambda seen: seen == [])
     await stock.do("set_status", status="UP")
@@ -39,7 +39,7 @@ async def test_spring_applications_discover_and_call_each_other_and_deregister(
     await until(lambda: stock.do("status"), lambda status: status == "UP")
 
     await stock.close()
-    await registry.native_sees(names[1], lambda seen: seen == [], timeout=10)
+    await registry.wait_for_native_instances(names[1], lambda seen: seen == [], timeout=10)
     await until(ports, lambda seen: seen == [])
 
 
@@ -53,7 +53,7 @@ def config_properties(kind, *configs):
 
 
 async def test_shared_and_extension_configs_of_a_spring_application(own_clients, client_pool, service):
-    """They have groups and types of their own; the application's own configuration wins."""
+    """Each configuration has its own group and format. The application's configuration takes precedence."""
     editor = await client_pool.client("go")
     names = [f"{service}-shared.properties", f"{service}-shared.json", f"{service}-extension.yaml"]
     texts = [
@@ -64,11 +64,11 @@ async def test_shared_and_extension_configs_of_a_spring_application(own_clients,
     for name, text, group in zip(names, texts, ("COMMON", "DEFAULT_GROUP", "TEAM"), strict=True):
         await editor.publish_config(name, text, group=group)
     await editor.publish_config(f"{service}.yaml", "e: own\n")
-    shop = await own_clients.fresh(
+    shop = await own_clients.start_client(
         "spring1",
         name=service,
         properties={
-            # Without it, Spring Cloud reads only what spring.config.import names.
+            # Without bootstrap mode, Spring Cloud reads only the configurations in spring.config.import.
             "spring.cloud.bootstrap.enabled": "true",
             "spring.config.import": "",
             "spring.cloud.nacos.config.file-extension": "yaml",
@@ -93,12 +93,15 @@ async def test_shared_and_extension_configs_of_a_spring_application(own_clients,
 
 
 async def test_imports_of_a_spring_application(registry, own_clients, client_pool, service):
-    """The last import wins. With ``refreshEnabled=false`` a change is read at the next change of others."""
+    """Later imports take precedence.
+
+    An import with ``refreshEnabled=false`` is reloaded only when another import changes.
+    """
     editor = await client_pool.client("go")
     quiet, followed, absent = (f"{service}-{n}" for n in ("quiet.yaml", "followed.properties", "absent.yaml"))
     await editor.publish_config(quiet, "a: 1\nb: 1\n", group="TEAM")
     await editor.publish_config(followed, "b=2\n")
-    shop = await own_clients.fresh(
+    shop = await own_clients.start_client(
         "spring",
         name=service,
         properties={
@@ -108,7 +111,7 @@ async def test_imports_of_a_spring_application(registry, own_clients, client_poo
     )
 
     async def values():
-        """Return two properties, and that of a bean in the refresh scope."""
+        """Return two properties and the greeting of a refresh-scoped bean."""
         return [
             await shop.do("property", name="a"),
             await shop.do("property", name="b"),
@@ -125,7 +128,7 @@ async def test_imports_of_a_spring_application(registry, own_clients, client_poo
     await editor.publish_config(quiet, "a: 3\n", group="TEAM")
     await editor.publish_config(absent, "greeting: hello\n")
     await until(values, lambda seen: seen == ["3", "2", "hello"])
-    # After a deletion Spring keeps the last values.
+    # Spring keeps the last known values when a configuration is deleted.
     await editor.remove_config(absent)
     await editor.publish_config(followed, "b=4\n")
     await until(values, lambda seen: seen == ["3", "4", "hello"])

@@ -1,4 +1,4 @@
-"""Official clients with TLS, and clients without it at the same registry."""
+"""Official clients connect over TLS, and can share a registry with plaintext clients."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from sdks import entry
 
 
 def tls_settings(kind, authority):
-    """The SDK's own settings that make a client use TLS and trust an authority."""
+    """Return the environment variables that make an SDK use TLS and trust the certificate authority."""
     rpc = {"enable": "true", "trustCollectionChainPath": str(authority.file)}
     if kind == "go":
         return {f"nacos_remote_client_rpc_tls_{name}": value for name, value in rpc.items()}
     properties = {f"nacos.remote.client.rpc.tls.{name}": value for name, value in rpc.items()}
-    # For the client's HTTP requests.
+    # The Java client configures TLS separately for HTTP requests.
     properties |= {"tls.enable": "true", "tls.client.trustCertPath": str(authority.file)}
     return {"JAVA_TOOL_OPTIONS": " ".join(f"-D{name}={value}" for name, value in properties.items())}
 
@@ -24,12 +24,12 @@ async def test_a_client_with_tls_can_register_and_subscribe(start_registry, tmp_
     authority = Authority(tmp_path)
     registry, client_pool = await start_registry(authority=authority)
     environment = tls_settings(secure_kind, authority)
-    publisher = await client_pool.fresh(secure_kind, environment=environment)
-    subscriber = await client_pool.fresh(secure_kind, environment=environment)
+    publisher = await client_pool.start_client(secure_kind, environment=environment)
+    subscriber = await client_pool.start_client(secure_kind, environment=environment)
     await subscriber.subscribe(service)
     await publisher.register(service, entry(8080))
     await subscriber.sees_ports(service, 8080)
-    assert [i["port"] for i in await registry.native(service)] == [8080]
+    assert [i["port"] for i in await registry.native_instances(service)] == [8080]
     await publisher.deregister(service, entry(8080))
     await subscriber.sees_ports(service)
 
@@ -37,8 +37,8 @@ async def test_a_client_with_tls_can_register_and_subscribe(start_registry, tmp_
 async def test_clients_with_and_without_tls_discover_each_other(start_registry, tmp_path, service):
     authority = Authority(tmp_path)
     registry, client_pool = await start_registry("--tls-required", "false", authority=authority)
-    secure = await client_pool.fresh("go", environment=tls_settings("go", authority))
-    plain = await client_pool.fresh("go")
+    secure = await client_pool.start_client("go", environment=tls_settings("go", authority))
+    plain = await client_pool.start_client("go")
     await secure.subscribe(service)
     await plain.subscribe(service)
     await plain.register(service, entry(8080))

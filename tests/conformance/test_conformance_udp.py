@@ -1,4 +1,4 @@
-"""UDP pushes to Nacos 1 clients: they arrive at once, and lost datagrams are repeated."""
+"""UDP pushes reach Nacos 1 clients immediately, and lost datagrams are retransmitted."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ def http_kind(request):
     return request.param
 
 
-async def wait_for_poll(wire, polls):
-    """Wait until the client polls. Its next poll is 10 s away."""
+async def wait_for_poll(proxy, polls):
+    """Wait for the client's next poll, after which it will not poll again for 10 seconds."""
 
     async def seen():
-        return wire.polls
+        return proxy.polls
 
     return await until(seen, lambda n: n > polls, 30)
 
@@ -26,75 +26,81 @@ async def wait_for_poll(wire, polls):
 async def test_a_change_is_pushed_without_a_poll(
     registry, client_pool, own_clients, start_proxy, service, http_kind
 ):
-    wire = await start_proxy(registry)
-    client = await own_clients.fresh(http_kind, server=wire.server)
+    proxy = await start_proxy(registry)
+    client = await own_clients.start_client(http_kind, server=proxy.server)
     publisher = await client_pool.client("go", "publishes")
     await client.subscribe(service)
     await publisher.register(service, entry(1))
     await client.sees_ports(service, 1)
-    polls = await wait_for_poll(wire, wire.polls)
+    polls = await wait_for_poll(proxy, proxy.polls)
     for port in (2, 3):
         await publisher.register(service, entry(port))
         await client.sees_ports(service, port)
-        assert wire.polls == polls, "it asked for the list itself"
-    assert wire.pushes >= 2
+        assert proxy.polls == polls, "the client polled instead of receiving a push"
+    assert proxy.pushes >= 2
     await publisher.deregister(service, entry(3))
 
 
 async def test_a_long_list_is_pushed_compressed(
     registry, client_pool, own_clients, start_proxy, service, http_kind
 ):
-    wire = await start_proxy(registry)
-    client = await own_clients.fresh(http_kind, server=wire.server)
+    proxy = await start_proxy(registry)
+    client = await own_clients.start_client(http_kind, server=proxy.server)
     publisher = await client_pool.client("go", "publishes")
     await client.subscribe(service)
     await publisher.register(service, entry(1))
     await client.sees_ports(service, 1)
-    polls = await wait_for_poll(wire, wire.polls)
+    polls = await wait_for_poll(proxy, proxy.polls)
     many = [entry(port, metadata={"filler": "x" * 50}) for port in range(1, 21)]
     await publisher.batch(service, *many)
     await client.sees_ports(service, *range(1, 21))
-    assert wire.polls == polls, "it asked for the list itself"
+    assert proxy.polls == polls, "the client polled instead of receiving a push"
     await publisher.deregister(service, entry(1))
 
 
-async def test_a_lost_datagram_is_repeated(start_registry, start_proxy, service, http_kind):
+async def test_lost_datagram_is_retransmitted(start_registry, start_proxy, service, http_kind):
     registry, client_pool = await start_registry("--udp-retry", "1s")
-    wire = await start_proxy(registry)
-    client, publisher = await client_pool.fresh(http_kind, server=wire.server), await client_pool.fresh("go")
+    proxy = await start_proxy(registry)
+    client, publisher = (
+        await client_pool.start_client(http_kind, server=proxy.server),
+        await client_pool.start_client("go"),
+    )
     await client.subscribe(service)
     await publisher.register(service, entry(1))
     await client.sees_ports(service, 1)
-    polls = await wait_for_poll(wire, wire.polls)
-    wire.lose = 1
+    polls = await wait_for_poll(proxy, proxy.polls)
+    proxy.lose = 1
     await publisher.register(service, entry(2))
     await client.sees_ports(service, 2)
-    assert wire.lose == 0
-    assert wire.polls == polls, "it asked for the list itself"
-    # A repetition has the newest list, never an old one.
+    assert proxy.lose == 0
+    assert proxy.polls == polls, "the client polled instead of receiving a push"
+    # A retransmission always contains the latest instance list.
     received = [s.addresses for s in client.seen(service)]
     assert received[-2:] == [["10.20.30.40:1"], ["10.20.30.40:2"]]
 
 
-async def test_an_acknowledged_push_is_not_repeated(start_registry, start_proxy, service, http_kind):
+async def test_acknowledged_push_is_not_retransmitted(start_registry, start_proxy, service, http_kind):
     registry, client_pool = await start_registry("--udp-retry", "1s")
-    wire = await start_proxy(registry)
-    client, publisher = await client_pool.fresh(http_kind, server=wire.server), await client_pool.fresh("go")
+    proxy = await start_proxy(registry)
+    client, publisher = (
+        await client_pool.start_client(http_kind, server=proxy.server),
+        await client_pool.start_client("go"),
+    )
     await client.subscribe(service)
     await publisher.register(service, entry(1))
     await client.sees_ports(service, 1)
-    await wait_for_poll(wire, wire.polls)
-    pushes = wire.pushes
+    await wait_for_poll(proxy, proxy.polls)
+    pushes = proxy.pushes
     await publisher.register(service, entry(2))
     await client.sees_ports(service, 2)
-    # The next poll comes later than a repetition would.
-    await wait_for_poll(wire, wire.polls)
-    assert wire.pushes == pushes + 1
+    # Any retransmission would arrive before the next poll.
+    await wait_for_poll(proxy, proxy.polls)
+    assert proxy.pushes == pushes + 1
 
 
 async def test_a_list_that_exceeds_a_datagram_is_polled(start_registry, service, http_kind):
     registry, client_pool = await start_registry()
-    client, publisher = await client_pool.fresh(http_kind), await client_pool.fresh("go")
+    client, publisher = await client_pool.start_client(http_kind), await client_pool.start_client("go")
     await client.subscribe(service)
     await publisher.register(service, entry(1))
     await client.sees_ports(service, 1)
@@ -102,4 +108,4 @@ async def test_a_list_that_exceeds_a_datagram_is_polled(start_registry, service,
     many = [entry(port, metadata={"filler": secrets.token_hex(64)}) for port in range(1, 1501)]
     await publisher.batch(service, *many)
     await client.sees(service, lambda seen: len(seen.hosts) == len(many))
-    assert len(await registry.native(service)) == len(many)
+    assert len(await registry.native_instances(service)) == len(many)

@@ -1,4 +1,4 @@
-"""Registries, and pages in a browser."""
+"""Registry and browser fixtures for the console tests."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tests.support.registry.fixtures import *  # noqa: F403
 @pytest.fixture
 async def browser():
     if chromium.find_chromium() is None:
-        pytest.skip("there is no Chromium; tests/console/install-chromium.sh installs it")
+        pytest.skip("Chromium is not installed; run tests/console/install-chromium.sh")
     async with chromium.browser() as running:
         yield running
 
 
 @pytest.fixture
 async def page(browser):
-    """A page whose errors, also those of the Content-Security-Policy, fail the test."""
+    """A page that fails the test on any browser error, including a Content-Security-Policy violation."""
     errors = []
     shown = await browser.new_page()
     shown.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)

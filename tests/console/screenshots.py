@@ -1,6 +1,6 @@
-"""Saves pictures of every page of the console, and names what is hard to read or to touch on them.
+"""Takes screenshots of every console page, and reports legibility and touch target problems.
 
-PYTHONPATH=. .venv/bin/python tests/console/screenshots.py DIRECTORY [PART-OF-A-NAME ...]
+PYTHONPATH=. .venv/bin/python tests/console/screenshots.py DIRECTORY [NAME-SUBSTRING ...]
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ async def send_form(page: Page) -> None:
     await page.locator("main form button.primary, main form button.danger").first.click()
 
 
-async def name_wrong_address(page: Page) -> None:
+async def submit_invalid_address(page: Page) -> None:
     await page.get_by_label("Address", exact=True).fill("10.0.0.300:80")
     await page.get_by_label("Port", exact=True).fill("80")
     await send_form(page)
 
 
-async def log_in_wrongly(page: Page) -> None:
+async def submit_wrong_password(page: Page) -> None:
     await page.get_by_label("Username").fill("ann")
     await page.get_by_label("Password").fill("wrong")
     await page.get_by_role("button", name="Log in", exact=True).click()
@@ -110,7 +110,10 @@ async def focus_by_keyboard(page: Page) -> None:
 
 
 class Shot(NamedTuple):
-    """A picture. ``viewer`` is a user, or empty for none; ``act`` does something on the page before."""
+    """A screenshot to take.
+
+    ``viewer`` is the user to log in as, or empty for anonymous access. ``act`` prepares the page.
+    """
 
     name: str
     path: str
@@ -150,7 +153,7 @@ SHOP = (
     Shot("instance-override-delete", f"{POSTGRES}/10.40.0.2:5432:DEFAULT/override/delete"),
     Shot("instance-remove", f"{POSTGRES}/10.40.0.1:5432:DEFAULT/remove"),
     Shot("instance-register", "/console/register?service=postgres"),
-    Shot("instance-register-wrong", "/console/register?service=postgres", "root", name_wrong_address),
+    Shot("instance-register-wrong", "/console/register?service=postgres", "root", submit_invalid_address),
     Shot("instance-register-anonymous", "/console/register", ""),
     Shot("search", "/console/search?q=orders"),
     Shot("search-removed", "/console/search?q=10.30.2"),
@@ -195,7 +198,7 @@ SHOP = (
     Shot("account", "/console/account"),
     Shot("account-user", "/console/account", "ann"),
     Shot("login", "/console/login", ""),
-    Shot("login-wrong", "/console/login", "", log_in_wrongly),
+    Shot("login-wrong", "/console/login", "", submit_wrong_password),
     Shot("error-not-found", "/console/nothing-is-here"),
     Shot("error-bad-value", "/console/services?health=fine"),
 )
@@ -221,7 +224,7 @@ REPLICATED = (
 
 @contextlib.asynccontextmanager
 async def run_registries(directory: Path):
-    """Yield a shop's registry, an empty one, one without users and a replica, each with its shots."""
+    """Yield four registries with their screenshots: populated, empty, without users, and replicated."""
     key = Key("k1")
     api_server = ApiServer(key)
     async with api_server.server, starter(directory) as start, replicas(directory, 3) as cluster:
@@ -255,8 +258,8 @@ async def log_in(context, url: str, viewer: str) -> None:
     await page.close()
 
 
-async def take_pictures(browser, registry, shots, directory: Path) -> dict[str, list[str]]:
-    """Return the pictures with each fault."""
+async def take_screenshots(browser, registry, shots, directory: Path) -> dict[str, list[str]]:
+    """Take the screenshots, and return a mapping from each problem found to the files that show it."""
     contexts = {}
     faults = defaultdict(list)
     for shot in shots:
@@ -306,14 +309,14 @@ async def save_contact_sheets(browser, directory: Path) -> None:
 
 
 async def main(directory: Path, wanted: list[str]) -> bool:
-    """Return whether the pages have no faults."""
+    """Take the selected screenshots, and return whether all pages passed the checks."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     with tempfile.TemporaryDirectory() as data:
         async with run_registries(Path(data)) as registries, chromium.browser() as browser:
             faults = {}
             for registry, shots in registries:
                 chosen = [shot for shot in shots if not wanted or any(part in shot.name for part in wanted)]
-                for fault, pictures in (await take_pictures(browser, registry, chosen, directory)).items():
+                for fault, pictures in (await take_screenshots(browser, registry, chosen, directory)).items():
                     faults.setdefault(fault, []).extend(pictures)
             if not wanted:
                 await save_contact_sheets(browser, directory)

@@ -1,4 +1,4 @@
-"""Logging in and changing something, in a browser and with the keyboard alone."""
+"""Logging in and making changes in a browser, including with only the keyboard."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rollbook_registry.naming.leases import http_lease_id
 PASSWORD = "correct horse"
 
 
-async def test_an_instance_goes_offline_by_keyboard(start, page):
+async def test_instance_can_be_taken_offline_with_the_keyboard(start, page):
     registry = await start(auth="users")
     logins = registry.server.logins
     logins.password_checker.hasher = PasswordHasher(random.randbytes, cost=CHEAP)
@@ -47,8 +47,7 @@ async def test_an_instance_goes_offline_by_keyboard(start, page):
     assert (override.enabled, override.reason) == (False, "<b>disk</b>")
 
 
-async def test_other_sites_cannot_use_a_login(registry, page):
-    """The cookies of a page are out of reach for its scripts, too."""
+async def test_console_cookie_is_http_only_same_site_and_path_scoped(registry, page):
     await page.goto(f"{registry.url}/console/new-namespace")
     cookies = await page.context.cookies()
     assert [cookie["name"] for cookie in cookies] == ["rollbook-form"]

@@ -1,4 +1,4 @@
-"""Editing a configuration in a browser, which has line ends of its own."""
+"""Editing configurations in a real browser, which normalizes line endings in forms."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def read(registry):
     return registry.server.configs.catalog.find_config(make_config_key("app.txt")).content.decode()
 
 
-async def test_an_edited_text_keeps_what_was_not_edited(registry, page):
+async def test_editing_preserves_untouched_lines_exactly(registry, page):
     await registry.request("PUT", "/configs/app.txt", data=ORIGINAL.encode())
     await page.goto(registry.url + APP)
     await page.get_by_role("link", name="Edit").click()
@@ -28,7 +28,7 @@ async def test_an_edited_text_keeps_what_was_not_edited(registry, page):
     assert read(registry) == ORIGINAL.replace("b: 1", "b: 2")
 
 
-async def test_an_open_page_shows_a_new_text(registry, page):
+async def test_open_page_shows_newly_published_content(registry, page):
     await registry.request("PUT", "/configs/app.txt", data=b"a: 1")
     await page.goto(registry.url + APP)
     await registry.request("PUT", "/configs/app.txt", data=b"a: 2")
@@ -111,7 +111,7 @@ async def test_the_editor_highlights_a_draft_and_publishes_the_real_secret(regis
     assert config.content.decode() == original + "port: 1\r\n"
 
 
-async def test_a_command_is_copied(registry, browser):
+async def test_copy_button_puts_the_command_on_the_clipboard(registry, browser):
     context = await browser.new_context(permissions=["clipboard-read", "clipboard-write"])
     page = await context.new_page()
     await registry.request("PUT", "/configs/app.txt", data=b"a: 1")
@@ -121,7 +121,7 @@ async def test_a_command_is_copied(registry, browser):
     assert (await page.evaluate("navigator.clipboard.readText()")).startswith("curl -X DELETE")
 
 
-async def test_all_on_a_page_are_ticked_and_deleted(registry, page):
+async def test_all_configurations_on_a_page_can_be_selected_and_deleted(registry, page):
     for name in ("a.txt", "b.txt"):
         await registry.request("PUT", f"/configs/{name}", data=b"a: 1")
     await page.goto(registry.url + "/console/configs")

@@ -1,4 +1,4 @@
-"""The console as people use it: live, by keyboard, without JavaScript, with many services and odd names."""
+"""The console in a real browser: live updates, keyboard use, disabled JavaScript, escaping, and scale."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from rollbook_registry.naming.leases import http_lease_id
 
 ORDERS = "/console/services/public/DEFAULT_GROUP/orders"
 
-PATIENT = {"unhealthy_after": 300.0, "remove_after": 600.0}
-"""Seconds: no test sends heartbeats."""
+LONG_TIMEOUTS = {"unhealthy_after": 300.0, "remove_after": 600.0}
+"""These tests send no heartbeats, so the timeouts must outlast them."""
 
 
 @pytest.fixture
 async def registry(start):
-    return await start(**PATIENT)
+    return await start(**LONG_TIMEOUTS)
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ async def test_a_store_failure_appears_and_disappears_without_a_reload(registry,
 
 
 @pytest.mark.usefixtures("push_only")
-async def test_a_change_disturbs_nobody_who_types_or_reads(registry, page):
+async def test_live_update_preserves_focus_scroll_position_and_input(registry, page):
     await fill_with_samples(registry)
     await page.set_viewport_size({"width": 800, "height": 300})
     await page.goto(registry.url + ORDERS)
@@ -73,7 +73,7 @@ async def test_a_change_disturbs_nobody_who_types_or_reads(registry, page):
 
 
 @pytest.mark.usefixtures("push_only")
-async def test_an_instance_that_goes_is_explained(registry, page):
+async def test_removed_instance_is_shown_with_the_reason(registry, page):
     await fill_with_samples(registry)
     await page.goto(registry.url + ORDERS)
 
@@ -83,22 +83,22 @@ async def test_an_instance_that_goes_is_explained(registry, page):
     await expect(page.locator("#instances .verdict")).to_have_text("All 4 instances are healthy.")
 
 
-async def test_a_page_says_that_the_registry_was_away(tmp_path, browser):
+async def test_page_reports_connection_loss_and_reconnection(tmp_path, browser):
     page = await browser.new_page()
     status = page.locator("#connection")
     async with starter(tmp_path) as start:
-        registry = await start(**PATIENT)
+        registry = await start(**LONG_TIMEOUTS)
         await page.goto(registry.url)
         await expect(page.locator("#summary")).to_contain_text("No instances are registered yet.")
     await expect(status).to_contain_text("Connection to the registry lost at")
     async with starter(tmp_path) as start:
-        registry = await start(**PATIENT, http_port=registry.server.http_port)
+        registry = await start(**LONG_TIMEOUTS, http_port=registry.server.http_port)
         await register(registry, "orders")
         await expect(status).to_contain_text("Reconnected after", timeout=15000)
         await expect(page.locator("#changes")).to_contain_text("orders")
 
 
-async def test_a_page_says_that_an_answer_is_late(registry, page):
+async def test_page_reports_a_slow_response(registry, page):
     answer = asyncio.Event()
 
     async def answer_late(route):
@@ -117,7 +117,7 @@ async def test_a_page_says_that_an_answer_is_late(registry, page):
 
 
 @pytest.mark.usefixtures("push_only")
-async def test_subscribers_show_how_far_they_are(registry, page):
+async def test_page_shows_whether_subscribers_are_up_to_date(registry, page):
     await fill_with_samples(registry)
     await page.goto(registry.url + ORDERS)
     await expect(page.locator("#subscribers")).to_contain_text("No subscribers")
@@ -130,7 +130,7 @@ async def test_subscribers_show_how_far_they_are(registry, page):
     )
 
 
-async def test_a_search_is_one_key_away(registry, page):
+async def test_slash_key_focuses_the_search_field(registry, page):
     await fill_with_samples(registry)
     await page.goto(registry.url)
     await page.keyboard.press("/")
@@ -167,7 +167,7 @@ async def test_reading_needs_no_javascript(registry, browser):
     await context.close()
 
 
-async def test_markup_in_texts_is_only_text(registry, page):
+async def test_markup_in_names_and_metadata_is_escaped(registry, page):
     markup = "<img/src=x/onerror=document.title='pwned'>".replace("/", "&#47;")
     name = "\"'><script>document.title='pwned'<script>"
     await register(
@@ -183,8 +183,8 @@ async def test_markup_in_texts_is_only_text(registry, page):
     assert await page.locator("main script, main img, main b").count() == 0
 
 
-async def test_pages_are_easy_to_read_and_to_touch(start, page):
-    """``screenshots.py`` checks all pages, and takes minutes."""
+async def test_pages_pass_legibility_and_touch_target_checks(start, page):
+    """Only a sample of pages is checked here. ``screenshots.py`` checks them all, which takes minutes."""
     registry = await start(**shop_data.SETTINGS)
     shop_data.fill_with_services(registry)
     for path in ("/", "/console/services", ORDERS, "/console/register", "/console/configs"):
@@ -195,7 +195,7 @@ async def test_pages_are_easy_to_read_and_to_touch(start, page):
             assert (path, width, scheme, await page_checks.find_faults(page)) == (path, width, scheme, [])
 
 
-async def test_five_thousand_services_are_fast(registry, page):
+async def test_pages_load_quickly_with_five_thousand_services(registry, page):
     catalog = registry.server.registry
 
     def register_many(c, now):
@@ -214,5 +214,5 @@ async def test_five_thousand_services_are_fast(registry, page):
         begun = time.monotonic()
         await page.goto(registry.url + path, wait_until="domcontentloaded")
         await expect(page.locator("main")).to_contain_text(text)
-        # Far less on a machine with nothing else to do.
+        # The limit allows for a busy machine. Pages normally load much faster.
         assert time.monotonic() - begun < 3

@@ -120,7 +120,7 @@ def get_expiry(token):
     return jwt.decode(token, options={"verify_signature": False})["exp"]
 
 
-async def test_groups_decide_what_a_person_can_do(registry, provider, new_page):
+async def test_provider_groups_determine_permissions(registry, provider, new_page):
     await provider.start(registry.url, groups=GROUPS)
     root = await sign_in(await new_page(), registry.url, "root", "/console/users?like=a%20b")
     assert root.url == f"{registry.url}/console/users?like=a%20b"
@@ -307,7 +307,7 @@ async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_pag
         assert (await page.goto(f"{registry.url}/console/roles")).status == 200
 
 
-async def test_two_replicas_behind_an_ingress(provider, new_page, tmp_path):
+async def test_login_and_logout_apply_to_both_replicas_behind_an_ingress(provider, new_page, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         _, etcd_url = await stack.enter_async_context(serve_scripted_etcd())
         settings = provider.settings | MAPPING | {"auth": "users", "etcd_endpoints": (etcd_url,)}

@@ -31,7 +31,7 @@ class Process:
 
 @contextlib.asynccontextmanager
 async def registry_process(directory, *flags: str):
-    """Run a registry until the block ends. It is ready when the block begins."""
+    """Start a registry process, wait until it is ready, and terminate it on exit."""
     http_port, session_port = free_port(), free_port()
     log = directory / "registry.log"
     with log.open("wb") as output:
@@ -66,10 +66,10 @@ async def start_registry(tmp_path):
 async def api_server():
     where = Path(__file__).parents[1] / "unit/operator/conftest.py"
     spec = importlib.util.spec_from_file_location("operators_conftest", where)
-    theirs = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(theirs)
-    fake = theirs.FakeKube()
-    fake.make_pod = theirs.make_pod
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    fake = module.FakeKube()
+    fake.make_pod = module.make_pod
     async with TestServer(fake.app(), host="127.0.0.1") as server:
         fake.url = str(server.make_url("")).rstrip("/")
         yield fake
@@ -82,12 +82,12 @@ def prometheus():
         return prometheus_server.program()
     except NoPackage as reason:
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail(f"under CI a test must not be skipped: {reason}", pytrace=False)
+            pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(str(reason))
 
 
 @pytest.fixture(autouse=True)
-def _this_machine_alone(monkeypatch):
+def _restrict_to_loopback(monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", loopback.connect)
     for name, value in loopback.environment().items():
         monkeypatch.setenv(name, value)

@@ -1,4 +1,4 @@
-"""Real Prometheus evaluates the chart's alerts: when each fires, and when not."""
+"""Evaluates the chart's alerts with a real Prometheus to check that each fires only when it should."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ RULES = Path(__file__).parents[2] / "charts/rollbook/files/alerts.yaml"
 GROUPS = yaml.safe_load(RULES.read_text())["groups"]
 ALERTS = {rule["alert"]: rule for group in GROUPS for rule in group["rules"]}
 JOBS = {rule["alert"]: group["name"] for group in GROUPS for rule in group["rules"]}
-OF_REGISTRIES = {name: rule for name, rule in ALERTS.items() if JOBS[name] == "rollbook"}
+REGISTRY_ALERTS = {name: rule for name, rule in ALERTS.items() if JOBS[name] == "rollbook"}
 
-# For each alert, the series that make it fire and those that must not: promtool's notation, one sample a
-# minute.
+# Each alert maps to series that must trigger it and series that must not. The values use promtool notation,
+# with one sample per minute.
 CASES = {
     "RollbookDown": ({"up{%s}": "0x20"}, {"up{%s}": "0 1x20"}),
     "RollbookReplicaMissing": (
@@ -175,7 +175,14 @@ CASES = {
 }
 
 
-OF_ALL = ("Down", "OperatorDown", "OperatorCutOff", "ReconcileOverdue", "WebhookDown", "SidecarsCutOff")
+JOB_WIDE_ALERTS = (
+    "Down",
+    "OperatorDown",
+    "OperatorCutOff",
+    "ReconcileOverdue",
+    "WebhookDown",
+    "SidecarsCutOff",
+)
 AGGREGATED = {
     "RollbookServiceDown": ("instance",),
     "RollbookReplicaMissing": ["state"],
@@ -185,13 +192,13 @@ AGGREGATED = {
     "RollbookConfigMapsNotPublished": ["instance", "ready"],
     "RollbookBridgeDown": ["instance"],
     "RollbookBridgeSkippingItems": ["instance"],
-    **{f"Rollbook{name}": ["instance"] for name in OF_ALL},
+    **{f"Rollbook{name}": ["instance"] for name in JOB_WIDE_ALERTS},
 }
-"""Labels of the series that the alert lacks."""
+"""The input labels that each alert's expression drops."""
 
 
-LATE = {"RollbookDisagreement", "RollbookCertificateExpires"}
-"""The registries' alerts with a delay of more than ten minutes."""
+SLOW_ALERTS = {"RollbookDisagreement", "RollbookCertificateExpires"}
+"""Registry alerts that take more than ten minutes to fire."""
 
 
 def promtool(prometheus: Path, *arguments: str | Path) -> str:
@@ -215,13 +222,11 @@ def test_every_alert_has_cases():
 
 
 @pytest.mark.parametrize("alert", ALERTS)
-def test_an_alert_fires_only_on_its_cases(prometheus, tmp_path, alert):
+def test_alert_fires_only_for_its_triggering_series(prometheus, tmp_path, alert):
     check_alert(prometheus, tmp_path, alert, *CASES[alert])
 
 
-def test_the_store_alert_fires_for_a_reachable_store_that_fails_and_resolves_on_recovery(
-    prometheus, tmp_path
-):
+def test_store_alert_fires_while_a_reachable_store_is_failing(prometheus, tmp_path):
     current = {'rollbook_store_state{%s,state="current"}': "1x20"}
     failing = {"rollbook_store_failing{%s}": "1x20"} | current
     recovered = {"rollbook_store_failing{%s}": "1x8 0x12"} | current
@@ -240,19 +245,21 @@ def test_the_space_alert_stays_quiet_if_the_quota_is_unknown(prometheus, tmp_pat
 
 
 def check_alert(prometheus, tmp_path, alert, firing, quiet):
-    about = f'job="{JOBS[alert]}",instance="a"'
+    target_labels = f'job="{JOBS[alert]}",instance="a"'
 
-    when = "80m" if JOBS[alert] != "rollbook" or alert in LATE else "10m"
+    when = "80m" if JOBS[alert] != "rollbook" or alert in SLOW_ALERTS else "10m"
 
-    def tested(series, *, fires):
-        labels = dict(re.findall(r'(\w+)="([^"]*)"', next(iter(firing)) % about))
+    def make_test_case(series, *, fires):
+        labels = dict(re.findall(r'(\w+)="([^"]*)"', next(iter(firing)) % target_labels))
         labels |= ALERTS[alert]["labels"]
         for gone in AGGREGATED.get(alert, ()):
             del labels[gone]
         expected = [{"exp_labels": labels}] if fires else []
         return {
             "interval": "1m",
-            "input_series": [{"series": name % about, "values": values} for name, values in series.items()],
+            "input_series": [
+                {"series": name % target_labels, "values": values} for name, values in series.items()
+            ],
             "alert_rule_test": [{"eval_time": when, "alertname": alert, "exp_alerts": expected}],
         }
 
@@ -263,21 +270,19 @@ def check_alert(prometheus, tmp_path, alert, firing, quiet):
             del rule["annotations"]
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules))
     file = tmp_path / "test.yaml"
-    tests = [tested(firing, fires=True), tested(quiet, fires=False)]
+    tests = [make_test_case(firing, fires=True), make_test_case(quiet, fires=False)]
     file.write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": tests}))
     promtool(prometheus, "test", "rules", file)
 
 
-async def test_real_registries_export_every_metric_and_alerts_fire_when_replicas_are_down(
-    prometheus, tmp_path
-):
+async def test_replicas_export_alert_metrics_and_trigger_alerts_when_down(prometheus, tmp_path):
     async with replicas(tmp_path) as cluster:
         three = await cluster.ready()
         text = await three[0].text("/metrics")
-        names = {n for rule in OF_REGISTRIES.values() for n in re.findall(r"rollbook_\w+", rule["expr"])}
-        # Only registries with TLS have these.
+        names = {n for rule in REGISTRY_ALERTS.values() for n in re.findall(r"rollbook_\w+", rule["expr"])}
+        # This metric is exported only when TLS is enabled.
         names.remove("rollbook_certificate_expiry_timestamp_seconds")
-        assert len(names) >= len(OF_REGISTRIES) - 2
+        assert len(names) >= len(REGISTRY_ALERTS) - 2
         assert [name for name in names if not re.search(rf"^{name}(\{{.*\}})? ", text, re.MULTILINE)] == []
 
         targets = [replica.url.removeprefix("http://") for replica in three]
@@ -289,9 +294,9 @@ async def test_real_registries_export_every_metric_and_alerts_fire_when_replicas
         async with prometheus_server.running(prometheus, tmp_path, scrape) as found:
 
             async def firing():
-                """Evaluate all expressions. Returns those that hold, with their labels."""
+                """Return the alerts whose expressions currently match, with their ``instance`` labels."""
                 held = {}
-                for name, rule in OF_REGISTRIES.items():
+                for name, rule in REGISTRY_ALERTS.items():
                     query = urllib.parse.urlencode({"query": rule["expr"]})
                     result = (await found.get(f"/api/v1/query?{query}"))["result"]
                     if result:

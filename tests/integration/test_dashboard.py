@@ -64,22 +64,23 @@ def test_panels_use_the_selected_data_source():
 
 
 @contextlib.asynccontextmanager
-async def running_part(part):
+async def running_component(component):
     """Run an operator or a webhook until the block ends."""
-    task = asyncio.create_task(part.run_until_stopped())
+    task = asyncio.create_task(component.run_until_stopped())
     try:
         async with asyncio.timeout(30):
-            await part.started.wait()
-        yield part
+            await component.started.wait()
+        yield component
     finally:
-        part.stop()
+        component.stop()
         await task
 
 
 @contextlib.asynccontextmanager
-async def parts(directory, api_server):
-    """Run three registries, an operator, a webhook and a sidecar. Yields their metrics addresses and the
-    processes.
+async def running_components(directory, api_server):
+    """Run three registries, an operator, a webhook, and a sidecar.
+
+    Yields the scrape targets by job, the replicas, the webhook, and the sidecar.
     """
     api_server.objects[CONFIGURATION] = {
         "metadata": {"name": "rollbook-webhook", "resourceVersion": "1"},
@@ -100,8 +101,8 @@ async def parts(directory, api_server):
             kube,
             host="127.0.0.1",
         )
-        await stack.enter_async_context(running_part(operator))
-        await stack.enter_async_context(running_part(webhook))
+        await stack.enter_async_context(running_component(operator))
+        await stack.enter_async_context(running_component(webhook))
         await until(lambda: webhook.certificate_manager.served)
         sidecar = Sidecar(
             SidecarSettings(
@@ -123,14 +124,14 @@ async def parts(directory, api_server):
         yield jobs, three, webhook, sidecar
 
 
-async def generate_activity(api_server, alone, three, webhook, sidecar):
+async def generate_activity(api_server, standalone, three, webhook, sidecar):
     """Repeat every kind of activity that the dashboard shows."""
     trusting = ssl.create_default_context()
     trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
     async with (
         aiohttp.ClientSession() as http,
         Client(three[2].address) as client,
-        Client(alone.url.removeprefix("http://")) as reader,
+        Client(standalone.url.removeprefix("http://")) as reader,
         reader.config("app.yaml"),
     ):
 
@@ -150,27 +151,26 @@ async def generate_activity(api_server, alone, three, webhook, sidecar):
                 await ask(f"http://127.0.0.1:{sidecar.lookup_port}/services/orders/pick")
             await ask(f"http://127.0.0.1:{sidecar.hooks_port}/drain/wait")
             await ask(f"{three[0].url}/services/orders?healthy=perhaps")
-            override = f"{alone.url}/services/orders/instances/10.9.9.9:1/offline"
+            override = f"{standalone.url}/services/orders/instances/10.9.9.9:1/offline"
             await ask(override, method="POST", json={"reason": f"turn {turn}"})
-            await ask(f"{alone.url}/configs/app.yaml", method="PUT", data=f"turn: {turn}")
+            await ask(f"{standalone.url}/configs/app.yaml", method="PUT", data=f"turn: {turn}")
             await asyncio.sleep(0.1)
 
 
 async def test_every_query_finds_data(prometheus, tmp_path, api_server, start_registry):
-    # This registry is a process of its own: it watches its event loop and has a directory for durable
-    # records.
-    alone = await start_registry()
-    async with parts(tmp_path, api_server) as (jobs, three, webhook, sidecar):
-        jobs["rollbook"].append(alone.url.removeprefix("http://"))
-        using = asyncio.create_task(generate_activity(api_server, alone, three, webhook, sidecar))
+    # The event loop and record store metrics need a separate registry process with a data directory.
+    standalone = await start_registry()
+    async with running_components(tmp_path, api_server) as (jobs, three, webhook, sidecar):
+        jobs["rollbook"].append(standalone.url.removeprefix("http://"))
+        activity = asyncio.create_task(generate_activity(api_server, standalone, three, webhook, sidecar))
         try:
-            assert await queries_without_data(prometheus, tmp_path, jobs, using) == {}
+            assert await queries_without_data(prometheus, tmp_path, jobs, activity) == {}
         finally:
-            using.cancel()
-            await asyncio.gather(using, return_exceptions=True)
+            activity.cancel()
+            await asyncio.gather(activity, return_exceptions=True)
 
 
-async def queries_without_data(prometheus, directory, jobs, using):
+async def queries_without_data(prometheus, directory, jobs, activity):
     """Return the queries that find no data within two minutes."""
     scrapes = [
         {
@@ -186,8 +186,8 @@ async def queries_without_data(prometheus, directory, jobs, using):
             query = urllib.parse.urlencode({"query": expression})
             return (await found.get(f"/api/v1/query?{query}"))["result"]
 
-        async def answered(expression):
-            """Return whether the expression has a value, and so has each metric in it."""
+        async def has_data(expression):
+            """Return whether the expression and every metric that it references have data."""
             text = expression.replace("$__rate_interval", "15s").replace("$namespace", "rollbook")
             assert "$" not in text
             values = [float(series["value"][1]) for series in await ask(text)]
@@ -198,9 +198,9 @@ async def queries_without_data(prometheus, directory, jobs, using):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(120):
                 while missing:
-                    assert not using.done(), using.exception()
+                    assert not activity.done(), activity.exception()
                     for name, expression in list(missing.items()):
-                        if await answered(expression):
+                        if await has_data(expression):
                             del missing[name]
                     await asyncio.sleep(0.5)
         return missing

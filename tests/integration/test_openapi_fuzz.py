@@ -1,8 +1,8 @@
-"""schemathesis compares a real registry with /openapi.json.
+"""Fuzzes a real registry against /openapi.json with Schemathesis.
 
-It checks that each response is documented (status, content type, headers, schema), that invalid requests are
-refused and valid ones accepted, and that there is no 5xx. ``fuzz/`` has the rules that JSON Schema cannot
-express.
+Every response must match the documented status, content type, headers, and schema. Invalid requests must be
+rejected, valid requests must be accepted, and no request may cause a 5xx. ``fuzz/`` contains the constraints
+that JSON Schema cannot express.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ FUZZ = Path(__file__).parent / "fuzz"
 NO_HEALTH_CHECKS = (
     "--check-type", "none", "--check-deny", "0.0.0.0/0,::/0,127.0.0.0/8,::1/128"
 )  # fmt: skip
-"""The registry connects to no generated address; ``fuzz_hooks`` changes the instances' own checks."""
+"""Keeps the registry from connecting to generated addresses. ``fuzz_hooks`` disables per-instance checks."""
 
 EXAMPLES = 40
-"""Cases for each operation and kind of data. Earlier findings needed 300."""
+"""Examples per operation and generation mode. Finding rare bugs can take about 300."""
 
 
-async def settled(url: str) -> None:
+async def wait_for_initial_sync(url: str) -> None:
     async with asyncio.timeout(20), aiohttp.ClientSession() as http:
         while True:
             async with http.get(f"{url}/prometheus/sd") as response:
@@ -37,7 +37,7 @@ async def test_the_registry_conforms_to_its_openapi_description(start_registry, 
     registry = await start_registry(
         "--beat-interval", "200ms", "--unhealthy-after", "1s", "--remove-after", "1s", *NO_HEALTH_CHECKS
     )
-    await settled(registry.url)
+    await wait_for_initial_sync(registry.url)
     path = os.pathsep.join(filter(None, (str(FUZZ), os.environ.get("PYTHONPATH"))))
     repeatable = ["--generation-deterministic"] if os.environ.get("CI") else []
     process = await asyncio.create_subprocess_exec(

@@ -1,4 +1,4 @@
-"""Real Prometheus discovers scrape targets in the registry and follows changes."""
+"""A real Prometheus discovers scrape targets in the registry and picks up changes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.registry.catalog import an_entry
 from rollbook import Client
 
 
-def scraping(registry, **discovery):
+def make_scrape_config(registry, **discovery):
     return {
         "job_name": "book",
         "http_sd_configs": [{"url": f"{registry.url}/prometheus/sd", "refresh_interval": "1s", **discovery}],
@@ -26,7 +26,7 @@ def rollbook_labels(labels):
     }
 
 
-async def test_prometheus_discovers_instances_with_their_labels_and_follows_changes(
+async def test_prometheus_discovers_labeled_instances_and_picks_up_changes(
     prometheus, start_registry, tmp_path
 ):
     registry = await start_registry(
@@ -43,10 +43,10 @@ async def test_prometheus_discovers_instances_with_their_labels_and_follows_chan
     async with (
         Client(registry.address) as client,
         client.register(orders, stock),
-        prometheus_server.running(prometheus, tmp_path, scraping(registry)) as found,
+        prometheus_server.running(prometheus, tmp_path, make_scrape_config(registry)) as server,
     ):
-        targets = await found.until(lambda t: set(t) == {"10.0.0.1:8080", "[fd00::7]:9090"})
-        # Prometheus drops empty labels, here the owner's.
+        targets = await server.until(lambda t: set(t) == {"10.0.0.1:8080", "[fd00::7]:9090"})
+        # The owner label is absent because Prometheus drops empty labels.
         assert rollbook_labels(targets["10.0.0.1:8080"]) == {
             "namespace": "public",
             "group": "DEFAULT_GROUP",
@@ -63,15 +63,15 @@ async def test_prometheus_discovers_instances_with_their_labels_and_follows_chan
         }
         other = rollbook_labels(targets["[fd00::7]:9090"])
         assert (other["group"], other["enabled"]) == ("shop", "false")
-        # Prometheus' relabelling selects the targets and their labels.
-        (active,) = (await found.get("/api/v1/targets?state=active"))["activeTargets"]
+        # The relabeling rules filter the targets and set their labels.
+        (active,) = (await server.get("/api/v1/targets?state=active"))["activeTargets"]
         assert (active["labels"]["service"], active["labels"]["version"]) == ("orders", "3")
         assert active["scrapeUrl"] == "http://10.0.0.1:8080/metrics"
 
         async with client.register(an_entry(8081)):
-            await found.until(lambda t: set(t) == {"10.0.0.1:8080", "10.0.0.1:8081", "[fd00::7]:9090"})
-        await found.until(lambda t: set(t) == {"10.0.0.1:8080", "[fd00::7]:9090"})
+            await server.until(lambda t: set(t) == {"10.0.0.1:8080", "10.0.0.1:8081", "[fd00::7]:9090"})
+        await server.until(lambda t: set(t) == {"10.0.0.1:8080", "[fd00::7]:9090"})
         client.set_down(orders.ref)
-        await found.until(lambda t: t["10.0.0.1:8080"]["__meta_rollbook_healthy"] == "false")
+        await server.until(lambda t: t["10.0.0.1:8080"]["__meta_rollbook_healthy"] == "false")
         client.drop(orders.ref, stock.ref)
-        await found.until(lambda t: not t)
+        await server.until(lambda t: not t)

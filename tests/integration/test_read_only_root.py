@@ -33,8 +33,8 @@ exec setpriv --bounding-set=-all --inh-caps=-all "$@"
 async def registry(tmp_path, monkeypatch):
     if os.geteuid() != 0 or not (shutil.which("unshare") and shutil.which("setpriv")):
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail("under CI a test must not be skipped: it needs root, unshare and setpriv")
-        pytest.skip("it needs root, unshare and setpriv")
+            pytest.fail("tests must not be skipped in CI: requires root, unshare and setpriv")
+        pytest.skip("requires root, unshare and setpriv")
     for name in ("SQLITE_TMPDIR", "TMPDIR"):
         monkeypatch.delenv(name, raising=False)
     process = RegistryProcess(tmp_path)

@@ -14,7 +14,7 @@ import sys
 import pytest
 from tests.support.network.ports import free_port
 
-from fleet import Network, missing
+from fleet import Network, missing_prerequisites
 
 INTERFACES = """
 link add office type veth peer name office-switch
@@ -31,7 +31,7 @@ link add unplugged type veth peer name unplugged-far
 address add 172.16.0.9/24 dev unplugged
 """
 
-CHOOSE = """
+CHOOSE_ADDRESS_SCRIPT = """
 import asyncio, sys
 from rollbook_sidecar.lifecycle.own_address import choose_local_address
 try:
@@ -40,7 +40,7 @@ except OSError as error:
     print("none:", error)
 """
 
-ASK = """
+HTTP_GET_SCRIPT = """
 import sys, urllib.request
 print(urllib.request.urlopen(sys.argv[1], timeout=5).read().decode())
 """
@@ -48,9 +48,9 @@ print(urllib.request.urlopen(sys.argv[1], timeout=5).read().decode())
 
 @pytest.fixture
 def machine():
-    if reason := missing():
+    if reason := missing_prerequisites():
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail(f"under CI a test must not be skipped: {reason}", pytrace=False)
+            pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(reason)
     with Network() as network:
         host = network.host("machine")
@@ -61,19 +61,19 @@ def machine():
 @pytest.mark.parametrize(
     ("registry", "preferred", "chosen"),
     [
-        # The address that faces the registry.
+        # By default, the sidecar uses the source address of the route to the registry.
         ("10.8.0.1", [], "10.8.0.3"),
         ("192.168.1.1", [], "192.168.1.7"),
         ("[fd00:5::1]", [], "fd00:5::7"),
-        # An address in the first preferred network, whatever the route to the registry.
+        # The first matching preferred network takes precedence over that route.
         ("10.8.0.1", ["192.168.1.0/24"], "192.168.1.7"),
         ("10.8.0.1", ["fd00:5::/64"], "fd00:5::7"),
         ("10.8.0.1", ["192.168.1.8/32"], "192.168.1.8"),
         ("10.8.0.1", ["172.17.0.0/16", "10.0.0.0/8", "192.168.0.0/16"], "10.8.0.3"),
-        # Of several addresses in one network, the one that faces the registry.
+        # If several addresses match, the route to the registry breaks the tie.
         ("10.8.0.1", ["0.0.0.0/0"], "10.8.0.3"),
         ("192.168.1.1", ["0.0.0.0/0"], "192.168.1.7"),
-        # Interfaces that are down and link-local addresses don't count.
+        # Link-local addresses and interfaces that are down are ignored.
         ("10.8.0.1", ["172.16.0.0/16"], "none: "),
         ("10.8.0.1", ["fe80::/10"], "none: "),
     ],
@@ -81,12 +81,12 @@ def machine():
 def test_the_sidecar_chooses_an_address_on_a_machine_with_several_interfaces(
     machine, registry, preferred, chosen
 ):
-    found = machine.run(sys.executable, "-c", CHOOSE, registry, *preferred).strip()
+    found = machine.run(sys.executable, "-c", CHOOSE_ADDRESS_SCRIPT, registry, *preferred).strip()
     assert found == chosen or (chosen == "none: " and found.startswith(chosen))
 
 
-async def test_a_sidecar_registers_a_machine_and_follows_its_address_changes(machine, tmp_path):
-    """As on a virtual machine: the application listens on all interfaces, and the address changes."""
+async def test_sidecar_updates_its_registration_when_the_host_address_changes(machine, tmp_path):
+    """Simulates a virtual machine whose application listens on all interfaces."""
     http, sessions, port = free_port(), free_port(), free_port()
     async with contextlib.AsyncExitStack() as stack:
 
@@ -101,11 +101,11 @@ async def test_a_sidecar_registers_a_machine_and_follows_its_address_changes(mac
             code = f"from {module} import main; main()"
             return start(sys.executable, "-c", code, *flags, "--log-level", "error")
 
-        async def listed(*addresses: str):
+        async def wait_for_addresses(*addresses: str):
             while True:
                 with contextlib.suppress(AssertionError):
                     url = f"http://127.0.0.1:{http}/services/orders"
-                    body = await asyncio.to_thread(machine.run, sys.executable, "-c", ASK, url)
+                    body = await asyncio.to_thread(machine.run, sys.executable, "-c", HTTP_GET_SCRIPT, url)
                     instances = json.loads(body)["instances"]
                     if [i["ip"] for i in instances if i["healthy"]] == [*addresses]:
                         return instances[0]
@@ -124,9 +124,9 @@ async def test_a_sidecar_registers_a_machine_and_follows_its_address_changes(mac
             *("--reread-interval", "500ms"),
         )
         async with asyncio.timeout(60):
-            instance = await listed("192.168.1.7")
+            instance = await wait_for_addresses("192.168.1.7")
             assert instance["instance_id"] == f"orders:{port}"
             # A DHCP lease expires and another address is assigned.
             machine.run("ip", "address", "del", "192.168.1.7/24", "dev", "office")
             machine.run("ip", "address", "replace", "192.168.1.20/24", "dev", "office")
-            await listed("192.168.1.20")
+            await wait_for_addresses("192.168.1.20")

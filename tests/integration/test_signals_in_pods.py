@@ -1,6 +1,6 @@
-"""Which process gets the signal of a sidecar in a pod whose containers share their processes.
+"""The sidecar signals the right process in a pod with a shared process namespace.
 
-The pod consists of Linux namespaces, as a real one, so the test needs root.
+The pod is built from real Linux namespaces, so the test needs root.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ send_signal(ReloadTarget(signal="HUP"), Path(sys.argv[1]), Change())
 
 
 class Pod:
-    """Containers with their own mounts, and a volume in memory that all have."""
+    """Containers that have separate mount namespaces, but share a PID namespace and a tmpfs volume."""
 
     def __init__(self, stack, volume):
         self._stack = stack
@@ -49,11 +49,11 @@ class Pod:
         self._pause = int(children.read_text())
 
     def end(self):
-        """End all processes with the first one."""
+        """Kill the pod's init process, which terminates every other process in the pod."""
         os.kill(self._pause, signal.SIGKILL)
 
     async def start_container(self, *command, before="true"):
-        """Start a container's main process, which has said its first line."""
+        """Start a container's main process, and wait until it prints ``ready``."""
         return await self._spawn(*self._enter(self._pause), "unshare", "--mount", *_shell(before, command))
 
     async def execute(self, container, *command):
@@ -87,10 +87,8 @@ async def _end(process):
 async def pod(tmp_path):
     if os.geteuid() != 0 or not (shutil.which("unshare") and shutil.which("nsenter")):
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail(
-                "under CI a test must not be skipped: it needs root, unshare and nsenter", pytrace=False
-            )
-        pytest.skip("it needs root, unshare and nsenter")
+            pytest.fail("tests must not be skipped in CI: requires root, unshare and nsenter", pytrace=False)
+        pytest.skip("requires root, unshare and nsenter")
     (tmp_path / "volume").mkdir()
     async with contextlib.AsyncExitStack() as stack:
         made = Pod(stack, tmp_path / "volume")
@@ -112,5 +110,5 @@ async def test_only_the_main_process_of_the_application_gets_the_signal(pod, wra
     async with asyncio.timeout(60):
         assert await sidecar.wait() == 0
         assert await application.stdout.readline() == b"reloaded\n"
-    # A SIGHUP would have ended them.
+    # An unhandled SIGHUP would have terminated these processes.
     assert [process.returncode for process in (application, other, shell)] == [None] * 3

@@ -8,12 +8,12 @@ import os
 import pytest
 from tests.support.storage.etcd_cluster import Etcd, program
 
-from fleet import Network, faketime, missing
-from fleet.official import available
+from fleet import Network, faketime, missing_prerequisites
+from fleet.official import build_available_clients
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect tests with random faults unless ``-m chance`` selects them."""
+    """Deselect the random fault tests unless ``ROLLBOOK_REPLICAS_SECONDS`` is set."""
     if "ROLLBOOK_REPLICAS_SECONDS" in os.environ:
         return
     drawn = [item for item in items if item.get_closest_marker("chance")]
@@ -31,8 +31,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         faketime()
     if "start_etcd" in wanted:
         program()
-    if "load" in wanted and not missing():
-        available()
+    if "load" in wanted and not missing_prerequisites():
+        build_available_clients()
 
 
 @pytest.fixture
@@ -47,10 +47,10 @@ async def start_etcd(tmp_path):
 
 @pytest.fixture(scope="module")
 def network():
-    """A network. This test process creates its sockets in the host `clients`."""
-    if reason := missing():
+    """An emulated network in which the test process opens its sockets on the ``clients`` host."""
+    if reason := missing_prerequisites():
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail(f"under CI a test must not be skipped: {reason}", pytrace=False)
+            pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(reason)
     with Network() as network, network.host("clients").inside():
         yield network

@@ -1,4 +1,4 @@
-"""Three replicas with little load: old, full and lost disks, and wall clocks that jump."""
+"""Three lightly loaded replicas cope with stale, full, and lost disks, and with wall clock jumps."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def fleet(network, tmp_path):
 def clocks(fleet):
     if isinstance(reason := faketime(), NoPackage):
         if os.environ.get("CI", "").lower() in {"true", "1"}:
-            pytest.fail(f"under CI a test must not be skipped: {reason}", pytrace=False)
+            pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(str(reason))
     for replica in fleet:
         replica.shift_clock(0)
@@ -50,14 +50,14 @@ async def ports(replica):
     return sorted(instance["port"] for instance in await replica.list("orders"))
 
 
-async def test_a_replica_that_returns_after_an_hour_restores_no_removed_instance(fleet, clocks):
+async def test_replica_with_an_hour_old_snapshot_does_not_resurrect_instances(fleet, clocks):
     await fleet.start()
 
-    # In a cluster's first 30 s, other replicas' catalogs do not overrule a disk.
-    async def living():
+    # During a cluster's first 30 seconds, the peers' catalogs do not take precedence over a snapshot.
+    async def all_ready():
         return {(await replica.cluster())["rank"] for replica in fleet} == {"ready"}
 
-    await until(living)
+    await until(all_ready)
     old = fleet[2]
     gone = [an_entry(1), an_entry(2, owner="pod-2"), an_entry(3, ip="10.0.0.3", owner="pod-3")]
     async with (
@@ -69,7 +69,7 @@ async def test_a_replica_that_returns_after_an_hour_restores_no_removed_instance
     ):
         operator.put(*gone[1:])
         leaving.put(gone[0])
-        # An HTTP client's lease that the old replica owned is included.
+        # Also cover an HTTP lease owned by the replica that is about to be killed.
         body = {"ip": "10.0.0.1", "port": 4}
         assert (await old.ask("POST", "/services/orders/instances", body))[0] == 201
 
@@ -78,7 +78,7 @@ async def test_a_replica_that_returns_after_an_hour_restores_no_removed_instance
 
         await until(all_listed)
         heartbeats = asyncio.create_task(send_heartbeats(old, "10.0.0.1:4:DEFAULT"))
-        await old.saved()
+        await old.wait_for_snapshot()
         heartbeats.cancel()
         await old.kill()
         await leaving.deregister(gone[0].ref)
@@ -89,26 +89,28 @@ async def test_a_replica_that_returns_after_an_hour_restores_no_removed_instance
         orders = await watching.subscribe("orders")
         async with asyncio.timeout(10):
             await orders.wait_for(lambda shown: [i.port for i in shown] == [8080])
-        back = []
-        watching.listen(lambda e: back.extend(e.change.put) if isinstance(e, events.ListChanged) else None)
+        resurrected = []
+        watching.listen(
+            lambda e: resurrected.extend(e.change.put) if isinstance(e, events.ListChanged) else None
+        )
         for replica in fleet:
             replica.shift_clock(HOUR)
-        # The replica first starts alone from its disk, and then meets the others.
+        # The replica starts from its snapshot while partitioned, and rejoins its peers afterward.
         fleet.network.cut(old.name, fleet[0].name, fleet[1].name)
         await old.start()
         await old.ready()
         assert 8080 in await ports(old)
         fleet.network.heal()
-        await fleet.equal()
+        await fleet.wait_converged()
         assert [await ports(replica) for replica in fleet] == [[8080]] * 3
         await old.end()
         await fleet.start(old)
         assert await ports(old) == [8080]
-        await fleet.equal()
-        assert back == []
+        await fleet.wait_converged()
+        assert resurrected == []
 
 
-async def test_wall_clock_jumps_expire_no_instance(fleet, clocks):
+async def test_wall_clock_jumps_do_not_expire_instances(fleet, clocks):
     await fleet.start()
     async with Client(*fleet.sessions) as client, client.register(an_entry(8080)):
         orders = await client.subscribe("orders")
@@ -120,26 +122,26 @@ async def test_wall_clock_jumps_expire_no_instance(fleet, clocks):
             assert [await ports(replica) for replica in fleet] == [[8080]] * 3
         assert [i.healthy for i in orders.instances] == [True]
         assert seen == []
-        await fleet.equal()
+        await fleet.wait_converged()
 
 
 async def test_all_instances_return_after_a_restart_with_lost_disks_and_new_addresses(fleet):
     await fleet.start()
     async with Client(fleet[0].address) as client, client.register(an_entry(8080)):
-        await fleet.equal()
+        await fleet.wait_converged()
         # This instance sends no heartbeat, so only the remaining disk can restore it.
         assert (await fleet[1].ask("POST", "/services/orders/instances", {"ip": "10.0.0.1", "port": 1}))[
             0
         ] == 201
-        await fleet.equal()
-        await fleet[2].saved()
+        await fleet.wait_converged()
+        await fleet[2].wait_for_snapshot()
         for replica in fleet:
             await replica.kill()
         for replica in (fleet[0], fleet[1]):
             subprocess.run(["rm", "-r", replica.data], check=True)
         fleet.move()
         await fleet.start()
-        await fleet.equal()
+        await fleet.wait_converged()
         assert [await ports(replica) for replica in fleet] == [[1, 8080]] * 3
 
 
@@ -154,7 +156,7 @@ def small_disk(path):
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
-async def test_a_replica_with_a_full_disk_continues_and_restarts(network, tmp_path):
+async def test_replica_with_a_full_disk_keeps_serving_and_can_restart(network, tmp_path):
     network.heal()
     async with Fleet(network, tmp_path / "fleet") as fleet:
         full = fleet[2]
@@ -164,19 +166,19 @@ async def test_a_replica_with_a_full_disk_continues_and_restarts(network, tmp_pa
                 ballast.write_bytes(bytes(4 << 20))
             async with Client(full.address) as client:
                 async with client.register(*(an_entry(port) for port in range(1, 1001))):
-                    await fleet.equal()
+                    await fleet.wait_converged()
                     assert await ports(fleet[0]) == list(range(1, 1001))
-                # Removals are written before they are acknowledged, so this makes it write.
+                # Removals are persisted before they are acknowledged, so deregistering forces a disk write.
                 async with asyncio.timeout(60):
                     while await ports(fleet[0]):
                         await asyncio.sleep(0.05)
                 async with client.register(an_entry(8080)):
                     await full.kill()
                     await fleet.start(full)
-                    # A replica killed right after its response may not have replicated the change. Then the
-                    # client repeats it.
+                    # The replica may have been killed before it replicated the registration, in which case
+                    # the client registers again.
                     async with asyncio.timeout(60):
                         while [await ports(replica) for replica in fleet] != [[8080]] * 3:
                             await asyncio.sleep(0.05)
                     ballast.unlink()
-                    await fleet.equal()
+                    await fleet.wait_converged()

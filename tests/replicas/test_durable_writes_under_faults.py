@@ -1,7 +1,8 @@
-"""Writes of durable records while members of etcd and replicas die, stall and are cut off.
+"""Durable writes while etcd members and replicas crash, stall, and are partitioned.
 
-Three replicas and three members of etcd run on emulated hosts. Each acknowledged write takes effect at one
-moment between its request and its response, whichever replicas got the requests (see :mod:`linearizability`).
+Three replicas and three etcd members run on emulated hosts. Every acknowledged write must take effect
+atomically between its request and its response, regardless of which replica handled it (see
+:mod:`linearizability`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from tests.support.storage.etcd_cluster import Etcd, program
 from tests.support.storage.linearizability import IMPOSSIBLE, Operation
 
 from durable_writes import KINDS, Writers
-from fleet import PATIENCE, Fleet, until
+from fleet import TIMEOUT, Fleet, until
 from rollbook import Client, events
 from rollbook.model import Entry
 from rollbook_registry.storage.etcd.core import json_codec
@@ -32,13 +33,13 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 PREFIX = b"/rollbook/"
 
 INSTANCES = 8
-"""Instances with health checks."""
+"""The number of persistent instances in the health check test."""
 
 WRITES = 60
-"""Writes that are acknowledged or refused during each fault."""
+"""Each fault lasts until this many writes have been acknowledged or rejected."""
 
 
-class Scene:
+class System:
     """The replicas, their etcd, and the network."""
 
     def __init__(self, fleet: Fleet, etcd: Etcd) -> None:
@@ -49,11 +50,11 @@ class Scene:
         self.members = [member.host.name for member in etcd.members]
 
     def others(self, member) -> list[str]:
-        """The hosts of the other members."""
+        """Return the host names of the other etcd members."""
         return [name for name in self.members if name != member.host.name]
 
     async def records(self) -> dict[str, bytes]:
-        """Return the contents of etcd, read without the registries."""
+        """Read all records directly from etcd."""
         request = json.loads(json_codec.encode_range_request(PREFIX, json_codec.prefix_range_end(PREFIX)))
         found = json_codec.decode_range_response(
             json.dumps(await self.etcd.ask(json_codec.RANGE_PATH, request)).encode()
@@ -61,12 +62,12 @@ class Scene:
         return {kv.key[len(PREFIX) :].decode(): kv.value for kv in found.kvs}
 
     async def states(self) -> set[str]:
-        """Return how each replica's records compare with etcd's."""
+        """Return the distinct store states that the replicas report."""
         return {await state(replica) for replica in self.fleet}
 
 
 async def state(replica) -> str:
-    """Return how a replica's records compare with etcd's."""
+    """Return a replica's store state, such as ``current`` or ``last_known``."""
     _, metrics = await replica.ask("GET", "/metrics")
     return re.search(r'^rollbook_store_state{state="(\w+)"} 1.0$', metrics, re.MULTILINE)[1]
 
@@ -79,11 +80,11 @@ async def running(network, tmp_path_factory):
         flags = ("--etcd-endpoints", ",".join(etcd.urls), "--etcd-timeout", "1s", "--store-timeout", "8s")
         async with Fleet(network, directory, *flags, "--etcd-look-interval", "1s") as fleet:
             await fleet.start()
-            yield Scene(fleet, etcd)
+            yield System(fleet, etcd)
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def scene(running):
+async def system(running):
     """The running system, recovered from the previous test's faults."""
     running.network.heal()
     for member in running.etcd.members:
@@ -96,89 +97,89 @@ async def scene(running):
             replica.go_on()
         else:
             await running.fleet.start(replica)
-    await until(lambda: _all_are(running, "current"))
+    await until(lambda: _all_have_state(running, "current"))
     return running
 
 
 # --- linearizability ---
 
 
-async def _a_member_dies(scene, writers, rng):
-    member = rng.choice(scene.etcd.members)
+async def _a_member_dies(system, writers, rng):
+    member = rng.choice(system.etcd.members)
     await member.kill()
-    await writers.acknowledges(WRITES)
-    await scene.etcd.start(member)
+    await writers.wait_for_acks(WRITES)
+    await system.etcd.start(member)
 
 
-async def _the_leader_dies(scene, writers, rng):
-    leader = await scene.etcd.leader()
+async def _the_leader_dies(system, writers, rng):
+    leader = await system.etcd.leader()
     await leader.kill()
-    await writers.acknowledges(WRITES)
-    await scene.etcd.start(leader)
+    await writers.wait_for_acks(WRITES)
+    await system.etcd.start(leader)
 
 
-async def _the_leader_stalls(scene, writers, rng):
-    leader = await scene.etcd.leader()
+async def _the_leader_stalls(system, writers, rng):
+    leader = await system.etcd.leader()
     leader.freeze()
-    await writers.acknowledges(WRITES)
+    await writers.wait_for_acks(WRITES)
     leader.thaw()
 
 
-async def _the_leader_is_cut_off_from_members_but_not_replicas(scene, writers, rng):
-    leader = await scene.etcd.leader()
-    scene.network.cut(leader.host.name, *scene.others(leader))
-    await writers.acknowledges(WRITES)
-    scene.network.heal()
+async def _the_leader_is_cut_off_from_members_but_not_replicas(system, writers, rng):
+    leader = await system.etcd.leader()
+    system.network.cut(leader.host.name, *system.others(leader))
+    await writers.wait_for_acks(WRITES)
+    system.network.heal()
 
 
-async def _a_member_receives_packets_but_sends_none(scene, writers, rng):
-    member = rng.choice(scene.etcd.members)
-    scene.network.cut(member.host.name, *scene.others(member), *scene.replicas, back=False)
-    await writers.acknowledges(WRITES)
-    scene.network.heal()
+async def _a_member_receives_packets_but_sends_none(system, writers, rng):
+    member = rng.choice(system.etcd.members)
+    system.network.cut(member.host.name, *system.others(member), *system.replicas, back=False)
+    await writers.wait_for_acks(WRITES)
+    system.network.heal()
 
 
-async def _most_members_stall(scene, writers, rng):
-    still = rng.sample(scene.etcd.members, 2)
-    for member in still:
+async def _most_members_stall(system, writers, rng):
+    frozen = rng.sample(system.etcd.members, 2)
+    for member in frozen:
         member.freeze()
-    await writers.refuses(WRITES)
-    for member in still:
+    await writers.wait_for_rejections(WRITES)
+    for member in frozen:
         member.thaw()
 
 
-async def _a_replica_loses_etcd(scene, writers, rng):
-    scene.network.cut(rng.choice(scene.replicas), *scene.members)
-    await writers.acknowledges(WRITES)
-    scene.network.heal()
+async def _a_replica_loses_etcd(system, writers, rng):
+    system.network.cut(rng.choice(system.replicas), *system.members)
+    await writers.wait_for_acks(WRITES)
+    system.network.heal()
 
 
-async def _packets_get_lost(scene, writers, rng):
-    for replica in scene.replicas:
-        scene.network.lose(0.1, replica, *scene.members)
-    await writers.acknowledges(WRITES)
-    scene.network.heal()
+async def _packets_get_lost(system, writers, rng):
+    for replica in system.replicas:
+        system.network.lose(0.1, replica, *system.members)
+    await writers.wait_for_acks(WRITES)
+    system.network.heal()
 
 
-async def _a_replica_dies(scene, writers, rng):
-    replica = rng.choice(scene.fleet.replicas)
+async def _a_replica_dies(system, writers, rng):
+    replica = rng.choice(system.fleet.replicas)
     await replica.kill()
-    await writers.acknowledges(WRITES)
-    await scene.fleet.start(replica)
+    await writers.wait_for_acks(WRITES)
+    await system.fleet.start(replica)
 
 
-async def _a_replica_stalls(scene, writers, rng):
-    replica = rng.choice(scene.fleet.replicas)
+async def _a_replica_stalls(system, writers, rng):
+    replica = rng.choice(system.fleet.replicas)
     replica.stop()
-    await writers.acknowledges(WRITES)
+    await writers.wait_for_acks(WRITES)
     replica.go_on()
 
 
-async def _replicas_lose_each_other(scene, writers, rng):
-    for name in scene.replicas:
-        scene.network.cut(name, *(other for other in scene.replicas if other != name))
-    await writers.acknowledges(WRITES)
-    scene.network.heal()
+async def _replicas_lose_each_other(system, writers, rng):
+    for name in system.replicas:
+        system.network.cut(name, *(other for other in system.replicas if other != name))
+    await writers.wait_for_acks(WRITES)
+    system.network.heal()
 
 
 FAULTS = (
@@ -196,34 +197,34 @@ FAULTS = (
 )
 
 
-async def test_durable_writes_are_linearizable_under_faults(scene):
+async def test_durable_writes_are_linearizable_under_faults(system):
     seed = random.SystemRandom().randrange(2**32)
-    print("seed of the faults and the writers:", seed)
+    print("random seed:", seed)
     rng = random.Random(seed)
-    async with Writers(scene.fleet, seed) as writers:
-        await writers.acknowledge_everywhere()
+    async with Writers(system.fleet, seed) as writers:
+        await writers.wait_for_acks_from_all_replicas()
         for fault in rng.sample(FAULTS, len(FAULTS)):
             began = time.monotonic()
-            await fault(scene, writers, rng)
-            await writers.acknowledge_everywhere()
+            await fault(system, writers, rng)
+            await writers.wait_for_acks_from_all_replicas()
             print(f"{fault.__name__[1:].replace('_', ' ')}: {time.monotonic() - began:.1f} s")
         await writers.stop()
-        await _read_at_last(scene, writers)
+        await _record_final_reads(system, writers)
         contradictions = writers.contradictions()
     operations = sum(map(len, writers.history.values()))
-    print(f"{operations} operations on {len(writers.history)} records, {writers.refused} refused")
+    print(f"{operations} operations on {len(writers.history)} records, {writers.refused} rejected")
     assert not contradictions, "\n".join(f"{record}: {why}" for record, why in contradictions.items())
 
 
-async def _read_at_last(scene, writers) -> None:
-    """Read all records at each replica, after reading etcd."""
+async def _record_final_reads(system, writers) -> None:
+    """Add a final read of every record to the history, first from etcd and then from each replica."""
     called = time.monotonic()
-    there = await scene.records()
+    stored = await system.records()
     returned = time.monotonic()
     kinds = {kind.name: kind for kind in KINDS}
     for (name, number), history in writers.history.items():
         key = kinds[name].key(number)
-        record = kinds[name].read(key, there[key]) if key in there else None
+        record = kinds[name].read(key, stored[key]) if key in stored else None
         history.append(
             Operation(
                 name=f"etcd has {record}",
@@ -233,7 +234,7 @@ async def _read_at_last(scene, writers) -> None:
             )
         )
         await asyncio.gather(
-            *(writers.send(replica, kinds[name].look(number), (name, number)) for replica in scene.fleet)
+            *(writers.send(replica, kinds[name].fetch(number), (name, number)) for replica in system.fleet)
         )
 
 
@@ -243,19 +244,19 @@ DURABLE = {"ip": "10.3.0.1", "port": 80, "ephemeral": False, "check": {"type": "
 EPHEMERAL = Entry(service="beating", ip="10.3.0.2", port=80)
 
 
-async def test_without_a_majority_of_etcd_only_durable_writes_fail(scene):
-    fleet, members = scene.fleet, scene.etcd.members
+async def test_only_durable_writes_fail_when_etcd_loses_quorum(system):
+    fleet, members = system.fleet, system.etcd.members
     path = "/services/durable/instances"
     async with Client(*fleet.sessions) as client, client.register(EPHEMERAL):
         status, body = await fleet[0].ask("POST", path, DURABLE)
         assert status == 201, body
         await members[0].kill()
         for replica in fleet:
-            # Without one member, a write is refused only until the replica has found another member.
-            await until(lambda replica=replica: _is_written(replica, "/namespaces/one-lost"))
+            # With one member down, writes are rejected only until the replica fails over to another member.
+            await until(lambda replica=replica: _try_write(replica, "/namespaces/one-lost"))
         await members[1].kill()
-        await until(lambda: _all_are(scene, "last_known"))
-        before = await _raw(scene, members[2])
+        await until(lambda: _all_have_state(system, "last_known"))
+        before = await _read_member_data(system, members[2])
         for replica in fleet:
             for method, where, what in (
                 ("POST", path, DURABLE | {"port": 81}),
@@ -271,93 +272,93 @@ async def test_without_a_majority_of_etcd_only_durable_writes_fail(scene):
         late = Entry(service="beating", ip="10.3.0.3", port=80)
         async with client.register(late):
             for replica in fleet:
-                await until(lambda replica=replica: _lists(replica, "beating", 2))
+                await until(lambda replica=replica: _has_instance_count(replica, "beating", 2))
                 assert [i["healthy"] for i in await replica.list("durable")] == [True]
-        # A replica that starts now uses its copy, and reports the copy's age.
+        # A replica that starts during the outage serves its local copy, and reports it as last known.
         await fleet[2].kill()
         await fleet.start(fleet[2])
         assert await state(fleet[2]) == "last_known"
         assert [i["ip"] for i in await fleet[2].list("durable")] == ["10.3.0.1"]
-        assert await _raw(scene, members[2]) == before
-        await scene.etcd.start(members[0], members[1])
-        await until(lambda: _all_are(scene, "current"))
+        assert await _read_member_data(system, members[2]) == before
+        await system.etcd.start(members[0], members[1])
+        await until(lambda: _all_have_state(system, "current"))
         for replica in fleet:
-            await until(lambda replica=replica: _is_written(replica, "/namespaces/back"))
-        there = await scene.records()
-        assert "namespace/back" in there
-        assert "namespace/most-lost" not in there
-        assert "service/public/DEFAULT_GROUP/durable" not in there
-        durable = [key for key in there if "/durable/" in key]
+            await until(lambda replica=replica: _try_write(replica, "/namespaces/back"))
+        stored = await system.records()
+        assert "namespace/back" in stored
+        assert "namespace/most-lost" not in stored
+        assert "service/public/DEFAULT_GROUP/durable" not in stored
+        durable = [key for key in stored if "/durable/" in key]
         assert durable == ["instance/public/DEFAULT_GROUP/durable/10.3.0.1:80:DEFAULT"]
 
 
-async def _raw(scene, member) -> object:
-    """Return one member's own data."""
+async def _read_member_data(system, member) -> object:
+    """Read a member's local data with a serializable request, which does not need a quorum."""
     request = json.loads(json_codec.encode_range_request(PREFIX, json_codec.prefix_range_end(PREFIX))) | {
         "serializable": True
     }
-    return (await scene.etcd.ask(json_codec.RANGE_PATH, request, member=scene.etcd.members.index(member)))[
+    return (await system.etcd.ask(json_codec.RANGE_PATH, request, member=system.etcd.members.index(member)))[
         "kvs"
     ]
 
 
-async def _is_written(replica, path) -> bool:
+async def _try_write(replica, path) -> bool:
     status, body = await replica.ask("PUT", path, {"title": "x"}, timeout=10.0)
     assert status in {200, 503}, body
     return status == 200
 
 
-async def _all_are(scene, wanted) -> bool:
-    return await scene.states() == {wanted}
+async def _all_have_state(system, wanted) -> bool:
+    return await system.states() == {wanted}
 
 
-async def _lists(replica, service, count) -> bool:
+async def _has_instance_count(replica, service, count) -> bool:
     return len(await replica.list(service)) == count
 
 
-async def test_a_replica_reads_everything_again_if_etcd_compacted_while_it_was_cut_off(scene):
-    cut, other, _ = scene.fleet
+async def test_partitioned_replica_reloads_all_records_after_etcd_compaction(system):
+    cut, other, _ = system.fleet
     for name in ("kept", "taken", "changed"):
-        assert await _is_written(other, f"/namespaces/{name}")
-    scene.network.cut(cut.name, *scene.members)
-    await until(lambda: _is(cut, "last_known"))
+        assert await _try_write(other, f"/namespaces/{name}")
+    system.network.cut(cut.name, *system.members)
+    await until(lambda: _has_state(cut, "last_known"))
     assert (await other.ask("DELETE", "/namespaces/taken"))[0] == 204
     assert (await other.ask("PUT", "/namespaces/changed", {"title": "anew"}))[0] == 200
     assert (await other.ask("PUT", "/namespaces/new", {"title": "new"}))[0] == 200
-    now = await scene.etcd.ask(json_codec.RANGE_PATH, {"key": "AA=="})
-    await scene.etcd.ask("/v3/kv/compaction", {"revision": now["header"]["revision"], "physical": True})
+    now = await system.etcd.ask(json_codec.RANGE_PATH, {"key": "AA=="})
+    await system.etcd.ask("/v3/kv/compaction", {"revision": now["header"]["revision"], "physical": True})
     assert {"kept": "x", "taken": "x", "changed": "x"}.items() <= (await _titles(cut)).items()
-    scene.network.heal()
-    await until(lambda: _is(cut, "current"))
+    system.network.heal()
+    await until(lambda: _has_state(cut, "current"))
     assert await _titles(cut) == await _titles(other)
     assert {"kept": "x", "changed": "anew", "new": "new"}.items() <= (await _titles(cut)).items()
     assert any(e["event"] == "store_reloaded" for e in cut.log())
 
 
-async def test_a_backup_is_made_and_restored_while_all_replicas_run(scene):
-    one, other, _ = scene.fleet
+async def test_a_backup_is_made_and_restored_while_all_replicas_run(system):
+    one, other, _ = system.fleet
     for name in ("before", "altered"):
-        assert await _is_written(one, f"/namespaces/{name}")
-    exported = await _records(scene, "export", "etcd")
+        assert await _try_write(one, f"/namespaces/{name}")
+    exported = await _run_records_cli(system, "export", "etcd")
     assert (await one.ask("DELETE", "/namespaces/before"))[0] == 204
     assert (await one.ask("PUT", "/namespaces/altered", {"title": "by mistake"}))[0] == 200
-    assert await _is_written(one, "/namespaces/after")
-    await _records(scene, "import", "--replace", "etcd", given=exported)
+    assert await _try_write(one, "/namespaces/after")
+    await _run_records_cli(system, "import", "--replace", "etcd", given=exported)
     for replica in (one, other):
 
-        async def as_it_was(replica=replica) -> bool:
+        async def is_restored(replica=replica) -> bool:
             titles = await _titles(replica)
             return (titles.get("before"), titles.get("altered"), titles.get("after")) == ("x", "x", None)
 
-        await until(as_it_was)
+        await until(is_restored)
 
 
-async def _records(scene, *arguments, given: bytes = b"") -> bytes:
-    """Run ``rollbook-records`` as an administrator does."""
+async def _run_records_cli(system, *arguments, given: bytes = b"") -> bytes:
+    """Run ``rollbook-records`` in a subprocess, and return its output."""
     process = await asyncio.create_subprocess_exec(
-        *scene.network.host("clients").command(
+        *system.network.host("clients").command(
             sys.executable, "-c", "from rollbook_registry.tools.records.cli import main; main()",
-            *arguments, "--etcd-endpoints", ",".join(scene.etcd.urls),
+            *arguments, "--etcd-endpoints", ",".join(system.etcd.urls),
         ),
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -366,7 +367,7 @@ async def _records(scene, *arguments, given: bytes = b"") -> bytes:
     return printed
 
 
-async def _is(replica, wanted) -> bool:
+async def _has_state(replica, wanted) -> bool:
     return await state(replica) == wanted
 
 
@@ -378,8 +379,8 @@ async def _titles(replica) -> dict[str, str]:
 # --- delivery to all subscribers ---
 
 
-async def test_an_administrators_change_reaches_subscribers_of_all_replicas(scene):
-    fleet = scene.fleet
+async def test_an_administrators_change_reaches_subscribers_of_all_replicas(system):
+    fleet = system.fleet
     path = "/services/seen/instances/10.4.0.1:80:DEFAULT"
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(Client(address)) for address in fleet.sessions]
@@ -387,7 +388,7 @@ async def test_an_administrators_change_reaches_subscribers_of_all_replicas(scen
         lists = [await client.subscribe("seen") for client in clients]
 
         async def show(condition) -> None:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 for subscription in lists:
                     await subscription.wait_for(condition)
 
@@ -411,19 +412,19 @@ async def _has_threshold(replica, wanted) -> bool:
     return (body["protect_threshold"] if status == 200 else None) == wanted
 
 
-# --- listeners of configurations ---
+# --- configuration listeners ---
 
 SESSIONS, LONG_POLLS = 300, 200
 
 
-async def test_clients_of_a_killed_replica_keep_their_configuration_and_miss_no_change(scene):
-    fleet = scene.fleet
+async def test_clients_of_a_killed_replica_keep_their_configuration_and_miss_no_change(system):
+    fleet = system.fleet
     path = "/configs/heard.json"
-    # The last text that each client has. None of them may lose it, or get an older one.
+    # The latest version seen by each client. It must never disappear or go backward.
     held = [-1] * (SESSIONS + LONG_POLLS)
 
     def hold(client: int, text: str | None) -> None:
-        assert text is not None, "a client was told that there is no configuration"
+        assert text is not None, "a client saw the configuration as deleted"
         assert int(text) >= held[client]
         held[client] = int(text)
 
@@ -475,18 +476,18 @@ async def test_clients_of_a_killed_replica_keep_their_configuration_and_miss_no_
             client.cancel()
 
 
-# --- checks of persistent instances ---
+# --- health checks of persistent instances ---
 
 
-class Checked:
-    """Instances that record which host checks them."""
+class HealthCheckTargets:
+    """TCP servers that record the source address of every health check."""
 
     def __init__(self, host) -> None:
         self.ip = host.address
         self.sources: dict[int, list[str]] = {}
 
     async def listen(self, stack: contextlib.AsyncExitStack) -> int:
-        """Add an instance. Returns its port."""
+        """Start another server, and return its port."""
 
         async def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             callers.append(writer.get_extra_info("peername")[0])
@@ -497,8 +498,8 @@ class Checked:
         callers = self.sources[port] = []
         return port
 
-    async def by(self, count: int) -> dict[int, set[str]]:
-        """Return the hosts that check each instance, over the given number of further checks."""
+    async def collect_sources(self, count: int) -> dict[int, set[str]]:
+        """Wait for ``count`` more checks on each port, and return their source addresses by port."""
         began = {port: len(callers) for port, callers in self.sources.items()}
 
         async def enough() -> bool:
@@ -508,10 +509,10 @@ class Checked:
         return {port: set(callers[began[port] :]) for port, callers in self.sources.items()}
 
 
-async def test_each_persistent_instance_has_one_checker_while_replicas_leave_and_return(scene):
-    fleet = scene.fleet
+async def test_each_persistent_instance_has_one_health_checker_across_failover(system):
+    fleet = system.fleet
     async with contextlib.AsyncExitStack() as stack:
-        checked = Checked(scene.network.host("clients"))
+        checked = HealthCheckTargets(system.network.host("clients"))
         check = {"type": "tcp", "interval": 0.5, "timeout": 0.5}
         for _ in range(INSTANCES):
             port = await checked.listen(stack)
@@ -523,22 +524,22 @@ async def test_each_persistent_instance_has_one_checker_while_replicas_leave_and
         flaps = []
         client.listen(lambda event: flaps.extend(_unhealthy(event)))
 
-        async def one_each() -> dict[int, set[str]] | None:
-            found = await checked.by(3)
+        async def unique_checkers() -> dict[int, set[str]] | None:
+            found = await checked.collect_sources(3)
             return found if all(len(sources) == 1 for sources in found.values()) else None
 
-        before = await until(one_each)
+        before = await until(unique_checkers)
         victim = next(r for r in fleet if {r.host.address} in before.values())
         await victim.kill()
-        after = await until(one_each)
+        after = await until(unique_checkers)
         assert {victim.host.address} not in after.values()
-        # Instances that the lost replica did not check keep their checker.
+        # Only the instances that the killed replica was checking are reassigned.
         moved = {port for port in before if before[port] != after[port]}
         assert moved == {port for port in before if before[port] == {victim.host.address}}
         await fleet.start(victim)
 
         async def as_before() -> bool:
-            return await one_each() == before
+            return await unique_checkers() == before
 
         await until(as_before)
         assert len(subscription.instances) == INSTANCES

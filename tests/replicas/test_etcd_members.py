@@ -1,4 +1,4 @@
-"""Members of etcd as the chart starts them: they form one cluster, and a lost disk loses no data."""
+"""etcd members that are started as in the chart form a single cluster and survive the loss of a disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def members(tmp_path):
         yield members
 
 
-async def test_members_that_start_together_form_a_cluster_and_a_lost_disk_is_replaced(members):
+async def test_members_form_a_cluster_and_recover_from_a_lost_disk(members):
     assert all('"begins"' in output for output in await members.start(0, 1, 2))
     await members.ready(0, 1, 2)
     async with members.store() as (store, _):
@@ -31,12 +31,12 @@ async def test_members_that_start_together_form_a_cluster_and_a_lost_disk_is_rep
         assert '"replaced"' in output
         assert '"enters"' in output
         await members.ready(1)
-        # Its data is complete: with one other member it forms a majority.
+        # The replacement member has caught up, so it can form a quorum with just one other member.
         await members.kill(2)
         await write_with_retries(store, KeyChange("after", b"1"))
     async with members.store() as (_, found):
         assert found == {"before": b"1", "meanwhile": b"1", "after": b"1"}
-    # A restart with its data keeps the member.
+    # A member that restarts with its data intact is not replaced.
     await members.kill(1)
     (output,) = await members.start(1)
     assert '"has_data"' in output
@@ -51,13 +51,13 @@ async def test_a_late_member_joins_the_existing_cluster(members):
     await members.ready(2)
 
 
-async def test_three_members_become_five_and_keep_all_data(members):
+async def test_scaling_from_three_to_five_members_keeps_all_data(members):
     await members.start(0, 1, 2)
     await members.ready(0, 1, 2)
     async with members.store() as (store, _):
         await write_with_retries(store, KeyChange("before", b"1"))
     members.count = 5
-    # A StatefulSet replaces its pods in this order when the number in their template grows: the last first.
+    # Like a StatefulSet, add the new pods and then restart the existing pods in reverse ordinal order.
     await members.start(3, 4)
     await members.ready(3, 4)
     for ordinal in (2, 1, 0):
@@ -66,7 +66,7 @@ async def test_three_members_become_five_and_keep_all_data(members):
         await members.ready(ordinal)
     async with members.store() as (store, found):
         assert found == {"before": b"1"}
-        # Two of five may fail.
+        # A five-member cluster tolerates two failures.
         await members.kill(0)
         await members.kill(1)
         await write_with_retries(store, KeyChange("after", b"1"))
@@ -78,7 +78,7 @@ async def test_a_member_joins_only_after_the_previous_one_has_started(members):
     members.count = 5
     await members.prepare(3)
     following = asyncio.create_task(members.prepare(4))
-    # Until then the other member's preparation could become invalid.
+    # Adding another member now could invalidate the configuration prepared for member 3.
     done, _ = await asyncio.wait([following], timeout=5)
     assert not done
     await members.run(3)
@@ -88,13 +88,13 @@ async def test_a_member_joins_only_after_the_previous_one_has_started(members):
     await members.ready(4)
 
 
-async def test_no_member_starts_a_second_cluster_while_others_may_have_one(members):
+async def test_member_with_a_lost_disk_waits_instead_of_starting_a_second_cluster(members):
     await members.start(0, 1, 2)
     await members.ready(0, 1, 2)
     await members.kill(0)
     await members.kill(1)
     shutil.rmtree(members.data(0))
-    # The existing member runs without a majority. A new cluster would split it.
+    # The surviving member has no quorum, but bootstrapping a new cluster would cause a split brain.
     preparing = asyncio.create_task(members.prepare(0))
     done, _ = await asyncio.wait([preparing], timeout=8)
     assert not done
@@ -102,7 +102,7 @@ async def test_no_member_starts_a_second_cluster_while_others_may_have_one(membe
     assert '"replaced"' in await preparing
 
 
-async def test_a_member_without_the_secret_is_refused(members):
+async def test_connection_without_a_client_certificate_is_rejected(members):
     await members.start(0, 1, 2)
     await members.ready(0, 1, 2)
     async with aiohttp.ClientSession() as http:

@@ -1,4 +1,4 @@
-"""The store with a real etcd: members die, stall and return, and no acknowledged write is lost."""
+"""The record store loses no acknowledged write while real etcd members crash, stall, and restart."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def open_store(tmp_path):
 
 
 async def contents(etcd, member: int = 0, token: str = "") -> dict[str, bytes]:
-    """Return the contents of etcd, read without the store."""
+    """Read all records directly from etcd, bypassing the store."""
     encode = base64.b64encode
     found = await etcd.ask(
         "/v3/kv/range",
@@ -55,7 +55,7 @@ async def contents(etcd, member: int = 0, token: str = "") -> dict[str, bytes]:
     }
 
 
-async def test_two_replicas_receive_all_commits_in_one_order(start_etcd, open_store):
+async def test_two_replicas_receive_all_commits_in_the_same_order(start_etcd, open_store):
     etcd = await start_etcd(3)
     one, first = await open_store(*etcd.urls)
     two, second = await open_store(*etcd.urls)
@@ -76,7 +76,7 @@ async def test_a_full_etcd_is_reported_until_its_alarm_is_disarmed(start_etcd, o
     before = (await etcd.ask("/v3/maintenance/status", {}))["header"]
     alarm = {"memberID": before["member_id"], "alarm": "NOSPACE"}
     await etcd.ask("/v3/maintenance/alarm", alarm | {"action": "ACTIVATE"})
-    assert await _refused(store, [KeyChange("a", b"1")]) == "store_unavailable"
+    assert await _rejection_code(store, [KeyChange("a", b"1")]) == "store_unavailable"
     assert not await store._probe()
     assert store.failure == "disk_full"
     await etcd.ask("/v3/maintenance/alarm", alarm | {"action": "DEACTIVATE"})
@@ -84,7 +84,7 @@ async def test_a_full_etcd_is_reported_until_its_alarm_is_disarmed(start_etcd, o
     assert (await etcd.ask("/v3/maintenance/status", {}))["header"]["revision"] == before["revision"]
 
 
-async def test_one_of_two_conflicting_writes_succeeds(start_etcd, open_store):
+async def test_exactly_one_conflicting_write_succeeds(start_etcd, open_store):
     etcd = await start_etcd()
     one, memory = await open_store(*etcd.urls)
     two, _ = await open_store(*etcd.urls)
@@ -119,7 +119,7 @@ async def test_writes_in_one_transaction_succeed_or_fail_separately(start_etcd, 
     store, memory = await open_store(*etcd.urls)
     await store.write_batch([KeyChange(f"k{n}", b"0") for n in range(0, 100, 2)])
     calls = len(memory.calls)
-    size = 20_000  # so that one transaction can't hold all
+    size = 20_000  # large enough that the writes need several transactions
     results = await asyncio.gather(
         *(
             store.write_batch(
@@ -134,18 +134,18 @@ async def test_writes_in_one_transaction_succeed_or_fail_separately(start_etcd, 
     assert len(memory.calls) - calls < 25
 
 
-async def test_writes_continue_without_one_member_and_are_refused_without_two(start_etcd, open_store):
+async def test_writes_survive_one_member_failure_and_are_rejected_without_quorum(start_etcd, open_store):
     etcd = await start_etcd(3)
     store, memory = await open_store(*etcd.urls)
     await store.write_batch([KeyChange("a", b"0")])
     leader = await etcd.leader()
     others = [member for member in etcd.members if member is not leader]
     await leader.kill()
-    acknowledged = await _until_written(store, "a")
+    acknowledged = await _write_until_acknowledged(store, "a")
     assert memory["a"] == acknowledged
     await others[0].kill()
-    # Writes that are pending when the majority is lost may be lost. None is acknowledged.
-    refused = [await _refused(store, [KeyChange("b", b"1"), KeyChange("c", b"1")]) for _ in range(3)]
+    # Writes in flight when quorum is lost may or may not be applied, but are never acknowledged.
+    refused = [await _rejection_code(store, [KeyChange("b", b"1"), KeyChange("c", b"1")]) for _ in range(3)]
     assert set(refused) == {"store_unavailable"}
     assert memory == {"a": acknowledged}
     async with asyncio.timeout(20):
@@ -155,8 +155,8 @@ async def test_writes_continue_without_one_member_and_are_refused_without_two(st
     await etcd.start(leader, others[0])
     async with asyncio.timeout(20):
         await store.wait_until_current()
-    written = await _until_written(store, "d")
-    # A lost write is either complete or absent.
+    written = await _write_until_acknowledged(store, "d")
+    # An unacknowledged batch is applied either completely or not at all.
     assert set(memory) in ({"a", "d"}, {"a", "b", "c", "d"})
     assert memory["a"] == acknowledged
     assert memory == await contents(etcd)
@@ -165,8 +165,8 @@ async def test_writes_continue_without_one_member_and_are_refused_without_two(st
 
 async def test_acknowledged_writes_survive_repeated_kills_of_members(start_etcd, open_store):
     seed = random.SystemRandom().randrange(2**32)
-    print("seed of the kills:", seed)
-    moments = random.Random(seed)
+    print("random seed:", seed)
+    rng = random.Random(seed)
     etcd = await start_etcd(3)
     stores = [await open_store(*etcd.urls) for _ in range(2)]
     acknowledged: set[str] = set()
@@ -193,45 +193,45 @@ async def test_acknowledged_writes_survive_repeated_kills_of_members(start_etcd,
         for n in range(3)
     ]
     for _ in range(4):
-        member = moments.choice(etcd.members)
+        member = rng.choice(etcd.members)
         await member.kill()
         before = len(acknowledged)
         async with asyncio.timeout(30):
-            # The other writers continue.
+            # Writes continue through the remaining members.
             while len(acknowledged) < before + 20:
                 await asyncio.sleep(0.02)
         await etcd.start(member)
     stop.set()
     await asyncio.gather(*writing)
-    await _until_written(stores[0][0], "end")
+    await _write_until_acknowledged(stores[0][0], "end")
     for _, memory in stores:
         await memory.until(lambda memory=memory: "end" in memory)
     found = await contents(etcd)
     assert stores[0][1] == stores[1][1] == found
-    there = {key[:-2] for key in found if key.endswith("/a")}
-    assert there == {key[:-2] for key in found if key.endswith("/b")}
-    assert acknowledged <= there
-    assert not refused & there
+    stored = {key[:-2] for key in found if key.endswith("/a")}
+    assert stored == {key[:-2] for key in found if key.endswith("/b")}
+    assert acknowledged <= stored
+    assert not refused & stored
     for _, memory in stores:
-        # Each exactly once: a reopened stream neither loses nor repeats events.
+        # Every write is delivered exactly once, even when the watch stream is reopened.
         received = [key for call in memory.calls for key in call if key.endswith("/a")]
         assert len(received) == len(set(received))
 
 
 @pytest.mark.parametrize("which", ["leader", "follower"])
-async def test_the_store_leaves_a_stalled_member(start_etcd, open_store, which):
+async def test_store_fails_over_from_a_stalled_member(start_etcd, open_store, which):
     etcd = await start_etcd(3)
     stores = [await open_store(*etcd.urls) for _ in range(3)]
     leader = await etcd.leader()
-    still = next(member for member in etcd.members if (member is leader) == (which == "leader"))
-    still.freeze()
+    frozen = next(member for member in etcd.members if (member is leader) == (which == "leader"))
+    frozen.freeze()
     try:
         for number, (store, _) in enumerate(stores):
-            await _until_written(store, f"k{number}")
+            await _write_until_acknowledged(store, f"k{number}")
         for _, memory in stores:
             await memory.until(lambda memory=memory: {"k0", "k1", "k2"} <= set(memory))
     finally:
-        still.thaw()
+        frozen.thaw()
 
 
 async def test_the_watch_continues_after_a_restart_of_etcd(start_etcd, open_store):
@@ -242,17 +242,17 @@ async def test_the_watch_continues_after_a_restart_of_etcd(start_etcd, open_stor
     await etcd.start()
     async with asyncio.timeout(20):
         await store.wait_until_current()
-    await _until_written(store, "b")
+    await _write_until_acknowledged(store, "b")
     assert set(memory) == {"a", "b"}
     assert len(memory.calls[0]) == 1
 
 
-async def test_the_store_reads_everything_again_after_compaction(start_etcd, open_store):
+async def test_store_reloads_all_records_after_compaction(start_etcd, open_store):
     etcd = await start_etcd()
     store, memory = await open_store(*etcd.urls, check_interval=30.0)
     await store.write_batch([KeyChange("a", b"1"), KeyChange("b", b"1")])
     await etcd.members[0].kill()
-    # Another client, whose watch is not the store's.
+    # Restart etcd on a different port, so that the store's watch misses the following changes.
     member = etcd.members[0]
     public, member.url = member.url, f"http://127.0.0.1:{free_port()}"
     await etcd.start()
@@ -270,8 +270,8 @@ async def test_the_store_reads_everything_again_after_compaction(start_etcd, ope
     assert memory.calls[-1] == {"a": None, "b": b"2", "c": b"1"}
 
 
-async def test_the_store_reads_everything_again_after_a_restore_of_etcd(start_etcd, open_store, tmp_path):
-    """As from a snapshot or a copy of the disk."""
+async def test_store_reloads_all_records_after_etcd_is_restored(start_etcd, open_store, tmp_path):
+    """Rolling back the data directory simulates a restore from a snapshot or a disk backup."""
     etcd = await start_etcd()
     (member,) = etcd.members
     store, memory = await open_store(*etcd.urls)
@@ -280,7 +280,7 @@ async def test_the_store_reads_everything_again_after_a_restore_of_etcd(start_et
     shutil.copytree(member.directory / "data", tmp_path / "old")
     await etcd.start()
     for key in ("a", "a", "c"):
-        await _until_written(store, key)
+        await _write_until_acknowledged(store, key)
     await member.kill()
     shutil.rmtree(member.directory / "data")
     (tmp_path / "old").rename(member.directory / "data")
@@ -288,7 +288,7 @@ async def test_the_store_reads_everything_again_after_a_restore_of_etcd(start_et
     await memory.until(lambda: memory == {"a": b"1", "b": b"1"})
 
 
-async def test_the_login_is_renewed_and_limited_to_its_prefix(start_etcd, open_store, tmp_path):
+async def test_store_logs_in_as_a_prefix_scoped_user_and_renews_its_token(start_etcd, open_store, tmp_path):
     etcd = await start_etcd()
     encode = base64.b64encode
     for path, body in (
@@ -317,12 +317,12 @@ async def test_the_login_is_renewed_and_limited_to_its_prefix(start_etcd, open_s
     access = EtcdAccess(endpoints=etcd.urls, user="registry", password_file=file)
     store, memory = await open_store(access=access)
     await asyncio.gather(*(store.write_batch([KeyChange(key, b"1")], expect={key: None}) for key in "ade"))
-    # A restarted member has forgotten all tokens.
+    # Restarting the member invalidates all tokens.
     await etcd.members[0].kill()
     await etcd.start()
     async with asyncio.timeout(20):
         await store.wait_until_current()
-    await _until_written(store, "b")
+    await _write_until_acknowledged(store, "b")
     await memory.until(lambda: set(memory) == set("abde"))
     file.write_text("wrong")
     with pytest.raises(StoreOpenError, match="registry"):
@@ -331,7 +331,7 @@ async def test_the_login_is_renewed_and_limited_to_its_prefix(start_etcd, open_s
         await open_store(*etcd.urls)
 
 
-async def test_tls_requires_certificates_of_both_sides(start_etcd, open_store, tmp_path):
+async def test_mutual_tls_requires_valid_client_and_server_certificates(start_etcd, open_store, tmp_path):
     made = certificates(tmp_path)
     context = ssl.create_default_context(cafile=str(made["ca.crt"]))
     context.load_cert_chain(made["client.crt"], made["client.key"])
@@ -372,23 +372,23 @@ async def test_tls_requires_certificates_of_both_sides(start_etcd, open_store, t
         )
 
 
-async def _refused(store, changes) -> str:
+async def _rejection_code(store, changes) -> str:
     with pytest.raises(Problem) as caught:
         await store.write_batch(changes)
     return caught.value.code
 
 
-async def _until_written(store, key: str) -> bytes:
-    """Write until a write is acknowledged, as clients do. Returns the written value."""
+async def _write_until_acknowledged(store, key: str) -> bytes:
+    """Retry a write until it is acknowledged, and return the value that was written."""
     async with asyncio.timeout(40):
         n = 0
-        while await _code(store.write_batch([KeyChange(key, str(n).encode())])) == "store_unavailable":
+        while await _error_code(store.write_batch([KeyChange(key, str(n).encode())])) == "store_unavailable":
             n += 1
             await asyncio.sleep(0.1)
         return str(n).encode()
 
 
-async def _code(writing) -> str:
+async def _error_code(writing) -> str:
     try:
         await writing
     except Problem as problem:

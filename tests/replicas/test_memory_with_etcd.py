@@ -27,7 +27,7 @@ def make_registry(directory, etcd, *flags):
     return MeasuredRegistry(directory, f"--etcd-endpoints={etcd.urls[0]}", *flags)
 
 
-async def test_filling_catching_up_and_restarting(start_etcd, tmp_path, shape):
+async def test_memory_is_bounded_while_filling_catching_up_and_restarting(start_etcd, tmp_path, shape):
     etcd = await start_etcd(flags=ETCD_FLAGS)
     async with make_registry(tmp_path / "a", etcd) as writer, make_registry(tmp_path / "b", etcd) as lagging:
         limit = writer.peak_mib() + MAX_MEMORY_RATIO * shape.mib + BUFFERS_MIB
@@ -48,7 +48,7 @@ async def test_filling_catching_up_and_restarting(start_etcd, tmp_path, shape):
         assert registry.peak_mib() < limit
 
 
-async def test_reloading_from_an_etcd_with_entirely_different_content(start_etcd, tmp_path, shape):
+async def test_memory_and_disk_are_bounded_while_reloading_different_content(start_etcd, tmp_path, shape):
     etcd = await start_etcd(flags=ETCD_FLAGS)
     async with make_registry(tmp_path / "a", etcd) as registry:
         limit = registry.peak_mib() + MAX_MEMORY_RATIO * shape.mib + BUFFERS_MIB

@@ -1,4 +1,4 @@
-"""Fixtures that run registries in this process and as processes of their own."""
+"""Fixtures that run registries in-process or as subprocesses."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def launch(tmp_path):
 
 
 @pytest.fixture(autouse=True)
-def _this_machine_alone(monkeypatch):
+def _restrict_to_loopback(monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", loopback.connect)
     for name, value in loopback.environment().items():
         monkeypatch.setenv(name, value)

@@ -1,8 +1,8 @@
-"""The fast path and aiohttp give the same responses, whatever bytes come and however they are split.
+"""The fast path and aiohttp respond identically to any input, however it is fragmented.
 
-Two registries get the same bytes in the same pieces. One uses the fast path, the other only aiohttp.
-Their responses must be equal byte for byte, and so must their contents afterwards. So both ways also
-agree where a request ends, which prevents request smuggling.
+Two registries receive the same chunks of bytes. One uses the fast path, and the other uses only aiohttp.
+Their responses must match byte for byte, and their catalogs must end up identical. This also shows that both
+parsers agree on request boundaries, which prevents request smuggling.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ HOST = b"Host: x\r\n"
 GET = b"GET /services/orders HTTP/1.1\r\n" + HOST + b"\r\n"
 BEAT = b"PUT /services/orders/instances/10.0.0.1:80/beat HTTP/1.1\r\n" + HOST + b"\r\n"
 POST = b"POST /services/orders/instances HTTP/1.1\r\n" + HOST
-HIDDEN = POST + b"Content-Length: %d\r\n\r\n" % (len(GET) + 10)
-UNNAMED = b'{"ip":"10.0.0.9","port":80,"owner":"u"}'
+SMUGGLING_HEAD = POST + b"Content-Length: %d\r\n\r\n" % (len(GET) + 10)
+UNDECLARED_PORT_BODY = b'{"ip":"10.0.0.9","port":80,"owner":"u"}'
 BODY = b'{"ip":"10.0.0.%d","port":80}'
 
 
-class Wire(asyncio.Transport):
-    """A transport that keeps what is written to it."""
+class RecordingTransport(asyncio.Transport):
+    """A transport that records all written data."""
 
     def __init__(self):
         super().__init__({"peername": ("10.9.9.9", 1)})
@@ -65,22 +65,22 @@ class Wire(asyncio.Transport):
         self.reading = True
 
 
-class Side:
+class ConnectedRegistry:
     """A registry with one connection."""
 
     def __init__(self, registry, *, direct):
         self.registry = registry
-        self.directly = direct
+        self.uses_fast_path = direct
         self.wire = self.connection = None
         self.answered = 0
 
     def connect(self):
-        self.wire, self.unread = Wire(), []
+        self.wire, self.unread = RecordingTransport(), []
         self.connection = self.registry.server._ports.connections[HttpPortKind.HTTP]()
         try_handle_request = self.connection._try_handle_request
 
         def handle_request(request):
-            response = try_handle_request(request) if self.directly else None
+            response = try_handle_request(request) if self.uses_fast_path else None
             self.answered += response is not None
             return response
 
@@ -88,7 +88,7 @@ class Side:
         self.connection.connection_made(self.wire)
 
     def receive(self, *pieces):
-        """Pieces wait while the connection doesn't read, as in a socket."""
+        """Deliver chunks to the connection, buffering them like a socket while reading is paused."""
         self.unread += pieces
         while self.unread and self.wire.reading and not self.wire.closed:
             piece = self.unread.pop(0)
@@ -97,7 +97,7 @@ class Side:
     def responses(self):
         text = bytes(self.wire.sent).replace(self.registry.core.boot.encode(), b"@BOOT@")
         text = re.sub(rb"Date: [^\r]+", b"Date: @", text)
-        # These are times too.
+        # Mask the timestamps in response bodies as well.
         text = re.sub(rb'"lastRefTime":\d{13}', b'"lastRefTime":@', text)
         return re.sub(rb'"timestamp":"[^"]+"', b'"timestamp":"@"', text)
 
@@ -113,15 +113,15 @@ class Side:
         return {s.key: (s.version, dict(s.instances)) for s in services}
 
 
-async def quiet(*sides):
+async def run_until_idle(*sides):
     """Run the event loop until only I/O and timers are pending."""
-    still, before = 0, None
-    while still < 12:
+    idle_rounds, before = 0, None
+    while idle_rounds < 12:
         await asyncio.sleep(0)
         for side in sides:
             side.receive()
         now = [(len(s.wire.sent), s.wire.closed) for s in sides]
-        still = still + 1 if now == before else 0
+        idle_rounds = idle_rounds + 1 if now == before else 0
         before = now
 
 
@@ -133,8 +133,8 @@ def register_by_operator(catalog, now):
     catalog.registrations.register_entries("o", [an_entry(8080, ip="10.0.0.9", owner="u", ready=True)], now)
 
 
-class Pair:
-    """Both registries, kept for all examples. They get the same requests, so their contents stay equal."""
+class RegistryPair:
+    """Two registries that are reused across examples and stay in sync by receiving the same requests."""
 
     def __init__(self):
         self.runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
@@ -152,7 +152,7 @@ class Pair:
             starting = starter(directory / name)
             start = await starting.__aenter__()
             self.stack.append(starting)
-            # No result may depend on the time of a comparison.
+            # Use long timeouts, so that nothing expires between comparisons.
             registry = await start(
                 request_timeout=600.0,
                 unhealthy_after=3600.0,
@@ -162,7 +162,7 @@ class Pair:
                 udp_tries=100,
             )
             registry.core.apply(register_by_operator)
-            sides.append(Side(registry, direct=direct))
+            sides.append(ConnectedRegistry(registry, direct=direct))
         self.sides = tuple(sides)
 
     def close(self):
@@ -173,20 +173,24 @@ class Pair:
         self.runner.run(end())
         self.runner.close()
 
-    def play(self, pieces, *, hurried=()):
-        """Send the pieces to both. Those with an index in ``hurried`` follow without a pause."""
+    def send_and_compare(self, pieces, *, back_to_back=()):
+        """Send the chunks to both registries, and assert that they behave identically.
 
-        async def play():
+        Chunks whose index is in ``back_to_back`` are sent without first yielding to the event loop. Returns
+        the responses and the number of requests that the fast path handled.
+        """
+
+        async def send_and_compare():
             for side in self.sides:
                 side.connect()
                 side.answered = 0
-            await quiet(*self.sides)
+            await run_until_idle(*self.sides)
             for number, piece in enumerate(pieces):
                 for side in self.sides:
                     side.receive(piece)
-                if number + 1 not in hurried:
-                    await quiet(*self.sides)
-            await quiet(*self.sides)
+                if number + 1 not in back_to_back:
+                    await run_until_idle(*self.sides)
+            await run_until_idle(*self.sides)
             a, b = self.sides
             assert a.responses() == b.responses()
             assert a.wire.closed == b.wire.closed
@@ -196,15 +200,15 @@ class Pair:
             assert not b.answered
             for side in self.sides:
                 side.connection.connection_lost(None)
-            await quiet(*self.sides)
+            await run_until_idle(*self.sides)
             return a.responses(), a.answered
 
-        return self.runner.run(play())
+        return self.runner.run(send_and_compare())
 
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
-    pair = Pair()
+    pair = RegistryPair()
     pair.open(tmp_path_factory.mktemp("both"))
     try:
         yield pair
@@ -212,14 +216,14 @@ def pair(tmp_path_factory):
         pair.close()
 
 
-def a_request(line, *headers, body=b"", end=b"\r\n"):
+def make_request(line, *headers, body=b"", end=b"\r\n"):
     lines = [line, *headers, *([b"Content-Length: %d" % len(body)] if body else []), b""]
     return end.join(lines) + end + body
 
 
 NACOS = b"/nacos/v1/ns/instance"
 FORM = b"application/x-www-form-urlencoded"
-NAMED = (
+SERVICE_NAME_PARAMETERS = (
     b"serviceName=orders",
     b"serviceName=DEFAULT_GROUP%40%40orders",
     b"serviceName=G@@orders",
@@ -269,17 +273,17 @@ PARAMETERS = (
 )
 
 
-def texts():
-    """Parameters in the encoding of a query or a form."""
+def encoded_parameters():
+    """Generate URL-encoded parameters for a query string or a form."""
     return st.builds(
         lambda named, others: b"&".join([named, *others]),
-        st.sampled_from(NAMED[:3] * 3 + NAMED),
+        st.sampled_from(SERVICE_NAME_PARAMETERS[:3] * 3 + SERVICE_NAME_PARAMETERS),
         st.lists(st.sampled_from(PARAMETERS[:8] * 3 + PARAMETERS), max_size=6),
     )
 
 
 def nacos_lines():
-    """Request lines of the Nacos API."""
+    """Generate request lines for the Nacos API."""
     calls = st.sampled_from(
         [
             (b"PUT", NACOS + b"/beat"),
@@ -304,13 +308,16 @@ def nacos_lines():
         lambda call, query: b"%b %b%b HTTP/1.1" % (*call, query),
         calls,
         st.one_of(
-            texts().map(lambda t: b"?" + t), texts().map(lambda t: b"?" + t), st.just(b""), st.just(b"?")
+            encoded_parameters().map(lambda t: b"?" + t),
+            encoded_parameters().map(lambda t: b"?" + t),
+            st.just(b""),
+            st.just(b"?"),
         ),
     )
 
 
-def heads():
-    """Request lines, from frequent ones to invalid ones."""
+def request_lines():
+    """Generate common, unusual, and invalid request lines."""
     number = st.integers(1, 4)
     key = number.map(lambda n: b"10.0.0.%d:80" % n)
     service = st.sampled_from(
@@ -437,10 +444,10 @@ HEADERS = st.sampled_from(
 
 @st.composite
 def bodies(draw):
-    """A body with headers that describe it, rightly or not."""
+    """Generate a body and its headers, which may describe it incorrectly."""
     data = BODY % draw(st.integers(1, 4))
     bad = draw(st.sampled_from([b"{", b"null", b'{"ip":"x y","port":80}', b'{"port":1}', b"\xff{}"]))
-    form = draw(texts())
+    form = draw(encoded_parameters())
     chunked = b"%x\r\n%b\r\n0\r\n\r\n" % (len(data), data)
     length = b"Content-Length: %d"
     coding = b"Transfer-Encoding: chunked"
@@ -468,7 +475,7 @@ def bodies(draw):
 def requests(draw):
     line = draw(
         st.one_of(
-            heads(),
+            request_lines(),
             st.sampled_from([b"orders", b"users"]).map(lambda s: b"POST /services/%b/instances HTTP/1.1" % s),
             st.just(b"POST %b?serviceName=orders&ip=10.0.0.1 HTTP/1.1" % NACOS),
         )
@@ -484,32 +491,34 @@ def requests(draw):
 
 
 def frequent_requests():
-    """Valid requests of the frequent kinds."""
+    """Generate valid requests of the most common types."""
     number = st.integers(1, 4)
     return st.one_of(
         st.sampled_from([b"", b"?healthy=true", b"?cluster=DEFAULT", b"?group=DEFAULT_GROUP"]).map(
-            lambda q: a_request(b"GET /services/orders%b HTTP/1.1" % q, b"Host: x")
+            lambda q: make_request(b"GET /services/orders%b HTTP/1.1" % q, b"Host: x")
         ),
         number.map(
-            lambda n: a_request(b"PUT /services/orders/instances/10.0.0.%d:80/beat HTTP/1.1" % n, b"Host: x")
+            lambda n: make_request(
+                b"PUT /services/orders/instances/10.0.0.%d:80/beat HTTP/1.1" % n, b"Host: x"
+            )
         ),
-        number.map(lambda n: a_request(POST.split(b"\r\n")[0], b"Host: x", body=BODY % n)),
+        number.map(lambda n: make_request(POST.split(b"\r\n")[0], b"Host: x", body=BODY % n)),
         number.map(
-            lambda n: a_request(b"DELETE /services/orders/instances/10.0.0.%d:80 HTTP/1.1" % n, b"Host: x")
+            lambda n: make_request(b"DELETE /services/orders/instances/10.0.0.%d:80 HTTP/1.1" % n, b"Host: x")
         ),
         frequent_nacos_requests(),
     )
 
 
 def frequent_nacos_requests():
-    """Valid requests that Nacos clients send frequently."""
+    """Generate valid requests that Nacos clients commonly send."""
     where = st.integers(1, 4).map(
         lambda n: b"serviceName=DEFAULT_GROUP%%40%%40orders&ip=10.0.0.%d&port=80" % n
     )
     agent = b"User-Agent: Nacos-Java-Client:v1.4.8"
     asks = st.sampled_from([(b"PUT", b"/beat"), (b"GET", b"/list"), (b"POST", b""), (b"DELETE", b"")])
     queried = st.builds(
-        lambda ask, w, n: a_request(
+        lambda ask, w, n: make_request(
             b"%b %b%b?%b&udpPort=50000 HTTP/1.1" % (ask[0], NACOS, ask[1], w),
             b"Host: x",
             agent,
@@ -521,14 +530,14 @@ def frequent_nacos_requests():
         st.integers(1, 3),
     )
     formed = where.map(
-        lambda w: a_request(b"POST %b HTTP/1.1" % NACOS, b"Host: x", b"Content-Type: " + FORM, body=w)
+        lambda w: make_request(b"POST %b HTTP/1.1" % NACOS, b"Host: x", b"Content-Type: " + FORM, body=w)
     )
     return st.one_of(queried, queried, formed)
 
 
 @st.composite
 def streams(draw):
-    """Consecutive requests, split into pieces, some of which arrive together."""
+    """Generate a sequence of requests as chunks that may split or span request boundaries."""
     wanted = draw(
         st.lists(st.one_of(frequent_requests(), frequent_requests(), requests()), min_size=1, max_size=5)
     )
@@ -542,37 +551,41 @@ def streams(draw):
             joined.append(piece)
         else:
             joined[-1] += piece
-    hurried = draw(st.sets(st.integers(1, max(1, len(joined) - 1)), max_size=2))
-    return joined, frozenset(hurried)
+    back_to_back = draw(st.sets(st.integers(1, max(1, len(joined) - 1)), max_size=2))
+    return joined, frozenset(back_to_back)
 
 
 @given(stream=streams())
 @settings(max_examples=2000, suppress_health_check=list(HealthCheck), deadline=None)
-# A body that looks like a request: in the same piece, in the next one, and after headers in two pieces.
-@example(stream=([HIDDEN + b" " * 10 + GET], frozenset()))
-@example(stream=([HIDDEN + b" " * 10, GET], frozenset()))
-@example(stream=([HIDDEN[:30], HIDDEN[30:] + b" " * 10, GET], frozenset()))
+# A body that looks like a request arrives with its headers, in the next chunk, or after split headers.
+@example(stream=([SMUGGLING_HEAD + b" " * 10 + GET], frozenset()))
+@example(stream=([SMUGGLING_HEAD + b" " * 10, GET], frozenset()))
+@example(stream=([SMUGGLING_HEAD[:30], SMUGGLING_HEAD[30:] + b" " * 10, GET], frozenset()))
 # The second half of a pipelined request arrives after the response to the first.
-@example(stream=([GET + HIDDEN + b" " * 10, GET, GET], frozenset()))
+@example(stream=([GET + SMUGGLING_HEAD + b" " * 10, GET, GET], frozenset()))
 # A simple request follows one that aiohttp has not answered yet.
 @example(stream=([b"OPTIONS /services/orders HTTP/1.1\r\n" + HOST + b"\r\n", GET], frozenset({1})))
 # The rest of a body arrives together with the beginning of the next request.
-@example(stream=([HIDDEN + b" " * 10, GET + b"GET /nothing HTTP/1.1\r\nX-A: ", GET, GET], frozenset()))
+@example(
+    stream=([SMUGGLING_HEAD + b" " * 10, GET + b"GET /nothing HTTP/1.1\r\nX-A: ", GET, GET], frozenset())
+)
 # Contradictory headers, and older HTTP versions.
 @example(stream=([GET.replace(HOST, HOST * 2), GET], frozenset()))
-@example(stream=([HIDDEN.replace(HOST, HOST + b"Content-Length: 2\r\n") + b"{}", GET], frozenset()))
+@example(stream=([SMUGGLING_HEAD.replace(HOST, HOST + b"Content-Length: 2\r\n") + b"{}", GET], frozenset()))
 @example(stream=([GET.replace(b"1.1", b"1.0"), GET], frozenset()))
 @example(stream=([GET.replace(b"1.1", b"1.2"), GET], frozenset()))
 # After CONNECT, the bytes are not the body that the headers describe.
 @example(stream=([b"CONNECT /x HTTP/1.1\r\n" + HOST + b"Content-Length: 5\r\n\r\nGET /", GET], frozenset()))
-# A pod registers a port that its operator does not name.
-@example(stream=([a_request(POST.split(b"\r\n")[0], b"Host: x", body=UNNAMED), GET], frozenset()))
+# A pod registers a port that the operator has not registered for it.
+@example(
+    stream=([make_request(POST.split(b"\r\n")[0], b"Host: x", body=UNDECLARED_PORT_BODY), GET], frozenset())
+)
 # After a declined upgrade, aiohttp parses the following bytes again.
 @example(stream=([GET[:-2] + b"Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n" + GET, GET], frozenset()))
-def test_fast_path_and_aiohttp_respond_alike(pair, stream):
-    pieces, hurried = stream
-    _, directly = pair.play(pieces, hurried=hurried)
-    event("answered directly" if directly else "all by aiohttp")
+def test_fast_path_and_aiohttp_respond_identically(pair, stream):
+    pieces, back_to_back = stream
+    _, fast_path_count = pair.send_and_compare(pieces, back_to_back=back_to_back)
+    event("fast path used" if fast_path_count else "aiohttp only")
 
 
 def test_frequent_nacos_requests_take_the_fast_path(pair):
@@ -580,10 +593,10 @@ def test_frequent_nacos_requests_take_the_fast_path(pair):
     agent = b"User-Agent: Nacos-Java-Client:v1.4.8"
 
     def ask(line, *headers, body=b""):
-        return a_request(line, b"Host: x", agent, *headers, body=body)
+        return make_request(line, b"Host: x", agent, *headers, body=body)
 
     form = b"Content-Type: " + FORM
-    responses, directly = pair.play(
+    responses, fast_path_count = pair.send_and_compare(
         [
             ask(b"POST %b?%b HTTP/1.1" % (NACOS, query), b"Content-Length: 0", b"RequestId: a-1"),
             ask(b"POST %b HTTP/1.1" % NACOS, form, body=query.replace(b"=80", b"=81")),
@@ -599,7 +612,7 @@ def test_frequent_nacos_requests_take_the_fast_path(pair):
             ask(b"POST /nacos/v3/client/ns/instance?%b&heartBeat=true HTTP/1.1" % query),
         ]
     )
-    assert directly == 8
+    assert fast_path_count == 8
     assert re.findall(rb"HTTP/1.1 (\d+)", responses) == [b"200"] * 8
     assert responses.count(b'"code":10200') == 3
 
@@ -613,16 +626,18 @@ def test_frequent_nacos_requests_take_the_fast_path(pair):
     ],
 )
 def test_nacos_errors_come_from_aiohttp(pair, line):
-    _, directly = pair.play([a_request(line, b"Host: x", b"Content-Length: 0"), GET])
-    assert directly == 1
+    _, fast_path_count = pair.send_and_compare([make_request(line, b"Host: x", b"Content-Length: 0"), GET])
+    assert fast_path_count == 1
 
 
 def test_simple_requests_take_the_fast_path(pair):
-    new = a_request(b"POST /services/orders/instances HTTP/1.1", b"Host: x", body=BODY % 1)
+    new = make_request(b"POST /services/orders/instances HTTP/1.1", b"Host: x", body=BODY % 1)
     held = GET[:-2] + b'If-None-Match: "@BOOT@.0.unsettled"\r\n\r\n'
-    full = a_request(BEAT.split(b"\r\n")[0], b"Host: x", body=BODY % 1)
-    responses, directly = pair.play([new, GET, BEAT, full, GET, held.replace(b"orders", b"nobody")])
-    assert directly == 6
+    full = make_request(BEAT.split(b"\r\n")[0], b"Host: x", body=BODY % 1)
+    responses, fast_path_count = pair.send_and_compare(
+        [new, GET, BEAT, full, GET, held.replace(b"orders", b"nobody")]
+    )
+    assert fast_path_count == 6
     assert re.findall(rb"HTTP/1.1 (\d+)", responses) == [b"201", b"200", b"202", b"202", b"200", b"304"]
 
 
@@ -635,17 +650,17 @@ def test_simple_requests_take_the_fast_path(pair):
         (GET.replace(HOST, HOST + b"TE: trailers\r\n"), 0),
         (GET[:20], 0),
     ],
-    ids=["another method", "an escape", "what is refused", "an unknown header", "a head in pieces"],
+    ids=["another method", "an escape", "a rejected request", "an unknown header", "split headers"],
 )
-def test_only_simple_requests_return_from_aiohttp(pair, first, then):
+def test_connection_returns_to_the_fast_path_only_after_a_simple_request(pair, first, then):
     rest = GET[20:] if first == GET[:20] else b""
-    _, directly = pair.play([first, *([rest] if rest else []), GET])
-    assert directly == then
+    _, fast_path_count = pair.send_and_compare([first, *([rest] if rest else []), GET])
+    assert fast_path_count == then
 
 
-def test_split_body_returns_from_aiohttp(pair):
-    new = a_request(b"POST /services/orders/instances HTTP/1.1", b"Host: x", body=BODY % 2)
+def test_connection_returns_to_the_fast_path_after_a_split_body(pair):
+    new = make_request(b"POST /services/orders/instances HTTP/1.1", b"Host: x", body=BODY % 2)
     head, body = new[: -len(BODY % 2)], BODY % 2
-    responses, directly = pair.play([head, body[:3], body[3:], GET])
+    responses, fast_path_count = pair.send_and_compare([head, body[:3], body[3:], GET])
     assert re.findall(rb"HTTP/1.1 (\d+)", responses) == [b"201", b"200"]
-    assert directly == 1
+    assert fast_path_count == 1

@@ -31,14 +31,14 @@ UPGRADE = (
 
 @pytest.fixture(autouse=True)
 def descriptors():
-    """Raise this process' limit of open files to the maximum."""
+    """Raise the open file limit of this process to the maximum."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     yield hard
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def settle(condition, timeout=30.0):
+async def poll_until(condition, timeout=30.0):
     """Wait until a coroutine function returns a true value."""
     async with asyncio.timeout(timeout):
         while not (value := await condition()):
@@ -47,13 +47,13 @@ async def settle(condition, timeout=30.0):
 
 
 async def connections(registry):
-    """Return the number of connections, except the one that asks."""
+    """Return the number of open connections, excluding the connection that fetches the metrics."""
     kinds = [await registry.metric("rollbook_connections", kind=kind) for kind in ("http", "session")]
     return sum(kinds) - 1
 
 
 async def lookup_seconds(registry, count=200):
-    """Return the median and the longest time of consecutive lookups."""
+    """Return the median and maximum latency of sequential lookups."""
     taken = []
     for _ in range(count):
         began = time.perf_counter()
@@ -87,7 +87,7 @@ async def test_slow_loris_does_not_slow_other_clients(launch, connect):
             await asyncio.sleep(0.3)
 
     trickling = asyncio.create_task(trickle())
-    assert await settle(lambda: _has_connections(registry, 400))
+    assert await poll_until(lambda: _has_connections(registry, 400))
     during, _ = await lookup_seconds(registry)
     async with Client(registry.address) as client:
         client.put(an_entry())
@@ -95,13 +95,12 @@ async def test_slow_loris_does_not_slow_other_clients(launch, connect):
     assert during < 10 * before + 0.01
     answers = await asyncio.gather(*(raw.closed(30) for raw in slow))
     trickling.cancel()
-    # A client that goes on sending is reset, possibly before it reads the response. No client is left
-    # waiting.
+    # Every connection is closed, but a client that keeps sending may be reset before it reads the 408.
     assert any(b" 408 " in a for a in answers)
-    # The request timeout ends headers; the handler that reads the body ends bodies.
+    # Slow headers are counted as closed connections, and slow bodies as requests rejected by the handler.
     assert await registry.metric("rollbook_connections_closed_total") == 300
     assert await registry.metric("rollbook_refusals_total", code="too_slow") == 100
-    assert await settle(lambda: _has_no_connections(registry))
+    assert await poll_until(lambda: _has_no_connections(registry))
     assert registry.complaints() == []
 
 
@@ -120,24 +119,24 @@ async def test_a_thousand_reset_connections_leak_nothing(launch):
     for _ in range(3):
         for n in range(1000):
             raw = socket.socket()
-            raw.setblocking(False)  # the socket module's own signature
+            raw.setblocking(False)
             await loop.sock_connect(
                 raw, ("127.0.0.1", registry.session_port if n % 2 else registry.http_port)
             )
-            said = (b"", GET[: n % len(GET)], GET, UPGRADE, UPGRADE + b"\x82\xfe\xff\xff")[n % 5]
-            await loop.sock_sendall(raw, said)
+            payload = (b"", GET[: n % len(GET)], GET, UPGRADE, UPGRADE + b"\x82\xfe\xff\xff")[n % 5]
+            await loop.sock_sendall(raw, payload)
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             raw.close()
-        assert await settle(lambda: _has_no_connections(registry))
+        assert await poll_until(lambda: _has_no_connections(registry))
         rss.append(registry.rss())
     assert await registry.metric("rollbook_sessions") == 0
     assert await registry.metric("rollbook_leases") == 0
-    # The first thousand may allocate memory that stays; later ones reuse it.
+    # The first round may grow the heap, but later rounds must reuse that memory.
     assert rss[2] < rss[0] + 5
     assert registry.complaints() == []
 
 
-async def test_oversized_requests_are_refused_without_using_memory(launch, connect):
+async def test_oversized_requests_are_rejected_with_bounded_memory(launch, connect):
     registry = await launch()
     before = registry.rss()
     large = b"x" * (64 * 1024)
@@ -161,11 +160,11 @@ async def test_oversized_requests_are_refused_without_using_memory(launch, conne
     )
     # Unread data may reset the connection before the client reads the response.
     assert all(not a or a.startswith((b"HTTP/1.1 413", b"HTTP/1.0 431", b"HTTP/1.1 101")) for a in answers)
-    # The clients sent 1 GB. The registry may hold 1 MiB of each of 20 bodies, twice while it
-    # joins the pieces.
+    # The clients sent up to 1 GB. The registry may buffer 1 MiB for each of the 20 bodies, and twice that
+    # while it joins the chunks.
     assert registry.rss() < before + 80
     assert (await registry.get("/healthz")) == (200, b"ok\n")
-    assert await settle(lambda: _has_no_connections(registry))
+    assert await poll_until(lambda: _has_no_connections(registry))
     assert registry.complaints() == []
 
 
@@ -174,20 +173,20 @@ async def open_idle_connections(registry, count):
     loop = asyncio.get_running_loop()
     held = []
 
-    async def one():
+    async def open_connection():
         raw = socket.socket()
-        raw.setblocking(False)  # the socket module's own signature
+        raw.setblocking(False)
         await loop.sock_connect(raw, ("127.0.0.1", registry.http_port))
         await loop.sock_sendall(raw, HEALTH)
         assert (await loop.sock_recv(raw, 1000)).startswith(b"HTTP/1.1 200")
         held.append(raw)
 
     for n in range(0, count, 200):
-        await asyncio.gather(*(one() for _ in range(min(200, count - n))))
+        await asyncio.gather(*(open_connection() for _ in range(min(200, count - n))))
     return held
 
 
-async def test_ten_thousand_idle_connections_slow_no_lookup_and_release_their_memory(launch, descriptors):
+async def test_10000_idle_connections_do_not_slow_lookups_or_leak_memory(launch, descriptors):
     count = min(IDLE, descriptors - 1000)
     registry = await launch("--max-connections", str(count + 600), "--max-sessions", "100")
     async with Client(registry.address) as client:
@@ -208,7 +207,7 @@ async def test_ten_thousand_idle_connections_slow_no_lookup_and_release_their_me
             assert len(subscription.instances) == 1
             for raw in held:
                 raw.close()
-            assert await settle(lambda: _has_one_connection(registry))
+            assert await poll_until(lambda: _has_one_connection(registry))
             sizes.append((full, registry.rss()))
         assert client.connected
     print(f"\nRSS in MiB: empty {empty:.1f}, then (full, after) {sizes}, {count} connections")
@@ -240,5 +239,5 @@ async def test_a_full_registry_serves_existing_connections_and_sessions(launch, 
             assert (await probe.answer())[0] == 200
     for raw in held:
         raw.close()
-    assert await settle(lambda: _has_no_connections(registry))
+    assert await poll_until(lambda: _has_no_connections(registry))
     assert await registry.metric("rollbook_connections_refused_total", reason="http_full") >= 100

@@ -1,4 +1,4 @@
-"""Invalid session frames are answered or end their session, and the catalog stays consistent."""
+"""An invalid frame is rejected or closes its session, and the catalog stays consistent."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
 
 pytestmark = pytest.mark.timeout(300)
 
-LAST = 424242
-"""The last ping of a round. Its response shows that all earlier frames were processed."""
+FINAL_PING = 424242
+"""Identifies the final ping of a round. Its pong confirms that all earlier frames were processed."""
 
 ORDERS = ("public", "DEFAULT_GROUP", "orders")
 VALID = [
@@ -100,7 +100,7 @@ def nested(depth, opening, closing):
     return opening * depth + closing * depth
 
 
-awkward = st.sampled_from(
+pathological_frames = st.sampled_from(
     [
         b"",
         b"\xc1",
@@ -108,7 +108,7 @@ awkward = st.sampled_from(
         nested(100_000, b"\x81\xa1a", b"\xc0"),
         b"\x82\xa4type\xa8register\xa7entries" + nested(50_000, b"\x91", b"\xc0"),
         b"\xdd\xff\xff\xff\xff",  # an array of 4 billion items
-        b"\xc6\xff\xff\xff\xff",  # a string of as many bytes
+        b"\xc6\xff\xff\xff\xff",  # a binary value of 4 billion bytes
         b"\xdf\xff\xff\xff\xff\xa4type",
         msgspec.msgpack.encode({"type": "ping", "n": 2**64 - 1}),
         msgspec.msgpack.encode({"type": "register", "id": 2**63, "entries": []}),
@@ -126,7 +126,7 @@ frames_of_all_kinds = st.lists(
         st.binary(max_size=200),
         changed_frames(),
         corrupted_frames(),
-        awkward,
+        pathological_frames,
         st.sampled_from(VALID).map(msgspec.msgpack.encode),
     ),
     min_size=1,
@@ -155,14 +155,14 @@ def check_catalog(registry):
 async def session_survives(speaker):
     """Wait until the registry has processed all frames. Returns whether the session is still open."""
     try:
-        await speaker.say(protocol.Ping(n=LAST))
+        await speaker.say(protocol.Ping(n=FINAL_PING))
         while True:
             frame = await speaker.hear()
-            if isinstance(frame, protocol.Pong) and frame.n == LAST:
+            if isinstance(frame, protocol.Pong) and frame.n == FINAL_PING:
                 return True
             assert isinstance(frame, protocol.RegistryFrame)
     except (ConnectionError, AssertionError):
-        assert speaker.ws.closed or speaker.ws._response.connection is None, "an answer that is none"
+        assert speaker.ws.closed or speaker.ws._response.connection is None, "received an invalid frame"
         return False
 
 
@@ -189,7 +189,7 @@ def logged_errors(logged):
     ],
 )
 @given(sent=frames_of_all_kinds)
-async def test_arbitrary_bytes_are_answered_or_end_only_their_session(logged_registry, sent):
+async def test_arbitrary_binary_frames_affect_only_their_own_session(logged_registry, sent):
     registry, logged = logged_registry
     speaker = await registry.speaker()
     try:
@@ -232,7 +232,7 @@ def json_frames():
             )
 
 
-async def test_arbitrary_text_is_answered_or_ends_only_its_session(logged_registry):
+async def test_arbitrary_text_frames_leave_the_session_open(logged_registry):
     registry, logged = logged_registry
     speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
     lost = 0
@@ -241,12 +241,12 @@ async def test_arbitrary_text_is_answered_or_ends_only_its_session(logged_regist
         if not await session_survives(speaker):
             lost += 1
             speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
-    assert lost == 0, "a text that is UTF-8 is refused, and the session goes on"
+    assert lost == 0, "an invalid text frame must be rejected without closing the session"
     check_catalog(registry)
     assert logged_errors(logged) == []
 
 
-async def test_binary_frames_in_text_sessions_and_the_reverse_are_refused(logged_registry):
+async def test_frame_type_that_does_not_match_the_subprotocol_is_rejected(logged_registry):
     registry, logged = logged_registry
     for subprotocol in protocol.SUBPROTOCOLS:
         speaker = await registry.speaker(subprotocol)
@@ -259,7 +259,7 @@ async def test_binary_frames_in_text_sessions_and_the_reverse_are_refused(logged
     assert logged_errors(logged) == []
 
 
-async def test_invalid_websocket_framing_ends_only_its_connection(logged_registry, connect):
+async def test_invalid_websocket_framing_closes_only_its_own_connection(logged_registry, connect):
     registry, logged = logged_registry
     rng = random.Random(3)
     for _ in range(60):

@@ -1,4 +1,4 @@
-"""The registry stalls for ten seconds. Timeouts leave out its own stalls."""
+"""Time during which the registry itself is stalled does not count toward instance timeouts."""
 
 from __future__ import annotations
 
@@ -23,20 +23,18 @@ from rollbook_registry.app.settings import RegistrySettings
 pytestmark = pytest.mark.timeout(180)
 
 STALL = 10.0
-BEAT = 1.0
+HEARTBEAT_INTERVAL = 1.0
 FLAGS = {"beat-interval": "1s", "unhealthy-after": "4s", "remove-after": "8s", "expiry-tick": "100ms"}
-SESSIONS, EACH = 20, 15
-PLAIN = 60
+SESSIONS, INSTANCES_PER_SESSION = 20, 15
+HTTP_INSTANCES = 60
 
 
 def entry_of(session, n):
     return an_entry(1000 + n, ip=f"10.1.0.{session + 1}", service=f"kept-{n % 5}")
 
 
-async def heartbeat_over_http(url, n, beaten):
-    """A plain HTTP client that sends a heartbeat every second, and registers again when the registry asks for
-    it.
-    """
+async def heartbeat_over_http(url, n, heartbeat_counts):
+    """Register an instance over HTTP, and then send a heartbeat every second."""
     path = f"/services/plain/instances/10.2.0.{n + 1}:80"
     async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=30)) as http:
         async with http.post(
@@ -45,13 +43,13 @@ async def heartbeat_over_http(url, n, beaten):
             assert answer.status == 201
         while True:
             async with http.put(f"{path}/beat") as answer:
-                beaten[n] = beaten.get(n, 0) + (answer.status == 202)
+                heartbeat_counts[n] = heartbeat_counts.get(n, 0) + (answer.status == 202)
                 assert answer.status == 202, await answer.text()
-            await asyncio.sleep(BEAT)
+            await asyncio.sleep(HEARTBEAT_INTERVAL)
 
 
 async def watch(url, seen):
-    """Poll all lists, and record the number of instances and of healthy ones."""
+    """Poll every service, and record its total and healthy instance counts."""
     async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=60)) as http:
         while True:
             counts = []
@@ -63,29 +61,31 @@ async def watch(url, seen):
             await asyncio.sleep(0.1)
 
 
-async def through_a_stall(url, address, stall):
-    """Send heartbeats for hundreds of instances during a stall, and return what lookups showed."""
+async def observe_during_stall(url, address, stall):
+    """Send heartbeats for hundreds of instances across a stall, and return the observed instance counts."""
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(Client(address)) for _ in range(SESSIONS)]
         for s, client in enumerate(clients):
-            client.put(*(entry_of(s, n) for n in range(EACH)))
+            client.put(*(entry_of(s, n) for n in range(INSTANCES_PER_SESSION)))
         for s, client in enumerate(clients):
-            for n in range(EACH):
+            for n in range(INSTANCES_PER_SESSION):
                 await client.confirmed(entry_of(s, n).ref)
-        beaten = {}
-        beating = [asyncio.create_task(heartbeat_over_http(url, n, beaten)) for n in range(PLAIN)]
+        heartbeat_counts = {}
+        beating = [
+            asyncio.create_task(heartbeat_over_http(url, n, heartbeat_counts)) for n in range(HTTP_INSTANCES)
+        ]
         async with asyncio.timeout(20):
-            while len(beaten) < PLAIN:
+            while len(heartbeat_counts) < HTTP_INSTANCES:
                 await asyncio.sleep(0.05)
         seen = []
         watching = asyncio.create_task(watch(url, seen))
         try:
-            await asyncio.sleep(2 * BEAT)
-            before = dict(beaten)
+            await asyncio.sleep(2 * HEARTBEAT_INTERVAL)
+            before = dict(heartbeat_counts)
             await stall()
-            # Longer than the removal timeout.
+            # Keep polling for longer than the removal timeout.
             await asyncio.sleep(10.0)
-            assert all(beaten[n] > before[n] for n in range(PLAIN))
+            assert all(heartbeat_counts[n] > before[n] for n in range(HTTP_INSTANCES))
             assert not any(task.done() for task in (*beating, watching))
         finally:
             for task in (*beating, watching):
@@ -95,11 +95,11 @@ async def through_a_stall(url, address, stall):
     return seen
 
 
-WHOLE = (*[(SESSIONS * EACH // 5,) * 2] * 5, (PLAIN,) * 2)
+EXPECTED_COUNTS = (*[(SESSIONS * INSTANCES_PER_SESSION // 5,) * 2] * 5, (HTTP_INSTANCES,) * 2)
 
 
-async def test_no_instance_expires_while_the_registry_is_stopped(launch):
-    """SIGSTOP and SIGCONT, as when a virtual machine migrates or a container is frozen."""
+async def test_no_instance_expires_while_the_registry_is_suspended(launch):
+    """SIGSTOP and SIGCONT simulate a virtual machine migration or a frozen container."""
     registry = await launch(*(f"--{flag}={value}" for flag, value in FLAGS.items()))
 
     async def stall():
@@ -107,9 +107,9 @@ async def test_no_instance_expires_while_the_registry_is_stopped(launch):
         await asyncio.sleep(STALL)
         registry.go_on()
 
-    seen = await through_a_stall(registry.url, registry.address, stall)
+    seen = await observe_during_stall(registry.url, registry.address, stall)
     assert len(seen) > 20
-    assert set(seen) == {WHOLE}
+    assert set(seen) == {EXPECTED_COUNTS}
     for stage in ("unhealthy", "removed"):
         assert await registry.metric("rollbook_expirations_total", stage=stage) == 0
     assert await registry.metric("rollbook_loop_lag_forgiven_seconds_total") > STALL - 3
@@ -159,17 +159,17 @@ async def test_no_instance_expires_while_the_event_loop_is_blocked(tmp_path):
             await done.wait()
 
         server = registry.server
-        seen = await through_a_stall(
+        seen = await observe_during_stall(
             f"http://127.0.0.1:{server.http_port}", f"127.0.0.1:{server.session_port}", stall
         )
         sample = server.metrics.get_sample_value
-        assert set(seen) == {WHOLE}
+        assert set(seen) == {EXPECTED_COUNTS}
         for stage in ("unhealthy", "removed"):
             assert not sample("rollbook_expirations_total", {"stage": stage})
         assert sample("rollbook_loop_lag_forgiven_seconds_total") > STALL - 3
 
 
-async def test_instances_that_are_silent_after_a_stall_expire(launch):
+async def test_instance_without_heartbeats_still_expires_after_a_stall(launch):
     registry = await launch(*(f"--{flag}={value}" for flag, value in FLAGS.items()))
     status, _ = await registry.request("POST", "/services/plain/instances", {"ip": "10.2.0.1", "port": 80})
     assert status == 201
@@ -185,7 +185,7 @@ async def test_instances_that_are_silent_after_a_stall_expire(launch):
 async def test_a_stall_is_counted_and_logged(launch):
     registry = await launch("--slow-step=100ms")
     async with asyncio.timeout(30):
-        # It begins to watch its event loop after it has opened its ports.
+        # The registry starts monitoring its event loop only after it opens its ports.
         while not await registry.metric("rollbook_loop_lateness_seconds_count"):
             await asyncio.sleep(0.01)
     registry.stop()
@@ -194,16 +194,16 @@ async def test_a_stall_is_counted_and_logged(launch):
     async with asyncio.timeout(30):
         while await registry.metric("rollbook_loop_held_total") == 0:
             await asyncio.sleep(0.1)
-        # The machine may have stalled it before. It logs at most one stall a minute.
-        while not (told := [e for e in registry.log if e.get("event") == "loop_held"]):
+        # At most one stall is logged per minute, so on a busy machine this entry may be for an earlier stall.
+        while not (entries := [e for e in registry.log if e.get("event") == "loop_held"]):
             await asyncio.sleep(0.1)
-    assert told[0]["seconds"] > 0.1
-    assert {"cpu", "collector", "step", "untold"} <= set(told[0])
+    assert entries[0]["seconds"] > 0.1
+    assert {"cpu", "collector", "step", "untold"} <= set(entries[0])
     assert await registry.metric("rollbook_loop_lateness_seconds_count") > 0
     assert await registry.metric("rollbook_collector_pause_seconds_count", generation="0") > 0
 
 
-async def test_sigterm_ends_a_start_that_waits_for_etcd(tmp_path):
+async def test_sigterm_interrupts_startup_while_waiting_for_etcd(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         registry = LoggedProcess(
             str(Path(sys.executable).with_name("rollbook-registry")), "--data-dir", str(tmp_path),

@@ -1,4 +1,4 @@
-"""Slow, silent and non-reading clients: each timeout that a setting names."""
+"""The configurable timeouts for clients that are slow, idle, or not reading."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rollbook import protocol
 from rollbook_registry.api.sessions.connections import SESSION_ENCODINGS
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
 
-pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows what a signal raises
+pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
 TLS_TOO = True
 LOOPS = ("uvloop",)
 
@@ -25,7 +25,7 @@ async def test_a_connection_without_a_request_is_closed(start, connect):
     for port in (registry.server.http_port, registry.server.session_port):
         raw = await connect(port)
         assert await raw.closed() == b""
-    # On the session port aiohttp's own timer may have closed it.
+    # On the session port, aiohttp's own timer may close the connection first, which is not counted.
     assert counted(registry, "rollbook_connections_closed_total", reason="never_asked") >= 1
     await until(lambda: len(registry.server.connection_monitor.limiter) == 0)
 
@@ -41,7 +41,7 @@ async def test_trickled_bytes_do_not_extend_the_request_timeout(start, connect):
                 await raw.say(b"a")
                 await asyncio.sleep(0.01)
 
-    # If each byte extended the timeout, this would not end.
+    # If each byte extended the timeout, the connection would never close.
     trickling = asyncio.create_task(trickle())
     assert b" 408 " in await raw.closed()
     trickling.cancel()
@@ -75,7 +75,7 @@ async def test_the_session_port_closes_connections_without_a_session(start, conn
     assert await raw.closed() == b""
 
 
-async def test_a_trickled_body_is_answered_408(start, connect):
+async def test_slow_body_is_rejected_with_408(start, connect):
     registry = await start(request_timeout=0.2)
     raw = await connect(registry.server.http_port)
     await raw.say(b"POST /services/orders/instances HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
@@ -85,7 +85,7 @@ async def test_a_trickled_body_is_answered_408(start, connect):
     await raw.closed()
 
 
-async def test_the_registrys_own_stalls_do_not_count_as_client_silence(start, connect):
+async def test_registry_stall_does_not_count_toward_the_request_timeout(start, connect):
     registry = await start(request_timeout=0.4)
     raw = await connect(registry.server.http_port)
     await raw.say(GET[:10])
@@ -116,7 +116,7 @@ async def test_a_client_that_reads_slowly_stays_connected(start, connect):
     assert counted(registry, "rollbook_connections_closed_total", reason="not_reading") is None
 
 
-async def test_an_unauthenticated_idle_session_gets_an_error_and_is_closed(start, connect):
+async def test_idle_connection_over_the_limit_receives_an_error_and_is_closed(start, connect):
     registry = await start(max_connections=2, max_sessions=1, request_timeout=0.4)
     await connect(registry.server.http_port)
     await until(lambda: len(registry.server.connection_monitor.limiter) == 1)
@@ -125,18 +125,18 @@ async def test_an_unauthenticated_idle_session_gets_an_error_and_is_closed(start
     assert await raw.closed() == b""
 
 
-async def test_a_subscriber_without_acknowledgements_is_closed_and_blocks_no_barrier(start):
+async def test_subscriber_that_never_acks_is_closed_and_does_not_block_barriers(start):
     registry = await start(ack_timeout=0.2)
-    deaf, provider = await registry.speaker(), await registry.speaker()
-    await deaf.attach("deaf")
-    await deaf.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
+    unresponsive, provider = await registry.speaker(), await registry.speaker()
+    await unresponsive.attach("deaf")
+    await unresponsive.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     await provider.attach("provider")
     await provider.register(an_entry())
     done = await provider.ask(
         protocol.Barrier(id=2, services=[("public", "DEFAULT_GROUP", "orders")], timeout=10.0), protocol.Done
     )
     assert done.complete
-    message = await deaf.ws.receive(timeout=10)
+    message = await unresponsive.ws.receive(timeout=10)
     reason = "update to orders not acknowledged within 0.2 s (--ack-timeout)"
     assert (message.data, message.extra) == (4003, reason)
     assert counted(registry, "rollbook_sessions_closed_total", reason="not_acknowledging") == 1
@@ -145,14 +145,14 @@ async def test_a_subscriber_without_acknowledgements_is_closed_and_blocks_no_bar
     assert list(registry.core.subscriptions.overdue_acknowledgements(0.0)) == []
 
 
-async def test_repeated_subscriptions_without_acknowledgements_are_closed_too(start):
+async def test_subscriber_that_resubscribes_without_acking_is_closed(start):
     # Each subscription restarts the acknowledgement timeout. Unread data soon fills all buffers.
     registry = await start(ack_timeout=0.3, write_timeout=0.3)
     fill(registry, 300)
-    deaf = await registry.speaker()
+    unresponsive = await registry.speaker()
     with contextlib.suppress(ConnectionError):
-        while not deaf.ws.closed:
-            await deaf.say(protocol.Subscribe(id=1, service="orders"))
+        while not unresponsive.ws.closed:
+            await unresponsive.say(protocol.Subscribe(id=1, service="orders"))
             await asyncio.sleep(0.02)
             if counted(registry, "rollbook_sessions_closed_total", reason="not_acknowledging"):
                 break
@@ -176,7 +176,7 @@ async def test_a_subscriber_that_acknowledges_stays_connected(start):
     await speaker.ask(protocol.Ping(), protocol.Pong)
 
 
-async def test_an_acknowledgement_received_during_a_stall_counts(start):
+async def test_ack_received_during_a_stall_keeps_the_session_open(start):
     registry = await start(ack_timeout=0.4)
     speaker = await registry.speaker()
     snapshot = await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
@@ -220,7 +220,7 @@ async def test_a_session_that_does_not_read_is_closed_and_its_memory_is_bounded(
         await asyncio.sleep(0.01)
     flooding.cancel()
     await asyncio.gather(flooding, return_exceptions=True)
-    # The registry holds one list and its buffer, however many lists were requested.
+    # The write buffer stays smaller than two instance lists, no matter how many were requested.
     assert most < 2 * len(
         registry.core.subscriptions._frames.encode_list(
             EncodedList(),
@@ -235,13 +235,13 @@ async def test_a_session_that_does_not_read_is_closed_and_its_memory_is_bounded(
     speaker.ws._response.close()
 
 
-async def test_data_sent_after_the_response_does_not_lose_the_response(start, connect):
+async def test_client_that_keeps_sending_can_still_read_the_timeout_response(start, connect):
     registry = await start(request_timeout=0.2)
     raw = await connect(registry.server.http_port)
     raw.writer.transport.pause_reading()
     await raw.say(GET[:10])
     await until(lambda: counted(registry, "rollbook_connections_closed_total", reason="slow_head") == 1)
-    # The first byte to a closed socket causes a reset, the second an error.
+    # If the registry had closed its socket, the first write would cause a reset and the second would fail.
     for _ in range(3):
         await raw.say(b"a")
         await asyncio.sleep(0.05)

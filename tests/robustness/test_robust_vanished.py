@@ -17,22 +17,22 @@ from rollbook.client import Client
 pytestmark = pytest.mark.timeout(120)
 
 TCP_REPAIR = 19
-"""Linux: a socket in repair mode is closed without a packet to its peer (tcp(7), used by CRIU)."""
+"""A Linux socket in repair mode closes without notifying its peer (see tcp(7); used by CRIU)."""
 
 
-def vanish(taken: socket.socket) -> None:
-    """Take a socket away as a power failure does: its peer gets no packet.
+def enable_silent_close(sock: socket.socket) -> None:
+    """Make a socket close without sending a FIN or RST, to simulate a power failure.
 
-    The kernel of a live machine would answer probes with a reset. After a power failure nothing answers, and
-    the peer's kernel gives up after its configured number of probes.
+    Here, the local kernel responds to the peer's keepalive probes with a reset. After a real power failure,
+    the probes would go unanswered until the peer gave up.
     """
     try:
-        taken.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
     except PermissionError:
-        pytest.skip("a connection can be cut without a word only with CAP_NET_ADMIN (run as root)")
+        pytest.skip("dropping a connection silently requires CAP_NET_ADMIN (run as root)")
 
 
-async def settle(condition, timeout=30.0):
+async def poll_until(condition, timeout=30.0):
     async with asyncio.timeout(timeout):
         while not (value := await condition()):
             await asyncio.sleep(0.05)
@@ -44,23 +44,23 @@ async def test_vanished_peers_are_detected_long_before_the_idle_timeout(launch):
         "--tcp-keepalive", "1s", "--keepalive-timeout", "1h", "--idle-timeout", "1h", "--ack-timeout", "1h"
     )  # fmt: skip
     loop = asyncio.get_running_loop()
-    resting = socket.socket()
-    resting.setblocking(False)  # the socket module's own signature
-    await loop.sock_connect(resting, ("127.0.0.1", registry.http_port))
-    await loop.sock_sendall(resting, HEALTH)
-    assert (await loop.sock_recv(resting, 1000)).startswith(b"HTTP/1.1 200")
+    idle = socket.socket()
+    idle.setblocking(False)  # the socket module's own signature
+    await loop.sock_connect(idle, ("127.0.0.1", registry.http_port))
+    await loop.sock_sendall(idle, HEALTH)
+    assert (await loop.sock_recv(idle, 1000)).startswith(b"HTTP/1.1 200")
     async with aiohttp.ClientSession() as http:
         ws = await http.ws_connect(f"{registry.url}/session", protocols=[protocol.MSGPACK_SUBPROTOCOL])
         speaker = Speaker(ws, protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL))
         await speaker.attach()
         await speaker.register(an_entry())
-        taken = ws._response.connection.transport.get_extra_info("socket")
+        sock = ws._response.connection.transport.get_extra_info("socket")
         assert await registry.metric("rollbook_connections", kind="http") == 2
         assert await registry.metric("rollbook_sessions") == 1
         # The transport still holds the descriptor, so it is closed explicitly.
-        for end in (resting, taken):
-            vanish(end)
-        resting.close()
+        for end in (idle, sock):
+            enable_silent_close(end)
+        idle.close()
         ws._response.connection.transport.abort()
 
         async def noticed():
@@ -69,13 +69,13 @@ async def test_vanished_peers_are_detected_long_before_the_idle_timeout(launch):
                 and await registry.metric("rollbook_connections", kind="http") == 1
             )
 
-        assert await settle(noticed)
-    # Its lease continues, because the client may return.
+        assert await poll_until(noticed)
+    # The lease outlives the session, because the client may reconnect.
     assert await registry.metric("rollbook_leases") == 1
     assert registry.complaints() == []
 
 
-async def test_subscribers_that_stop_reading_are_closed_and_delay_no_other(launch):
+async def test_subscribers_that_stop_reading_are_closed_without_delaying_others(launch):
     registry = await launch("--ack-timeout", "3s", "--write-timeout", "3s")
     async with Client(registry.address) as provider, Client(registry.address) as caller:
         entries = [an_entry(n + 1, metadata={"x": "y" * 2000}) for n in range(300)]
@@ -86,7 +86,7 @@ async def test_subscribers_that_stop_reading_are_closed_and_delay_no_other(launc
         await orders.wait_for(lambda instances: len(instances) == 300)
         before = registry.rss()
         async with aiohttp.ClientSession() as http:
-            deaf = []
+            unresponsive = []
             for _ in range(100):
                 ws = await http.ws_connect(
                     f"{registry.url}/session", protocols=[protocol.MSGPACK_SUBPROTOCOL]
@@ -97,7 +97,7 @@ async def test_subscribers_that_stop_reading_are_closed_and_delay_no_other(launc
                         protocol.Subscribe(id=1, service="orders")
                     )
                 )
-                deaf.append(ws)
+                unresponsive.append(ws)
             most = 0.0
             for n in range(60):
                 provider.put(an_entry(1, metadata={"x": "y" * 2000, "turn": str(n)}))
@@ -108,16 +108,16 @@ async def test_subscribers_that_stop_reading_are_closed_and_delay_no_other(launc
                 lambda instances: any(i.metadata.get("turn") == "59" for i in instances)
             )
             assert len(seen) == 300
-            # A drain waits for them no longer than the acknowledgement timeout.
+            # Stuck subscribers delay a barrier by no more than the acknowledgment timeout.
             assert await provider.barrier(ORDERS, timeout=20.0)
 
             async def closed():
                 return await registry.metric("rollbook_sessions") == 2
 
-            assert await settle(closed)
-            for ws in deaf:
+            assert await poll_until(closed)
+            for ws in unresponsive:
                 ws._response.connection.transport.abort()
-        # A hundred lists of 600 KB share their bytes, whatever the kernel buffers.
+        # All 100 subscribers share a single encoded copy of the 600 KB instance list.
         assert most < before + 60
         closings = [
             await registry.metric("rollbook_sessions_closed_total", reason="not_acknowledging"),

@@ -1,4 +1,4 @@
-"""Many more rounds of the unit tests' SIGKILL tests."""
+"""Longer runs of the SIGKILL tests from the unit suite."""
 
 from __future__ import annotations
 
@@ -19,26 +19,32 @@ from rollbook_registry.storage.sqlite.store import SqliteStore
 
 @pytest.mark.parametrize("seed", [random.randrange(10**6) for _ in range(2)])
 async def test_the_store_loses_no_acknowledged_write_in_200_kills(tmp_path, seed):
-    told: list[tuple[int, int, int]] = []
-    lives(tmp_path, write_batches, count=200, seed=seed, after=told.extend)
+    reports: list[tuple[int, int, int]] = []
+    lives(tmp_path, write_batches, count=200, seed=seed, after=reports.extend)
     records: dict[str, bytes | None] = {}
     store = SqliteStore(tmp_path / "rollbook.db")
     await store.open_store(records.update)
     await store.close()
-    check_batches(records, told)
+    check_batches(records, reports)
 
 
 @pytest.mark.parametrize("seed", [random.randrange(10**6) for _ in range(2)])
 def test_a_snapshot_is_readable_and_has_no_removed_instance_after_100_kills(tmp_path, seed):
-    told: list[tuple[str, str, list[tuple[str, int]]]] = []
+    reports: list[tuple[str, str, list[tuple[str, int]]]] = []
 
-    def after(heard):
-        told.extend(heard)
-        check_life(tmp_path, told)
+    def after(new_reports):
+        reports.extend(new_reports)
+        check_life(tmp_path, reports)
 
     lives(tmp_path, save_and_remove, count=100, seed=seed, after=after)
 
 
 @pytest.mark.parametrize("seed", [random.randrange(10**6) for _ in range(2)])
 def test_a_sidecars_cache_file_is_complete_after_200_kills(tmp_path, seed):
-    lives(tmp_path, save_again_and_again, count=200, seed=seed, after=lambda told: check_copy(tmp_path, told))
+    lives(
+        tmp_path,
+        save_again_and_again,
+        count=200,
+        seed=seed,
+        after=lambda reports: check_copy(tmp_path, reports),
+    )

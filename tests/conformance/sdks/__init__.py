@@ -1,7 +1,7 @@
-"""Official Nacos clients as processes, and the interface to them."""
+"""A harness that runs and controls the official Nacos clients as subprocesses."""
 
 from sdks.builds import BUILDS, GRPC_BUILDS, BuildError, MissingError
-from sdks.client_process import GoneError, ReceivedList, Sdk, SdkError, addresses, entry
+from sdks.client_process import ClientExitedError, ReceivedList, Sdk, SdkError, addresses, entry
 from sdks.faulty_proxy import FaultyProxy
 from sdks.registry_process import Registry, Replicas, until
 
@@ -12,8 +12,8 @@ __all__ = [
     "HTTP",
     "KINDS",
     "BuildError",
+    "ClientExitedError",
     "FaultyProxy",
-    "GoneError",
     "MissingError",
     "ReceivedList",
     "Registry",
@@ -26,9 +26,9 @@ __all__ = [
 ]
 
 GRPC = ("python", "go", "java", "java3")
-"""Clients of Nacos 2 and 3: their instances last as long as the connection."""
+"""Nacos 2 and 3 clients, whose instances stay registered for the lifetime of the connection."""
 
 HTTP = ("node", "java1")
-"""Clients of Nacos 1: their instances need heartbeats, and pushes use UDP."""
+"""Nacos 1 clients, which send heartbeats over HTTP and receive pushes over UDP."""
 
 KINDS = GRPC + HTTP

@@ -1,7 +1,7 @@
-"""How each client's driver is built.
+"""Build recipes for the client drivers.
 
-Builds are kept outside the checkout, in directories named after a digest of their inputs. Each is made under
-a temporary name, and renamed when it is complete.
+Builds are cached outside the checkout, in directories named after a digest of their inputs. Each build runs
+in a temporary directory, which is renamed on success.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ class MissingError(Exception):
 
 
 class BuildError(Exception):
-    """The build failed. The text is the tools' output."""
+    """The build failed. The message contains the output of the build tool."""
 
 
 @dataclass(frozen=True)
 class Build:
-    """One client: its sources, its build and its command line.
+    """Describes how to build and run one client.
 
     Attributes:
-        name: what tests call it.
-        sources: its directory in ``clients``.
-        inputs: the files that are built; a driver that runs from its source directory is none.
+        name: the name that tests use for the client.
+        sources: the source directory under ``clients``.
+        inputs: the files that affect the build, excluding a driver that runs from its source directory.
         programs: the required programs.
-        make: builds it in an existing, empty directory.
+        make: builds the client in an existing, empty directory.
         command: returns the command line, given the build's directory.
-        options: for the driver, in addition to the test's.
-        salt: further input of the digest.
+        options: returns driver options to merge with those that the test passes.
+        salt: additional input for the cache digest.
     """
 
     name: str
@@ -60,7 +60,7 @@ class Build:
     salt: str = ""
 
     def ready(self) -> Path:
-        """Build it, unless it exists already. Returns its directory.
+        """Build the client unless it is cached, and return the build directory.
 
         Raises:
             MissingError: a program is not installed.
@@ -74,9 +74,9 @@ class Build:
         if home.is_dir():
             return home
         home.parent.mkdir(parents=True, exist_ok=True)
-        with _alone(home.with_suffix(".lock")):
+        with _file_lock(home.with_suffix(".lock")):
             if not home.is_dir():
-                sys.stderr.write(f"making the client {self.name}, once; it will be kept in {home}\n")
+                sys.stderr.write(f"building the {self.name} client, which will be cached in {home}\n")
                 unfinished = home.with_suffix(".unfinished")
                 shutil.rmtree(unfinished, ignore_errors=True)
                 unfinished.mkdir()
@@ -95,8 +95,8 @@ class Build:
 
 
 @contextlib.contextmanager
-def _alone(path: Path) -> Iterator[None]:
-    # Several test processes may need the same client at once.
+def _file_lock(path: Path) -> Iterator[None]:
+    # Several test workers may try to build the same client concurrently.
     with path.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
@@ -107,15 +107,15 @@ def _make(command: list[str], cwd: Path) -> None:
 
 
 def _make_python(sources: Path, home: Path) -> None:
-    # Its dependencies conflict with Rollbook's. The interpreter finds its packages wherever the directory is
-    # moved.
+    # The SDK needs its own virtual environment, because its dependencies conflict with Rollbook's. The
+    # environment's interpreter still works after the directory is renamed.
     venv = home / "venv"
     _make([sys.executable, "-m", "venv", "--without-pip", str(venv)], home)
     install = [
         sys.executable, "-m", "pip", "--python", str(venv / "bin/python"), "install", "--quiet",
         "--disable-pip-version-check", "--no-deps", "--require-hashes",
     ]  # fmt: skip
-    # Some dependencies are source packages. Their build tools are installed once, instead of once for each.
+    # Some dependencies are source distributions. Install their build tools once rather than per package.
     for name in ("building.txt", "requirements.txt"):
         if (sources / name).exists():
             _make([*install, "--no-build-isolation", "--requirement", str(sources / name)], home)
@@ -155,7 +155,7 @@ def _make_java(source: str, *properties: str) -> Callable[[Path, Path], None]:
 def _start_java(main: str) -> Callable[[Path, Path], list[str]]:
     def command(home: Path, directory: Path) -> list[str]:
         return [
-            # Small machines run several JVMs: this limits compiler threads and memory.
+            # Limit compiler threads and memory so that several JVMs fit on a small machine.
             "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx128m", f"-Duser.home={directory}",
             f"-DJM.LOG.PATH={directory}", f"-DJM.SNAPSHOT.PATH={directory}",
             f"-Dcom.alibaba.nacos.naming.cache.dir={directory}",
@@ -262,11 +262,7 @@ BUILDS = {
         _application("gateway"),
     )
 }
-"""Every client; ``java1`` is Java's client of Nacos 1, which uses HTTP, and ``java3`` that of Nacos 3;
-``python1`` is Python's client of Nacos 1, whose calls block;
-``spring`` is an application without a driver, and ``spring1`` the same with an older version of Spring Cloud
-Alibaba: later ones never read ``shared-configs`` and ``extension-configs``;
-``dubbo`` is a Dubbo 3 provider or consumer, and ``gateway`` is a Spring Cloud Gateway."""
+"""The Nacos clients and applications by name. See ``tests/conformance/README.md`` for descriptions."""
 
 GRPC_BUILDS = {
     build.name: build

@@ -1,4 +1,4 @@
-"""The process of an official client: sends it commands, and keeps its events."""
+"""Runs an official client in a subprocess, sends it commands, and records its events."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 """A generous timeout in seconds, because machines are shared."""
 
 
 class SdkError(Exception):
-    """An exception of the SDK. The text is the SDK's own."""
+    """The SDK raised an exception, whose message is preserved."""
 
 
-class GoneError(Exception):
-    """The client's process has ended."""
+class ClientExitedError(Exception):
+    """The client process has exited."""
 
 
 @dataclass(frozen=True)
 class ReceivedList:
-    """A list that the SDK passed to its listener.
+    """An instance list that the SDK passed to its listener.
 
     Attributes:
-        hosts: in the driver's format.
+        hosts: the instances, in the driver's format.
         at: when it arrived, in monotonic seconds.
     """
 
@@ -43,10 +43,10 @@ class ReceivedList:
 
     @property
     def addresses(self) -> list[str]:
-        """Its addresses, sorted, including duplicates."""
+        """The sorted host addresses, including duplicates."""
         return addresses(self.hosts)
 
-    def one(self, address: str) -> dict[str, Any]:
+    def host_at(self, address: str) -> dict[str, Any]:
         """Return the only host with this address."""
         (found,) = [h for h in self.hosts if f"{h['ip']}:{h['port']}" == address]
         return found
@@ -73,14 +73,14 @@ def entry(port: int, **fields: Any) -> dict[str, Any]:
 
 
 class Sdk:
-    """One client process, which ends with the ``async with`` block.
+    """A client process that is killed when the ``async with`` block exits.
 
     Args:
         kind: a name in :data:`sdks.builds.BUILDS`.
         server: the registry's HTTP address, host:port.
-        directory: for its files; it is created.
-        environment: further environment variables.
-        options: further options of the driver.
+        directory: where the client stores its files; created if necessary.
+        environment: additional environment variables.
+        options: additional driver options.
     """
 
     def __init__(
@@ -103,13 +103,13 @@ class Sdk:
         self._seen: dict[tuple[str, str, tuple[str, ...]], list[ReceivedList]] = {}
         self._texts: dict[tuple[str, str], list[str | None]] = {}
         self.config_names: set[str] = set()
-        """The configurations that match its patterns."""
+        """The data IDs reported by the client's fuzzy watches."""
         self.service_names: set[str] = set()
-        """The services that match its patterns."""
-        self._news = asyncio.Condition()
+        """The service names reported by the client's fuzzy watches."""
+        self._event_received = asyncio.Condition()
         self._ids = 0
         self.name = ""
-        """The SDK's own name."""
+        """The client name that the driver reported at startup."""
 
     async def __aenter__(self):
         build = BUILDS[self.kind]
@@ -134,9 +134,9 @@ class Sdk:
         self._reading = asyncio.create_task(self._read())
         try:
             # A Spring application can take most of a minute to start on a busy machine.
-            async with asyncio.timeout(3 * PATIENCE), self._news:
-                await self._news.wait_for(lambda: self.name or self._reading.done())
-            assert self.name, f"{self.kind} ended at once: {self.log.read_text()[-2000:]}"
+            async with asyncio.timeout(3 * TIMEOUT), self._event_received:
+                await self._event_received.wait_for(lambda: self.name or self._reading.done())
+            assert self.name, f"{self.kind} exited during startup: {self.log.read_text()[-2000:]}"
         except BaseException:
             await self.__aexit__()
             raise
@@ -157,7 +157,7 @@ class Sdk:
                 else:
                     waiting.set_result(message["value"])
                 continue
-            async with self._news:
+            async with self._event_received:
                 if message["event"] == "ready":
                     self.name = message["client"]
                 elif message["event"] == "config_name":
@@ -172,22 +172,22 @@ class Sdk:
                     (names.add if is_added else names.remove)(message["service"])
                 elif message["event"] == "config":
                     key = message["data_id"], message["group"]
-                    # Some say that it was deleted by an empty text.
+                    # Some SDKs report a deletion as empty content.
                     self._texts.setdefault(key, []).append(message["content"] or None)
                 else:
                     key = message["service"], message["group"], tuple(message["clusters"])
                     self._seen.setdefault(key, []).append(ReceivedList(message["hosts"], time.monotonic()))
-                self._news.notify_all()
+                self._event_received.notify_all()
         for waiting in self._waiting.values():
             if not waiting.done():
-                waiting.set_exception(GoneError(f"{self.kind} has ended"))
-        async with self._news:
-            self._news.notify_all()
+                waiting.set_exception(ClientExitedError(f"{self.kind} has exited"))
+        async with self._event_received:
+            self._event_received.notify_all()
 
-    # --- its process -------------------------------------------------------------------------------------
+    # --- process control ---
 
     async def kill(self) -> None:
-        """Send SIGKILL, also to the client's own processes, so that it deregisters nothing."""
+        """Send SIGKILL to the client's process group, so that it has no chance to deregister."""
         if self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
@@ -195,13 +195,13 @@ class Sdk:
         await self._reading
 
     def stop(self) -> None:
-        """Send SIGSTOP. Its connections stay open."""
+        """Suspend the client with SIGSTOP, leaving its connections open."""
         os.kill(self._process.pid, signal.SIGSTOP)
 
     def go_on(self) -> None:
         os.kill(self._process.pid, signal.SIGCONT)
 
-    # --- commands ----------------------------------------------------------------------------------------
+    # --- commands ---
 
     async def do(self, verb: str, **arguments: Any) -> Any:
         """Send a command, and return the result.
@@ -212,7 +212,7 @@ class Sdk:
         self._ids += 1
         waiting = self._waiting[self._ids] = asyncio.get_running_loop().create_future()
         self._process.stdin.write((json.dumps({"id": self._ids, "do": verb, **arguments}) + "\n").encode())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             return await waiting
 
     async def register(self, service: str, instance: dict[str, Any], *, group: str = "DEFAULT_GROUP") -> None:
@@ -243,7 +243,7 @@ class Sdk:
     async def list(
         self, service: str, *clusters: str, group: str = "DEFAULT_GROUP", healthy_only: bool = False
     ) -> list[dict[str, Any]]:
-        """Ask the registry, without a subscription."""
+        """Query the registry for a service's instances without subscribing."""
         return await self.do(
             "list", service=service, group=group, clusters=clusters, healthy_only=healthy_only
         )
@@ -265,7 +265,7 @@ class Sdk:
     async def publish_config(
         self, data_id: str, content: str, *, group: str = "DEFAULT_GROUP", form: str = "", md5: str = ""
     ) -> bool:
-        """Publish a text, for example of the form ``yaml``; with ``md5`` only if the present one has it."""
+        """Publish content in the format ``form``. If ``md5`` is set, it must match the current content."""
         return await self.do(
             "publish_config", data_id=data_id, group=group, content=content, type=form, md5=md5
         )
@@ -280,7 +280,7 @@ class Sdk:
         await self.do("stop_config", data_id=data_id, group=group)
 
     async def watch_configs(self, pattern: str, *, group: str = "*") -> None:
-        """Watch which configurations exist whose names match."""
+        """Start a fuzzy watch for configurations whose data IDs match the pattern."""
         await self.do("watch_configs", data_id=pattern, group=group)
 
     async def status(self) -> str:
@@ -294,13 +294,13 @@ class Sdk:
         """Shut down the SDK and let the process exit, as a program does when it ends normally."""
         await self.shut_down()
         self._process.stdin.close()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self._process.wait()
 
-    # --- events of its listeners ---
+    # --- listener events ---
 
     def seen(self, service: str, *clusters: str, group: str = "DEFAULT_GROUP") -> list[ReceivedList]:
-        """Return all lists that a subscription has received, the oldest first."""
+        """Return every instance list that a subscription has received, oldest first."""
         return self._seen.get((service, group, clusters), [])
 
     async def sees(
@@ -309,9 +309,9 @@ class Sdk:
         condition: Callable[[ReceivedList], bool],
         *clusters: str,
         group: str = "DEFAULT_GROUP",
-        timeout: float = PATIENCE,
+        timeout: float = TIMEOUT,
     ) -> ReceivedList:
-        """Wait until the newest list is as expected, and return it."""
+        """Wait until the latest instance list satisfies the condition, and return it."""
 
         def is_seen() -> bool:
             seen = self.seen(service, *clusters, group=group)
@@ -328,34 +328,34 @@ class Sdk:
         self, condition: Callable[[], bool], timeout: float, received: Callable[[], Any]
     ) -> None:
         try:
-            async with asyncio.timeout(timeout), self._news:
-                await self._news.wait_for(lambda: condition() or self._reading.done())
+            async with asyncio.timeout(timeout), self._event_received:
+                await self._event_received.wait_for(lambda: condition() or self._reading.done())
         except TimeoutError:
             raise AssertionError(
-                f"{self.kind} does not see it after {timeout:g} s; the last that it saw: {received()}"
+                f"{self.kind} timed out after {timeout:g} s waiting for an event; last received: {received()}"
             ) from None
-        assert condition(), f"{self.kind} has ended: {self.log.read_text()[-2000:]}"
+        assert condition(), f"{self.kind} has exited: {self.log.read_text()[-2000:]}"
 
     def seen_texts(self, data_id: str, *, group: str = "DEFAULT_GROUP") -> list[str | None]:
-        """Return all texts that a configuration's listener has received, the oldest first."""
+        """Return the content of every update that a configuration listener has received, oldest first."""
         return self._texts.get((data_id, group), [])
 
     async def sees_configs(self, *names: str) -> None:
         """Wait until exactly these configurations match the client's patterns."""
         await self._wait_for_event(
-            lambda: self.config_names == set(names), PATIENCE, lambda: self.config_names
+            lambda: self.config_names == set(names), TIMEOUT, lambda: self.config_names
         )
 
     async def sees_services(self, *names: str) -> None:
         """Wait until exactly these services match the client's patterns."""
         await self._wait_for_event(
-            lambda: self.service_names == set(names), PATIENCE, lambda: self.service_names
+            lambda: self.service_names == set(names), TIMEOUT, lambda: self.service_names
         )
 
     async def sees_text(
-        self, data_id: str, text: str | None, *, group: str = "DEFAULT_GROUP", timeout: float = PATIENCE
+        self, data_id: str, text: str | None, *, group: str = "DEFAULT_GROUP", timeout: float = TIMEOUT
     ) -> None:
-        """Wait until a configuration's listener has received this text last; ``None``: it is deleted."""
+        """Wait until the listener's latest update has this content. Pass ``None`` to wait for a deletion."""
         await self._wait_for_event(
             lambda: self.seen_texts(data_id, group=group)[-1:] == [text],
             timeout,
@@ -363,7 +363,7 @@ class Sdk:
         )
 
     async def sees_ports(
-        self, service: str, *ports: int, group: str = "DEFAULT_GROUP", timeout: float = PATIENCE
+        self, service: str, *ports: int, group: str = "DEFAULT_GROUP", timeout: float = TIMEOUT
     ) -> ReceivedList:
         """Wait until the newest list has exactly these ports, including duplicates."""
         wanted = sorted(ports)

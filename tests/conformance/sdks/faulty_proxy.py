@@ -1,4 +1,4 @@
-"""A proxy between a client and the registry that can fail: both TCP ports, and UDP pushes."""
+"""A fault-injecting proxy for the HTTP, gRPC, and UDP traffic between a client and the registry."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 import socket
 from typing import TYPE_CHECKING
 
-from sdks.registry_process import OFFSET, free_pair
+from sdks.registry_process import GRPC_PORT_OFFSET, free_port_pair
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,16 +21,19 @@ _UDP_PORT = re.compile(rb"(udpPort=)(\d+)")
 
 
 class FaultyProxy:
-    """Forwards all traffic between a client and a registry, until a test makes it fail.
+    """Forwards all traffic between a client and a registry until a test injects a fault.
 
-    It replaces the UDP port in requests for lists, so that pushes pass through it too.
+    It rewrites the UDP port in instance list requests, so that pushes also pass through the proxy.
     """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        port = free_pair()
+        port = free_port_pair()
         self.server = f"127.0.0.1:{port}"
-        self._ports = {port: registry.http_port, port + OFFSET: registry.http_port + OFFSET}
+        self._ports = {
+            port: registry.http_port,
+            port + GRPC_PORT_OFFSET: registry.http_port + GRPC_PORT_OFFSET,
+        }
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._relays: dict[int, _Relay] = {}
@@ -38,14 +41,14 @@ class FaultyProxy:
         self._flowing.set()
         self._cut = False
         self.polls = 0
-        """The number of forwarded requests for a list."""
+        """The number of instance list requests forwarded."""
         self.config_reads = 0
         self.config_polls = 0
-        """The numbers of forwarded requests for a configuration's text, and for changes."""
+        """The number of configuration long polls forwarded. Content requests count as ``config_reads``."""
         self.pushes = 0
-        """The number of the registry's datagrams."""
+        """The number of datagrams received from the registry."""
         self.lose = 0
-        """The number of the registry's next datagrams to drop."""
+        """How many upcoming datagrams from the registry to drop."""
 
     async def __aenter__(self):
         self._servers = [
@@ -73,14 +76,14 @@ class FaultyProxy:
     def mend(self) -> None:
         self._cut = False
 
-    def hold(self) -> None:
-        """Stop forwarding. Connections stay open and their data waits. Datagrams are lost."""
+    def pause_forwarding(self) -> None:
+        """Pause forwarding. TCP connections stay open and buffer their data, while pushes are dropped."""
         self._flowing.clear()
 
-    def let_go(self) -> None:
+    def resume_forwarding(self) -> None:
         self._flowing.set()
 
-    def lost(self) -> bool:
+    def should_drop_push(self) -> bool:
         """Count one of the registry's datagrams, and return whether to drop it."""
         self.pushes += 1
         if self.lose:
@@ -98,13 +101,13 @@ class FaultyProxy:
             writer.transport.abort()
             return
         self._writers |= {writer, their_writer}
-        upwards = self._rewrite_requests if to == self._registry.http_port else None
-        for source, sink, change in ((reader, their_writer, upwards), (their_reader, writer, None)):
-            task = asyncio.create_task(self._pass(source, sink, change))
+        rewrite = self._rewrite_requests if to == self._registry.http_port else None
+        for source, sink, change in ((reader, their_writer, rewrite), (their_reader, writer, None)):
+            task = asyncio.create_task(self._forward(source, sink, change))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _pass(
+    async def _forward(
         self,
         source: asyncio.StreamReader,
         sink: asyncio.StreamWriter,
@@ -113,7 +116,7 @@ class FaultyProxy:
         with contextlib.suppress(OSError):
             while data := await source.read(1 << 16):
                 await self._flowing.wait()
-                # These clients send the headers of a request in one piece.
+                # These clients send request headers in a single write, so no reassembly is needed.
                 sink.write(change(data) if change else data)
                 await sink.drain()
         self._writers.discard(sink)
@@ -137,17 +140,17 @@ class FaultyProxy:
 class _Relay:
     """Forwards datagrams between the registry and one client's port."""
 
-    def __init__(self, start_proxy: FaultyProxy, client_port: int) -> None:
-        self._between = start_proxy
+    def __init__(self, proxy: FaultyProxy, client_port: int) -> None:
+        self._proxy = proxy
         self._client = ("127.0.0.1", client_port)
         self._registry: tuple[str, int] | None = None
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         self._socket.bind(("127.0.0.1", 0))
         self.port = self._socket.getsockname()[1]
-        asyncio.get_running_loop().add_reader(self._socket, self._came)
+        asyncio.get_running_loop().add_reader(self._socket, self._on_readable)
 
-    def _came(self) -> None:
+    def _on_readable(self) -> None:
         with contextlib.suppress(BlockingIOError):
             data, sender = self._socket.recvfrom(1 << 16)
             if sender == self._client:
@@ -155,7 +158,7 @@ class _Relay:
                     self._socket.sendto(data, self._registry)
                 return
             self._registry = sender
-            if not self._between.lost():
+            if not self._proxy.should_drop_push():
                 self._socket.sendto(data, self._client)
 
     def close(self) -> None:

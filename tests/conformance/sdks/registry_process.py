@@ -19,37 +19,38 @@ if TYPE_CHECKING:
 
     from tests.support.network.certificates import Authority
 
-OFFSET = 1000
-"""The difference between Nacos' gRPC port and the HTTP port."""
+GRPC_PORT_OFFSET = 1000
+"""The offset that Nacos clients add to the HTTP port to find the gRPC port."""
 
 
-def free_pair() -> int:
-    """Return a free port of loopback whose gRPC port is also free."""
-    return free_port(OFFSET)
+def free_port_pair() -> int:
+    """Return a free loopback port whose corresponding gRPC port is also free."""
+    return free_port(GRPC_PORT_OFFSET)
 
 
 class Registry:
     """A registry process that can be restarted at the same address.
 
     Args:
-        directory: for its files.
-        flags: in addition to its ports.
-        authority: issues its certificate; without one it has no TLS.
-        session_port: the port for sessions; 0: any free one.
+        directory: where the registry stores its files.
+        flags: command-line flags other than the ports.
+        authority: the CA that issues the server certificate, or ``None`` to disable TLS.
+        session_port: the session port, or 0 to choose a free port.
     """
 
     def __init__(
         self, directory: Path, *flags: str, authority: Authority | None = None, session_port: int = 0
     ) -> None:
-        self.http_port = free_pair()
+        self.http_port = free_port_pair()
         self.server = f"127.0.0.1:{self.http_port}"
         self.url = f"{'https' if authority else 'http'}://{self.server}"
         self._tls = authority.trusted() if authority is not None else True
         session_port = session_port or free_port()
         self.address = f"127.0.0.1:{session_port}"
-        """The address for sessions."""
+        """The address of the session port."""
         self._make = lambda *more: RegistryProcess(
-            directory, "--http-port", str(self.http_port), "--grpc-port", str(self.http_port + OFFSET),
+            directory, "--http-port", str(self.http_port),
+            "--grpc-port", str(self.http_port + GRPC_PORT_OFFSET),
             "--session-port", str(session_port), "--nacos-grpc", "true", *flags, *more,
             authority=authority,
         )  # fmt: skip
@@ -69,13 +70,13 @@ class Registry:
             await self.stop()
 
     async def start(self, *more_flags: str) -> None:
-        """Start it, with the data that the last run left."""
+        """Start the registry, reusing any data from its previous run."""
         process = self._make(*more_flags)
         await process.__aenter__()
         self._process = process
 
     async def stop(self, *, kill: bool = False) -> None:
-        """Stop it by SIGTERM, or by SIGKILL."""
+        """Stop the registry with SIGTERM, or with SIGKILL if ``kill`` is set."""
         process, self._process = self._process, None
         if kill:
             process.kill()
@@ -87,13 +88,13 @@ class Registry:
         return self._process is not None
 
     def complaints(self) -> list[dict[str, Any]]:
-        """Return the errors that it has logged since the first start."""
+        """Return the errors logged across all runs of this registry."""
         return self._complaints + (self._process.complaints() if self._process else [])
 
     # --- HTTP requests ---
 
     async def ask(self, method: str, path: str, *, body: Any = None, **query: Any) -> tuple[int, Any]:
-        """Send a request. Returns the status and the body, which is JSON or text."""
+        """Send a request, and return the status and the body, decoded as JSON if possible."""
         url = self.url + path + (f"?{urlencode(query)}" if query else "")
         async with self._http.request(method, url, json=body) as response:
             text = await response.text()
@@ -101,20 +102,20 @@ class Registry:
             return response.status, json.loads(text)
         return response.status, text
 
-    async def native(self, service: str, **query: Any) -> list[dict[str, Any]]:
-        """Return a service's instances from Rollbook's own API."""
+    async def native_instances(self, service: str, **query: Any) -> list[dict[str, Any]]:
+        """Return a service's instances from the native API."""
         status, body = await self.ask("GET", f"/services/{service}", **query)
         assert status == 200, body
         return body["instances"]
 
-    async def native_sees(
+    async def wait_for_native_instances(
         self, service: str, condition: Callable[[list[dict[str, Any]]], object], timeout: float = 60.0
     ) -> list[dict[str, Any]]:
-        """Wait until the list of Rollbook's own API is as expected."""
-        return await until(lambda: self.native(service), condition, timeout)
+        """Poll the native API until the service's instances satisfy the condition."""
+        return await until(lambda: self.native_instances(service), condition, timeout)
 
     async def v1(self, method: str, path: str, **query: Any) -> Any:
-        """Send a request of Nacos' API v1 that must succeed, and return the response."""
+        """Call the Nacos v1 naming API, assert that the call succeeded, and return the response body."""
         status, body = await self.ask(method, f"/nacos/v1/ns/{path}", **query)
         assert status == 200, body
         return body
@@ -135,13 +136,13 @@ class Replicas:
             )
             for ordinal, port in enumerate(ports)
         ]  # fmt: skip
-        self.server = ",".join(one.server for one in self.all)
-        """All addresses in the clients' format."""
+        self.server = ",".join(replica.server for replica in self.all)
+        """The comma-separated server list for Nacos clients."""
 
     async def __aenter__(self):
         self._stack = contextlib.AsyncExitStack()
         try:
-            # Each waits for the others before it is ready.
+            # Start the replicas concurrently, because each waits for its peers before becoming ready.
             await asyncio.gather(*map(self._stack.enter_async_context, self.all))
             await asyncio.gather(*map(self.ready, self.all))
         except BaseException:
@@ -153,25 +154,27 @@ class Replicas:
         await self._stack.aclose()
 
     @staticmethod
-    async def ready(one: Registry) -> None:
-        """Wait until a started replica answers."""
+    async def ready(replica: Registry) -> None:
+        """Wait until a replica passes its readiness check."""
 
         async def status() -> int:
-            return (await one.ask("GET", "/readyz"))[0]
+            return (await replica.ask("GET", "/readyz"))[0]
 
-        await until(status, lambda answer: answer == 200)  # HTTP's
+        await until(status, lambda answer: answer == 200)
 
     async def see(self, service: str, condition: Callable[[list[dict[str, Any]]], object]) -> None:
-        """Wait until the list is as expected at each running replica."""
-        await asyncio.gather(*(one.native_sees(service, condition) for one in self.all if one.alive))
+        """Wait until the service's instances satisfy the condition on every running replica."""
+        await asyncio.gather(
+            *(replica.wait_for_native_instances(service, condition) for replica in self.all if replica.alive)
+        )
 
 
 async def until(
-    look: Callable[[], Awaitable[Any]], condition: Callable[[Any], object], timeout: float = 60.0
+    poll: Callable[[], Awaitable[Any]], condition: Callable[[Any], object], timeout: float = 60.0
 ) -> Any:
-    """Poll until a value is as expected, and return it."""
+    """Poll until the result satisfies the condition, and return that result."""
     deadline = time.monotonic() + timeout
-    while not condition(seen := await look()):
-        assert time.monotonic() < deadline, f"not after {timeout:g} s; the last that was seen: {seen}"
+    while not condition(seen := await poll()):
+        assert time.monotonic() < deadline, f"condition not met after {timeout:g} s; last value: {seen}"
         await asyncio.sleep(0.05)
     return seen

@@ -1,4 +1,4 @@
-"""Rules of the API that JSON Schema cannot express, as schemathesis hooks."""
+"""Schemathesis hooks for API constraints that JSON Schema cannot express."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import schemathesis
 
 MAX_REQUEST_LINE = 8190
-"""Bytes of a request line that aiohttp reads; a longer one is answered 400 before the API sees it."""
+"""The request line limit in bytes. aiohttp rejects longer lines with 400 before they reach the API."""
 
 
 @schemathesis.hook
@@ -18,8 +18,7 @@ def filter_query(context, query):
 
 @schemathesis.hook
 def map_query(context, query):
-    # A long poll with the current revision waits, as one for a missing configuration does, so the fuzzer's
-    # timeouts are short.
+    # A long poll blocks if its revision is current or its configuration is missing, so shorten the wait.
     is_config = context.operation.path.startswith("/configs")
     if query and query.get("wait") and (query.get("revision") or is_config):
         query["wait"] = "1ms"
@@ -28,15 +27,15 @@ def map_query(context, query):
 
 @schemathesis.hook
 def map_case(context, case):
-    # schemathesis' coverage phase skips map_body and filter_body.
+    # The Schemathesis coverage phase skips map_body and filter_body.
     if isinstance(case.body, dict):
-        case.body = map_objects(without_check, whole(map_objects(with_plain_zone, case.body)))
+        case.body = map_objects(without_check, floats_to_ints(map_objects(with_plain_zone, case.body)))
     return case
 
 
 @schemathesis.hook
 def filter_case(context, case):
-    return times_fit(case.body) and (not isinstance(case.body, dict) or check_fits(case.body))
+    return has_valid_timeouts(case.body) and (not isinstance(case.body, dict) or has_valid_check(case.body))
 
 
 def map_objects(change, value):
@@ -63,31 +62,34 @@ def with_plain_zone(item):
     return item
 
 
-def whole(value):
-    """JSON Schema counts 8080.0 as an integer. The registry refuses it as a port."""
+def floats_to_ints(value):
+    """Convert floats such as 8080.0, which JSON Schema accepts as integers but the registry rejects."""
     if isinstance(value, dict):
-        return {key: whole(item) for key, item in value.items()}
+        return {key: floats_to_ints(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [whole(item) for item in value]
+        return [floats_to_ints(item) for item in value]
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def times_fit(value):
-    """JSON Schema cannot compare two fields: the unhealthy timeout must not exceed the removal timeout.
+def has_valid_timeouts(value):
+    """Return whether the body avoids setting both heartbeat timeouts in the same metadata object.
 
-    Metadata may be anywhere in a body: of an instance, a service or a cluster.
+    The unhealthy timeout must not exceed the removal timeout, but JSON Schema cannot compare two fields. The
+    search is recursive because instances, services, and clusters all have metadata.
     """
     if isinstance(value, list):
-        return all(map(times_fit, value))
+        return all(map(has_valid_timeouts, value))
     pair = {"preserved.heart.beat.timeout", "preserved.ip.delete.timeout"}
-    return not isinstance(value, dict) or (not pair <= value.keys() and all(map(times_fit, value.values())))
+    return not isinstance(value, dict) or (
+        not pair <= value.keys() and all(map(has_valid_timeouts, value.values()))
+    )
 
 
-def check_fits(body):
+def has_valid_check(body):
     """A check's timeout must not exceed its interval (default 5 s). Ephemeral instances have no check."""
     clusters = body.get("clusters")
     if isinstance(clusters, dict) and not all(
-        check_fits(c) for c in clusters.values() if isinstance(c, dict)
+        has_valid_check(c) for c in clusters.values() if isinstance(c, dict)
     ):
         return False
     check = body.get("check")

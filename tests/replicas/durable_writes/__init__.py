@@ -1,4 +1,4 @@
-"""Concurrent writes of durable records, as operations whose history can be checked."""
+"""Writes durable records concurrently, and records the history for linearizability checks."""
 
 from durable_writes.records import KINDS, Kind, Request
 from durable_writes.writers import Writers

@@ -1,7 +1,7 @@
-"""Requests about durable records, and their effects on a record.
+"""Requests that read and write durable records, with a model of each request's effect.
 
-A record is a tuple of its distinguishable fields, or ``None`` if there is none. Every written value is
-unique.
+A record is modeled as a tuple of the fields that the tests vary, or ``None`` if it does not exist. Every
+written value is unique.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ Record = tuple[Any, ...] | None
 
 
 class Request(NamedTuple):
-    """A request about a record.
+    """A request that reads or writes a record.
 
     Attributes:
         effect: how it changes the record, as in :class:`~linearizability.Operation`.
         shown: reads the record from the response body; ``None`` if the body has none.
-        headers: of the request.
+        headers: the request headers.
         refused: the effect if the response is 412.
-        is_current: whether the response shows the record itself, not a replica's copy that may be older.
+        is_current: whether the response reflects the latest state rather than a possibly stale copy.
     """
 
     method: str
@@ -51,18 +51,18 @@ class Request(NamedTuple):
 
 
 class Kind(NamedTuple):
-    """A kind of durable records.
+    """A type of durable record.
 
     Attributes:
         change: makes a request that writes a new value to a numbered record.
-        look: makes a request that reads a replica's copy.
+        fetch: makes a request that reads a replica's copy.
         key: the record's key in the store.
-        read: reads the record from the store.
+        read: decodes the record from its stored key and value.
     """
 
     name: str
     change: Callable[[int, int, random.Random], Request]
-    look: Callable[[int], Request]
+    fetch: Callable[[int], Request]
     key: Callable[[int], str]
     read: Callable[[str, bytes], Record]
 
@@ -117,7 +117,7 @@ def _change_override(number: int, value: int, rng: random.Random) -> Request:
     )
 
 
-def _look_at_override(number: int) -> Request:
+def _fetch_override(number: int) -> Request:
     return Request(
         "GET", f"{_override_path(number)}/override", None, None, lambda body: _overridden(body["override"])
     )
@@ -174,7 +174,7 @@ def _change_instance(number: int, value: int, rng: random.Random) -> Request:
     )
 
 
-def _look_at_instance(number: int) -> Request:
+def _fetch_instance(number: int) -> Request:
     return Request(
         "GET",
         f"/services/stock-{number}",
@@ -202,7 +202,7 @@ def _change_settings(number: int, value: int, rng: random.Random) -> Request:
     return Request("PUT", path, {"protect_threshold": threshold}, lambda _: (threshold,))
 
 
-def _look_at_settings(number: int) -> Request:
+def _fetch_settings(number: int) -> Request:
     return Request(
         "GET", f"/services/set-{number}/settings", None, None, lambda body: (body["protect_threshold"],)
     )
@@ -215,7 +215,7 @@ def _read_settings(key: str, value: bytes) -> Record:
     return (found.settings.protect_threshold,)
 
 
-# --- configurations: some writers expect the text that was sent last ---
+# --- configurations: some writes are conditional on the most recently sent content ---
 
 
 _last_texts: dict[int, int] = {}
@@ -243,8 +243,8 @@ def _change_config(number: int, value: int, rng: random.Random) -> Request:
     )
 
 
-def _read_config(number: int) -> Request:
-    # A client that has a text never gets an older one, but 503.
+def _fetch_config(number: int) -> Request:
+    # When the client sends an MD5, the registry responds with 503 rather than risk returning stale content.
     return Request(
         "GET",
         f"{_config_path(number)}?md5={'0' * 32}",
@@ -266,28 +266,28 @@ KINDS = (
     Kind(
         "override",
         _change_override,
-        _look_at_override,
+        _fetch_override,
         lambda n: f"override/public/DEFAULT_GROUP/orders-{n}/10.1.0.1:80:DEFAULT",
         _read_override,
     ),
     Kind(
         "instance",
         _change_instance,
-        _look_at_instance,
+        _fetch_instance,
         lambda n: f"instance/public/DEFAULT_GROUP/stock-{n}/10.2.0.1:80:DEFAULT",
         _read_instance,
     ),
     Kind(
         "settings",
         _change_settings,
-        _look_at_settings,
+        _fetch_settings,
         lambda n: f"service/public/DEFAULT_GROUP/set-{n}",
         _read_settings,
     ),
     Kind(
         "config",
         _change_config,
-        _read_config,
+        _fetch_config,
         lambda n: f"config-text/public/DEFAULT_GROUP/config-{n}.json/formal",
         _read_config_text,
     ),

@@ -1,4 +1,4 @@
-"""Concurrent writers of durable records at all replicas, and the history of their requests."""
+"""Clients that write durable records to all replicas concurrently and record their request history."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from durable_writes.records import Record, Request
     from fleet import Fleet, Replica
 
-EACH = 3
-"""Writers at each replica. One that waits for a stalled replica writes nothing elsewhere."""
+WRITERS_PER_REPLICA = 3
+"""Each writer is bound to one replica, so a stalled replica blocks only its own writers."""
 
-LENGTH = 120
-"""Operations on one record, before the next of its kind."""
+OPERATIONS_PER_RECORD = 120
+"""After this many operations, the writers move on to a new record of the same kind."""
 
 PAUSE = 0.02
-ANSWERED = 15.0
+REQUEST_TIMEOUT = 15.0
 """Request timeout in seconds, longer than the registry's own."""
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 class Writers:
@@ -38,11 +38,11 @@ class Writers:
 
     Args:
         fleet: the replicas.
-        seed: of all random choices.
+        seed: the seed for all random choices.
 
     Attributes:
         history: the operations of each record, by kind and number.
-        refused: the number of writes that were answered 503.
+        refused: the number of requests that were rejected with 503.
     """
 
     def __init__(self, fleet: Fleet, seed: int) -> None:
@@ -53,20 +53,22 @@ class Writers:
         self.history: dict[tuple[str, int], list[Operation]] = collections.defaultdict(list)
         self.acknowledged: collections.Counter[int] = collections.Counter()
         self.refused = 0
-        self._news = asyncio.Event()
+        self._progress = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
 
     async def __aenter__(self):
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(force_close=True),
-            timeout=aiohttp.ClientTimeout(total=ANSWERED),
+            timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT),
         )
-        # By default aiohttp repeats a PUT or DELETE after a connection error. A repeated request would not be
-        # one operation, and a repeated connection attempt would hide that the first request was sent.
+        # By default, aiohttp retries a PUT or DELETE after a connection error. A retry could apply the
+        # operation twice, and a failed reconnection would hide the fact that the first request was sent.
         self._http._retry_connection = False
         self._tasks = [
-            asyncio.create_task(self._write(replica)) for replica in self._fleet for _ in range(EACH)
+            asyncio.create_task(self._write(replica))
+            for replica in self._fleet
+            for _ in range(WRITERS_PER_REPLICA)
         ]
         return self
 
@@ -82,37 +84,40 @@ class Writers:
 
     # --- waiting -----------------------------------------------------------------------------------------
 
-    async def acknowledges(self, count: int) -> None:
-        """Wait for this number of further acknowledged writes."""
+    async def wait_for_acks(self, count: int) -> None:
+        """Wait until ``count`` more writes have been acknowledged."""
         goal = self.acknowledged.total() + count
         await self._until(lambda: self.acknowledged.total() >= goal, f"{count} more writes")
 
-    async def acknowledge_everywhere(self) -> None:
+    async def wait_for_acks_from_all_replicas(self) -> None:
         """Wait until every replica has acknowledged a write that was sent after this call."""
         before = self.acknowledged.copy()
         # Each writer may have had one request pending.
         await self._until(
-            lambda: all(self.acknowledged[r.ordinal] > before[r.ordinal] + EACH for r in self._fleet),
+            lambda: all(
+                self.acknowledged[r.ordinal] > before[r.ordinal] + WRITERS_PER_REPLICA for r in self._fleet
+            ),
             "writes at every replica",
         )
 
-    async def refuses(self, count: int) -> None:
-        """Wait for this number of further refused writes."""
+    async def wait_for_rejections(self, count: int) -> None:
+        """Wait until ``count`` more requests have been rejected with 503."""
         goal = self.refused + count
-        await self._until(lambda: self.refused >= goal, f"{count} more refusals")
+        await self._until(lambda: self.refused >= goal, f"{count} more rejections")
 
     async def _until(self, reached: Callable[[], bool], what: str) -> None:
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while not reached():
                     for task in self._tasks:
                         if task.done():
                             task.result()
-                    self._news.clear()
-                    await self._news.wait()
+                    self._progress.clear()
+                    await self._progress.wait()
         except TimeoutError:
             raise AssertionError(
-                f"no {what} within {PATIENCE:g} s; acknowledged: {self.acknowledged}, refused: {self.refused}"
+                f"timed out after {TIMEOUT:g} s waiting for {what}; "
+                f"acknowledged: {self.acknowledged}, rejected: {self.refused}"
             ) from None
 
     # --- writing -----------------------------------------------------------------------------------------
@@ -122,11 +127,11 @@ class Writers:
         while not self._stopping:
             kind = rng.choice(KINDS)
             number = self._numbers[kind.name]
-            if len(self.history[kind.name, number]) >= LENGTH:
+            if len(self.history[kind.name, number]) >= OPERATIONS_PER_RECORD:
                 self._numbers[kind.name] += 1
                 continue
             if rng.random() < 0.4:
-                request = kind.look(number)
+                request = kind.fetch(number)
             else:
                 request = kind.change(number, next(self._values), rng)
             await self.send(replica, request, (kind.name, number))
@@ -134,7 +139,7 @@ class Writers:
 
     async def send(self, replica: Replica, request: Request, record: tuple[str, int]) -> None:
         """Send a request, and record its outcome."""
-        site = (replica.ordinal, replica.lives)
+        site = (replica.ordinal, replica.start_count)
         called = time.monotonic()
         outcome = _Outcome(effect=request.effect)
         try:
@@ -145,7 +150,7 @@ class Writers:
                 headers=request.headers,
             ) as response:
                 body = await response.json(content_type=None) if response.status != 204 else None
-                outcome = judge(request, response.status, body)
+                outcome = classify_response(request, response.status, body)
                 if response.status == 503:
                     self.refused += 1
                     assert response.headers["Retry-After"], body
@@ -156,7 +161,7 @@ class Writers:
         except (aiohttp.ClientError, TimeoutError):
             pass
         finally:
-            self._news.set()
+            self._progress.set()
         returned = time.monotonic() if outcome.answered else float("inf")
         if outcome.effect is not None or outcome.showed is not None:
             self.history[record].append(
@@ -177,17 +182,17 @@ class Writers:
 
 
 class _Outcome:
-    """What a response, or its absence, says about an operation."""
+    """The result of an operation, as inferred from its response or the lack of one."""
 
-    def __init__(self, *, effect=None, showed=None, answered=False, text="no answer") -> None:
+    def __init__(self, *, effect=None, showed=None, answered=False, text="no response") -> None:
         self.effect = effect
         self.showed = showed
         self.answered = answered
         self.text = text
 
 
-def judge(request: Request, status: int, body: Any) -> _Outcome:  # noqa: PLR0911  # one for each answer
-    """Translate a response into the operation's effect and the copy that it showed."""
+def classify_response(request: Request, status: int, body: Any) -> _Outcome:  # noqa: PLR0911
+    """Translate a response into the operation's effect and the record state that it observed."""
     if status < 300:
         if request.shown is None:
             return _Outcome(effect=request.effect, answered=True, text="done")
@@ -200,7 +205,7 @@ def judge(request: Request, status: int, body: Any) -> _Outcome:  # noqa: PLR091
         case 503, "not_ready":
             return _Outcome()
         case 503, "store_unavailable":
-            # A response that says that nothing was written is reliable.
+            # Only an unacknowledged write may still take effect. Otherwise, nothing was written.
             uncertain = detail.startswith("not acknowledged")
             return _Outcome(effect=request.effect if uncertain else None, text=text)
         case 404, _ if "was deleted" in detail:

@@ -1,17 +1,17 @@
 """Three registries on emulated hosts, and a network with controlled faults."""
 
-from fleet.fleet import HTTP, PATIENCE, SESSIONS, Fleet, Replica, faketime, until
-from fleet.network import Host, Network, missing
+from fleet.fleet import HTTP, SESSIONS, TIMEOUT, Fleet, Replica, faketime, until
+from fleet.network import Host, Network, missing_prerequisites
 
 __all__ = [
     "HTTP",
-    "PATIENCE",
     "SESSIONS",
+    "TIMEOUT",
     "Fleet",
     "Host",
     "Network",
     "Replica",
     "faketime",
-    "missing",
+    "missing_prerequisites",
     "until",
 ]

@@ -1,4 +1,4 @@
-"""Random faults: what happens to one replica, for how long, and how it recovers."""
+"""Injects faults of random type and duration into one replica at a time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Faults:
-    """Starts and ends faults of replicas.
+    """Injects and clears replica faults.
 
     Args:
         fleet: the replicas.
@@ -32,12 +32,12 @@ class Faults:
                 self._replicas(r)[0], r.name, back=False
             ),
             "loses packets": lambda r: self._network.lose(0.2, r.name, *self._others(r)),
-            "is far away": lambda r: self._network.slow(0.1, r.name),
-            "is stopped": lambda r: r.stop(),
+            "has high latency": lambda r: self._network.slow(0.1, r.name),
+            "is suspended": lambda r: r.stop(),
         }
 
-    async def one(self) -> str:
-        """Cause one fault, recover after a while, and return the fault's name."""
+    async def inject_random_fault(self) -> str:
+        """Inject one fault, clear it after a random delay, and return its description."""
         replica = self._rng.choice(self._fleet.replicas)
         what = self._rng.choice(["is killed", "is restarted", "is killed and moves", *self._kinds])
         seconds = self._rng.choice([0.5, 3.0, 12.0]) * (0.5 + self._rng.random())

@@ -23,18 +23,18 @@ if TYPE_CHECKING:
 
     from fleet.network import Host, Network
 
-PATIENCE = 180.0
-"""A generous timeout in seconds: on a busy machine, a replica has taken 70 s to start."""
+TIMEOUT = 180.0
+"""A generous timeout in seconds, because a replica can take over a minute to start on a busy machine."""
 
 HTTP, SESSIONS = 8848, 7848
-"""Ports of every replica. Nacos' gRPC clients use 9848."""
+"""The ports that every replica listens on. Nacos gRPC clients use 9848."""
 
 
 @functools.cache
 def faketime() -> Path | NoPackage:
-    """Return the library that shifts a process' wall clock, or why it is unavailable.
+    """Return the path of libfaketime, or an exception that explains why it is unavailable.
 
-    The first call may download it, which is impossible from an emulated host.
+    The first call may download the library, so it must not be made from an emulated host.
     """
     where = "usr/lib/*/faketime/libfaketime.so.1"
     installed = next(Path("/").glob(where), None)
@@ -51,10 +51,10 @@ class Replica:
 
     Args:
         host: its emulated host.
-        ordinal: its number.
-        directory: for its data and log.
+        ordinal: its StatefulSet ordinal.
+        directory: where it stores its data and log.
         flags: command-line flags, the same for each start.
-        names: the hosts file that its host resolves names with.
+        names: the file to mount as its ``/etc/hosts``.
     """
 
     def __init__(self, host: Host, *, ordinal: int, directory: Path, flags: list[str], names: Path) -> None:
@@ -66,7 +66,7 @@ class Replica:
         self._names = names
         self._process: asyncio.subprocess.Process | None = None
         self._http: aiohttp.ClientSession | None = None
-        self.lives = 0
+        self.start_count = 0
         self._clock = directory / "clock"
         directory.mkdir(parents=True)
 
@@ -79,23 +79,23 @@ class Replica:
         """The session address, which stays the same when the replica moves."""
         return f"{self.host.service}:{SESSIONS}"
 
-    # --- its process -------------------------------------------------------------------------------------
+    # --- process control ---
 
     def shift_clock(self, seconds: float) -> None:
-        """Shift its wall clock, now and after restarts, within a second.
+        """Offset the replica's wall clock. The offset applies within a second and persists across restarts.
 
-        The monotonic clock is unchanged, as when an administrator sets the time. The first call must precede
-        the process' start.
+        The monotonic clock is unaffected, as when an administrator sets the time. The first call must be made
+        before the process starts.
         """
-        assert self._clock.exists() or not self.running, f"{self.name} has the true time, for life"
+        assert self._clock.exists() or not self.running, f"{self.name} was started without libfaketime"
         written = self._clock.with_suffix(".new")
         written.write_text(f"{seconds:+g}\n")
         written.rename(self._clock)
 
     async def start(self) -> None:
-        """Start the process. :meth:`ready` waits until it answers."""
-        assert self._process is None, f"{self.name} runs"
-        self.lives += 1
+        """Start the process. Use :meth:`ready` to wait until it serves requests."""
+        assert self._process is None, f"{self.name} is already running"
+        self.start_count += 1
         environment = {k: v for k, v in os.environ.items() if not k.startswith(("ROLLBOOK_", "PYTHON"))}
         if self._clock.exists():
             environment |= {
@@ -116,14 +116,14 @@ class Replica:
                 env=environment, stdout=log, stderr=log,
             )  # fmt: skip
 
-    async def ready(self, timeout: float = PATIENCE) -> None:
-        async def answers() -> bool:
-            assert self.running, f"{self.name} has ended: {self.log()[-3:]}"
+    async def ready(self, timeout: float = TIMEOUT) -> None:
+        async def is_ready() -> bool:
+            assert self.running, f"{self.name} has exited: {self.log()[-3:]}"
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
                 return (await self.ask("GET", "/readyz", timeout=5.0))[0] == 200
             return False
 
-        await until(answers, timeout)
+        await until(is_ready, timeout)
 
     async def kill(self) -> None:
         if self._process is not None:
@@ -133,10 +133,10 @@ class Replica:
             self._process = None
 
     async def end(self) -> None:
-        """Send SIGTERM, and wait until it has ended."""
-        assert self._process is not None, f"{self.name} does not run"
+        """Send SIGTERM, and wait for a clean exit."""
+        assert self._process is not None, f"{self.name} is not running"
         self._process.terminate()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             code = await self._process.wait()
         self._process = None
         assert code == 0, f"{self.name}: exit status {code}"
@@ -149,7 +149,7 @@ class Replica:
         self.signal(signal.SIGCONT)
 
     def signal(self, number: int) -> None:
-        assert self._process is not None, f"{self.name} does not run"
+        assert self._process is not None, f"{self.name} is not running"
         self._process.send_signal(number)
 
     @property
@@ -158,11 +158,11 @@ class Replica:
 
     @property
     def pid(self) -> int:
-        assert self._process is not None, f"{self.name} does not run"
+        assert self._process is not None, f"{self.name} is not running"
         return self._process.pid
 
     def log(self) -> list[dict[str, Any]]:
-        """Return the log since the first start."""
+        """Return the log entries from all runs of this replica."""
         found = []
         for line in self._log.read_text(errors="replace").splitlines():
             try:
@@ -178,9 +178,9 @@ class Replica:
     # --- requests from the replica's own host, which work during any network fault ---
 
     async def ask(
-        self, method: str, path: str, body: Any = None, *, timeout: float = PATIENCE
+        self, method: str, path: str, body: Any = None, *, timeout: float = TIMEOUT
     ) -> tuple[int, Any]:
-        """Send a request; returns status and body, which is JSON or text."""
+        """Send a request, and return the status and the body, decoded as JSON if possible."""
         if self._http is None:
             connector = aiohttp.TCPConnector(socket_factory=self.host.socket, force_close=True)
             self._http = aiohttp.ClientSession(connector=connector)
@@ -193,7 +193,7 @@ class Replica:
         return response.status, text
 
     async def cluster(self) -> dict[str, Any]:
-        """Return this replica's view of the others."""
+        """Return this replica's view of the cluster."""
         status, view = await self.ask("GET", "/cluster")
         assert status == 200, view
         return view
@@ -203,10 +203,10 @@ class Replica:
         assert status == 200, found
         return found["instances"]
 
-    async def saved(self) -> None:
-        """Wait until everything that it knows now is on its disk."""
+    async def wait_for_snapshot(self) -> None:
+        """Wait until the replica has written a snapshot of its current state to disk."""
         since = time.time()
-        # It saves only after changes.
+        # Make a change, because an unchanged catalog is not saved.
         await self.ask("POST", "/services/saved/instances", {"ip": "10.9.9.9", "port": 1})
 
         async def written() -> bool:
@@ -228,10 +228,10 @@ class Fleet:
     """Replicas that resolve each other's names, as behind a headless Service.
 
     Args:
-        network: for their hosts.
-        directory: for their files.
+        network: the network in which to create the hosts.
+        directory: where the replicas store their files.
         count: the number of replicas.
-        flags: command-line flags of all of them.
+        flags: command-line flags for every replica.
     """
 
     def __init__(self, network: Network, directory: Path, *flags: str, count: int = 3) -> None:
@@ -240,7 +240,7 @@ class Fleet:
         secret = directory / "secret"
         secret.write_text(secrets.token_hex(16))
         self._names = directory / "hosts"
-        ours = [
+        replica_flags = [
             "--peers", f"rollbook-{{ordinal}}.peers:{SESSIONS}", "--replicas", str(count),
             "--peer-secret-file", str(secret), *flags,
         ]  # fmt: skip
@@ -249,12 +249,12 @@ class Fleet:
                 network.host(f"rollbook-{n}"),
                 ordinal=n,
                 directory=directory / f"rollbook-{n}",
-                flags=ours,
+                flags=replica_flags,
                 names=self._names,
             )
             for n in range(count)
         ]
-        self._name()
+        self._write_hosts_file()
 
     async def __aenter__(self):
         return self
@@ -279,32 +279,32 @@ class Fleet:
         return [f"http://{replica.host.service}:{HTTP}" for replica in self.replicas]
 
     async def start(self, *replicas: Replica) -> None:
-        """Start the given replicas (default: all) at once, and wait until they answer."""
+        """Start the given replicas (default: all) concurrently, and wait until they are ready."""
         chosen = replicas or tuple(self.replicas)
         await asyncio.gather(*(replica.start() for replica in chosen))
         await asyncio.gather(*(replica.ready() for replica in chosen))
 
     def move(self, *replicas: Replica) -> None:
-        """Give the given replicas (default: all) new addresses. Their names resolve to these at once."""
+        """Assign new IP addresses to the given replicas (default: all), and update the hosts file."""
         for replica in replicas or self.replicas:
             self.network.move(replica.name)
-        self._name()
+        self._write_hosts_file()
 
-    async def equal(self, *replicas: Replica, timeout: float = PATIENCE) -> float:
-        """Wait until the given replicas (default: all) show the same. Returns the seconds it took."""
+    async def wait_converged(self, *replicas: Replica, timeout: float = TIMEOUT) -> float:
+        """Wait until the given replicas (default: all) converge, and return the elapsed seconds."""
         chosen = replicas or tuple(self.replicas)
         since = time.monotonic()
 
-        async def same() -> bool:
+        async def converged() -> bool:
             views = await asyncio.gather(*(replica.cluster() for replica in chosen))
             return len({view["visible"] for view in views}) == 1 and not any(
                 member["behind"] for view in views for member in view["members"] if member["heard"]
             )
 
-        await until(same, timeout)
+        await until(converged, timeout)
         return time.monotonic() - since
 
-    def _name(self) -> None:
+    def _write_hosts_file(self) -> None:
         # Written in place, because the file is mounted into the replicas' mount namespaces.
         self._names.write_text(
             "127.0.0.1 localhost\n"
@@ -312,9 +312,9 @@ class Fleet:
         )
 
 
-async def until(look: Callable[[], Any], timeout: float = PATIENCE) -> Any:
+async def until(condition: Callable[[], Any], timeout: float = TIMEOUT) -> Any:
     deadline = time.monotonic() + timeout
-    while not (found := await look()):
-        assert time.monotonic() < deadline, f"{look.__qualname__}: not within {timeout:g} s"
+    while not (found := await condition()):
+        assert time.monotonic() < deadline, f"{condition.__qualname__}: timed out after {timeout:g} s"
         await asyncio.sleep(0.05)
     return found

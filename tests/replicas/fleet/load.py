@@ -1,7 +1,7 @@
-"""Load: instances that send heartbeats by every protocol, and subscribers that record errors.
+"""Background load: publishers that use every protocol, and subscribers that record anomalies.
 
-No publisher ever stops. So a subscriber that sees an instance removed or unhealthy has found an error,
-regardless of faults of replicas and links meanwhile.
+The publishers never stop sending heartbeats. A subscriber that sees an instance removed or unhealthy has
+therefore found a bug, regardless of any replica or network faults.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import aiohttp
 
-from fleet.fleet import PATIENCE, until
+from fleet.fleet import TIMEOUT, until
 from rollbook import Client, events
 from rollbook.clock import StallAwareClock
 from rollbook.model import Entry
@@ -26,44 +26,46 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
 
     from fleet.fleet import Fleet, Replica
-    from fleet.official import Official
+    from fleet.official import OfficialClient
     from rollbook.model.identifiers import ServiceKey
 
 SCALE = float(os.environ.get("ROLLBOOK_REPLICAS_LOAD", "1"))
-"""The size of the load: 1 is 2,000 instances and 200 subscribers."""
+"""The scale factor for the load. A value of 1 runs 2,000 instances and 200 subscribers."""
 
 SERVICES = 20
 
-SESSIONS, EACH = 80, 20
-"""Clients with a session, and the instances of each."""
+SESSION_PUBLISHERS, INSTANCES_PER_SESSION = 80, 20
 
-PLAIN = 400
-"""Instances with their own heartbeats over HTTP, like those of Nacos 1.x clients."""
+HTTP_PUBLISHERS = 400
+"""The number of instances that send individual HTTP heartbeats, as Nacos 1.x clients do."""
 
 SUBSCRIBERS = 200
 
 HEARTBEAT_INTERVAL = 5.0
 """Seconds between the heartbeats of plain HTTP clients."""
 
-TRY = 3.0
-"""A plain client's timeout in seconds, before it tries the next replica."""
+REQUEST_TIMEOUT = 3.0
+"""Seconds that an HTTP publisher waits for a response before it tries the next replica."""
 
-SILENT = 30.0
+REMOVAL_TIMEOUT = 30.0
 """The removal timeout in seconds."""
 
-BORNE = 4.0
-"""Seconds of these for which a publisher may stand still unnoticed. An instance is unhealthy after 15 s; a
-plain client sends a heartbeat every 5 s, and may have to try three replicas."""
+TOLERATED_STALL = 4.0
+"""The total seconds of stalls within one removal timeout that cannot make an instance unhealthy.
+
+An instance becomes unhealthy after 15 seconds. An HTTP publisher sends a heartbeat every 5 seconds, and may
+have to try three replicas.
+"""
 
 
-class Trouble(NamedTuple):
-    """An error that a subscriber saw.
+class Anomaly(NamedTuple):
+    """A live instance that a subscriber saw as removed or unhealthy.
 
     Attributes:
-        at: monotonic seconds.
-        subscriber: its name.
+        at: when the event arrived, in monotonic seconds.
+        subscriber: the subscriber's number.
         what: ``gone`` or ``unhealthy``.
-        instance: service and key.
+        instance: the service name and instance key.
     """
 
     at: float
@@ -72,36 +74,39 @@ class Trouble(NamedTuple):
     instance: str
 
 
-class Stalls:
-    """Times at which this process, and so every publisher in it, was not scheduled.
+class StallTracker:
+    """Tracks the periods in which this process, which runs the publishers, was not scheduled.
 
     Args:
-        now: monotonic seconds.
+        now: the current monotonic time.
     """
 
     def __init__(self, now: float) -> None:
         self._last = now
         self._found: list[tuple[float, float]] = []
 
-    def look(self, now: float) -> None:
-        """Record the time. To be called several times a second."""
+    def tick(self, now: float) -> None:
+        """Record a stall if the previous call was over a second ago. Call this several times per second."""
         if now - self._last > 1.0:
             self._found.append((self._last, now))
         self._last = now
 
-    def silenced(self, at: float) -> bool:
-        """Whether publishers may have missed heartbeats before a time because of such a stall."""
-        return sum(end - begin for begin, end in self._found if begin <= at <= end + SILENT) > BORNE
+    def explains_missed_heartbeats(self, at: float) -> bool:
+        """Return whether recent stalls could have caused publishers to miss heartbeats at this time."""
+        return (
+            sum(end - begin for begin, end in self._found if begin <= at <= end + REMOVAL_TIMEOUT)
+            > TOLERATED_STALL
+        )
 
 
 class Subscriber:
-    """A subscriber of one service and of the pulse service."""
+    """A client that subscribes to one ``orders`` service and to the ``pulse`` service."""
 
     def __init__(self, load: Load, number: int, addresses: list[str]) -> None:
         self.number = number
         self.client = Client(*addresses, rng=load.rng)
         self.service = f"orders-{number % SERVICES}"
-        self.beaten: list[float] = []
+        self.pulse_times: list[float] = []
         """When each pulse arrived."""
         self._load = load
         self.client.listen(self._on_event)
@@ -118,27 +123,27 @@ class Subscriber:
         load.shown += 1
         if event.service.name == "pulse":
             if event.change.put:
-                self.beaten.append(load.now)
+                self.pulse_times.append(load.now)
             return
         for key in event.change.drop:
-            self._note("gone", event.service, key)
+            self._record_anomaly("gone", event.service, key)
         for instance in event.change.put:
             if not instance.healthy:
-                self._note("unhealthy", event.service, instance.key)
+                self._record_anomaly("unhealthy", event.service, instance.key)
 
-    def _note(self, what: str, service: ServiceKey, key: str) -> None:
-        if key in self._load.living:
-            self._load.troubles.append(Trouble(time.monotonic(), self.number, what, f"{service.name} {key}"))
+    def _record_anomaly(self, what: str, service: ServiceKey, key: str) -> None:
+        if key in self._load.live_keys:
+            self._load.anomalies.append(Anomaly(time.monotonic(), self.number, what, f"{service.name} {key}"))
 
 
-class Plain:
+class HttpPublisher:
     """An instance that sends heartbeats over HTTP, and tries the next replica after a failure."""
 
     def __init__(self, load: Load, number: int) -> None:
         self._load = load
         self.key = f"10.2.{number // 250}.{number % 250 + 1}:8080:DEFAULT"
         ip, port, _ = self.key.split(":")
-        self._said = {"serviceName": f"orders-{number % SERVICES}", "ip": ip, "port": port}
+        self._params = {"serviceName": f"orders-{number % SERVICES}", "ip": ip, "port": port}
 
     async def heartbeat(self) -> None:
         """Send a heartbeat, and register if the instance is unknown."""
@@ -151,7 +156,7 @@ class Plain:
         for url in itertools.islice(itertools.cycle(urls), first, first + len(urls)):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                 async with self._load.http.request(
-                    method, f"{url}/nacos/v1/ns/{path}", params=self._said
+                    method, f"{url}/nacos/v1/ns/{path}", params=self._params
                 ) as answer:
                     if answer.status == 200:
                         found = json.loads(await answer.read() or b"{}") if method == "PUT" else {}
@@ -163,37 +168,41 @@ class Load:
     """All clients of the fleet.
 
     Attributes:
-        living: keys of the running instances, once all were listed.
-        troubles: the errors that subscribers saw.
+        live_keys: the keys of the instances that must stay registered.
+        anomalies: the false removals and health changes that subscribers saw.
         shown: the number of events that subscribers received.
     """
 
-    def __init__(self, fleet: Fleet, official: Sequence[Official] = (), *, scale: float = SCALE) -> None:
+    def __init__(
+        self, fleet: Fleet, official: Sequence[OfficialClient] = (), *, scale: float = SCALE
+    ) -> None:
         self.fleet = fleet
         self.official = official
         self.rng = random.Random()
         self.urls = fleet.urls
-        self.living: set[str] = set()
-        self.troubles: list[Trouble] = []
+        self.live_keys: set[str] = set()
+        self.anomalies: list[Anomaly] = []
         self.shown = 0
         self._clock = StallAwareClock(time.monotonic())
-        self._stalls = Stalls(time.monotonic())
+        self._stalls = StallTracker(time.monotonic())
         self._tasks: set[asyncio.Task[None]] = set()
         self._official = contextlib.AsyncExitStack()
-        self._calm_since = 0.0
-        self.publishers = [Client(*fleet.sessions, rng=self.rng) for _ in range(round(SESSIONS * scale))]
-        self.plain = [Plain(self, n) for n in range(round(PLAIN * scale))]
+        self._reset_at = 0.0
+        self.publishers = [
+            Client(*fleet.sessions, rng=self.rng) for _ in range(round(SESSION_PUBLISHERS * scale))
+        ]
+        self.plain = [HttpPublisher(self, n) for n in range(round(HTTP_PUBLISHERS * scale))]
         self.subscribers = [Subscriber(self, n, fleet.sessions) for n in range(round(SUBSCRIBERS * scale))]
 
     @property
     def now(self) -> float:
-        """Seconds, without the time in which this process was not scheduled."""
+        """The monotonic time in seconds, excluding stalls of this process."""
         return self._clock.read_clock(time.monotonic())
 
     @property
-    def each(self) -> int:
+    def instances_per_service(self) -> int:
         """The number of instances of each service."""
-        return len(self.living) // SERVICES
+        return len(self.live_keys) // SERVICES
 
     async def __aenter__(self):
         try:
@@ -205,22 +214,27 @@ class Load:
 
     async def _start(self) -> None:
         self.http = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=TRY)
+            connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT)
         )
-        self._do(self._look())
+        self._spawn(self._track_stalls())
         for number, client in enumerate(self.publishers):
             client.start()
             ip = f"10.1.{number // 250}.{number % 250 + 1}"
-            client.put(*(Entry(service=f"orders-{n % SERVICES}", ip=ip, port=n + 1) for n in range(EACH)))
-            self.living |= {entry.key for entry in client.session.entries}
+            client.put(
+                *(
+                    Entry(service=f"orders-{n % SERVICES}", ip=ip, port=n + 1)
+                    for n in range(INSTANCES_PER_SESSION)
+                )
+            )
+            self.live_keys |= {entry.key for entry in client.session.entries}
         for number, plain in enumerate(self.plain):
-            self._do(self._send_heartbeats(plain, HEARTBEAT_INTERVAL * number / len(self.plain)))
-            self.living.add(plain.key)
+            self._spawn(self._send_heartbeats(plain, HEARTBEAT_INTERVAL * number / len(self.plain)))
+            self.live_keys.add(plain.key)
         for client in self.official:
             await self._official.enter_async_context(client)
-            self.living |= client.keys
+            self.live_keys |= client.keys
         await asyncio.gather(*(subscriber.start() for subscriber in self.subscribers))
-        await self.calm()
+        await self.reset()
 
     async def __aexit__(self, *exc: object) -> None:
         await self._official.aclose()
@@ -232,19 +246,19 @@ class Load:
         )
         await self.http.close()
 
-    def _do(self, work) -> None:
+    def _spawn(self, work) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _look(self) -> None:
+    async def _track_stalls(self) -> None:
         while True:
             now = time.monotonic()
             self._clock.advance_clock(now)
-            self._stalls.look(now)
+            self._stalls.tick(now)
             await asyncio.sleep(0.1)
 
-    async def _send_heartbeats(self, plain: Plain, first: float) -> None:
+    async def _send_heartbeats(self, plain: HttpPublisher, first: float) -> None:
         await plain.heartbeat()
         await asyncio.sleep(first)
         while True:
@@ -253,49 +267,49 @@ class Load:
 
     # --- checks ---
 
-    async def calm(self) -> None:
-        """Wait until all instances are listed and healthy, and clear the recorded errors."""
-        await self.complete()
-        self.troubles.clear()
-        self._calm_since = time.monotonic()
+    async def reset(self) -> None:
+        """Wait until all instances are registered and healthy, and then clear the recorded anomalies."""
+        await self.wait_all_healthy()
+        self.anomalies.clear()
+        self._reset_at = time.monotonic()
 
-    def wrong(self) -> list[Any]:
-        """Return the errors since then.
+    def unexplained_anomalies(self) -> list[Any]:
+        """Return the anomalies seen since the last :meth:`reset`.
 
-        Publishers run in this process. Errors that its own stalls explain are left out.
+        The publishers run in this process, so anomalies that its own stalls can explain are ignored.
         """
         odd = [
             (at, (client.sdk.kind, shown))
             for client in self.official
-            for at, shown in client.shown(self._calm_since)
-            if shown != self.complete_counts[0]
+            for at, shown in client.shown(self._reset_at)
+            if shown != self.expected_counts[0]
         ]
-        found = [*((trouble.at, trouble) for trouble in self.troubles), *odd]
-        wrong = [what for at, what in found if not self._stalls.silenced(at)]
+        found = [*((anomaly.at, anomaly) for anomaly in self.anomalies), *odd]
+        wrong = [what for at, what in found if not self._stalls.explains_missed_heartbeats(at)]
         if len(wrong) < len(found):
-            print(f"not judged, for the tests had no processor: {len(found) - len(wrong)} troubles")
+            print(f"ignored {len(found) - len(wrong)} anomalies because the test process stalled")
         return wrong
 
-    async def complete(self, timeout: float = PATIENCE) -> None:
+    async def wait_all_healthy(self, timeout: float = TIMEOUT) -> None:
         """Wait until every subscriber and every running replica lists all instances as healthy."""
 
         async def everywhere() -> bool:
             seen = [subscriber.list.instances for subscriber in self.subscribers]
-            wanted = self.each
+            wanted = self.instances_per_service
             if not all(len(found) == wanted and all(i.healthy for i in found) for found in seen):
                 return False
             running = [replica for replica in self.fleet if replica.running]
-            return all([await self.listed(replica) == self.complete_counts for replica in running])
+            return all([await self.instance_counts(replica) == self.expected_counts for replica in running])
 
         await until(everywhere, timeout)
 
     @property
-    def complete_counts(self) -> list[tuple[int, int]]:
-        """The numbers of instances and of healthy ones in each service, when none is missing."""
-        return [(self.each, self.each)] * SERVICES
+    def expected_counts(self) -> list[tuple[int, int]]:
+        """The expected total and healthy instance counts for each service."""
+        return [(self.instances_per_service, self.instances_per_service)] * SERVICES
 
-    async def listed(self, replica: Replica) -> list[tuple[int, int]]:
-        """Return the numbers of instances and of healthy ones that a replica lists for each service."""
+    async def instance_counts(self, replica: Replica) -> list[tuple[int, int]]:
+        """Return the total and healthy instance counts that a replica reports for each service."""
         status, found = await replica.ask("GET", "/services?size=1000")
         if status != 200:
             return []
@@ -304,7 +318,7 @@ class Load:
 
     @contextlib.asynccontextmanager
     async def pulse(self, replica: Replica, interval: float = 0.5) -> AsyncIterator[Pulse]:
-        """Change one instance repeatedly through a replica. All subscribers follow it."""
+        """Periodically update an instance that all subscribers watch, through the given replica."""
         async with Client(f"{replica.host.service}:7848") as client:
             pulses = asyncio.create_task(_pulse(client, interval))
             await until(self._pulsing)
@@ -314,11 +328,11 @@ class Load:
                 pulses.cancel()
 
     async def _pulsing(self) -> bool:
-        return all(s.beaten and self.now - s.beaten[-1] < 1.0 for s in self.subscribers)
+        return all(s.pulse_times and self.now - s.pulse_times[-1] < 1.0 for s in self.subscribers)
 
 
 class Pulse:
-    """The longest time that subscribers waited for an update."""
+    """Measures how long each subscriber goes without receiving an update."""
 
     def __init__(self, load: Load) -> None:
         self._load = load
@@ -329,7 +343,7 @@ class Pulse:
         return [max(self._waits(subscriber)) for subscriber in self._load.subscribers]
 
     def _waits(self, subscriber: Subscriber) -> Iterator[float]:
-        times = [self._since, *(at for at in subscriber.beaten if at > self._since), self._load.now]
+        times = [self._since, *(at for at in subscriber.pulse_times if at > self._since), self._load.now]
         return (later - earlier for earlier, later in itertools.pairwise(times))
 
 

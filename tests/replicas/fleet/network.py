@@ -1,7 +1,7 @@
 """Emulated hosts on a virtual switch, with controlled link faults.
 
-Each host is an unnamed network namespace, which exists only while this process holds it open. So nothing is
-left behind however the tests end.
+Each host is an unnamed network namespace that exists only while this process holds it open, so nothing is
+left behind even if the tests crash.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import socket
 import subprocess
 from typing import TYPE_CHECKING
 
-from fleet.wire import SlowWire
+from fleet.wire import DelayedLink
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,12 +27,12 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 _PATH = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 
 
-def missing() -> str:
-    """Return why this machine cannot run such networks, or an empty string."""
+def missing_prerequisites() -> str:
+    """Return the reason that this machine cannot emulate a network, or an empty string if it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
-    if not os.path.exists("/dev/net/tun"):  # noqa: PTH110  # a device, not a file of ours
-        return "there is no /dev/net/tun"
+    if not os.path.exists("/dev/net/tun"):  # noqa: PTH110
+        return "/dev/net/tun does not exist"
     lacking = [name for name in PROGRAMS if shutil.which(name, path=_PATH) is None]
     return f"not installed: {', '.join(lacking)} (Debian: iproute2, nftables, util-linux)" if lacking else ""
 
@@ -41,30 +41,30 @@ class Host:
     """A network namespace for processes and sockets.
 
     Attributes:
-        name: as the other hosts know it.
+        name: the host name.
         address: its current address.
-        service: an address that always leads to it, like a Service's.
+        service: a stable virtual address, like the cluster IP of a Kubernetes Service.
     """
 
     def __init__(self, name: str, address: str, service: str) -> None:
         self.name = name
         self.address = address
         self.service = service
-        with _back():
+        with _restore_namespace():
             _check(_LIBC.unshare(_CLONE_NEWNET))
             self._namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
     @property
     def path(self) -> str:
-        """The path of its namespace while this process runs."""
+        """The path of the host's network namespace, which is valid while this process runs."""
         return f"/proc/{os.getpid()}/fd/{self._namespace}"
 
     def command(self, *argv: str) -> list[str]:
-        """Return the command prefix that runs a program in this host. The program ends with this process."""
+        """Wrap a command so that it runs on this host and is killed when the test process exits."""
         return ["setpriv", "--pdeathsig", "KILL", "nsenter", f"--net={self.path}", *argv]
 
     def run(self, *argv: str, given: str = "") -> str:
-        """Run a program in this host until it ends, and return its output."""
+        """Run a program to completion on this host, and return its output."""
         done = subprocess.run(
             self.command(*argv), input=given, capture_output=True, text=True, check=False, env={"PATH": _PATH}
         )
@@ -73,15 +73,13 @@ class Host:
 
     @contextlib.contextmanager
     def inside(self) -> Iterator[None]:
-        """Make this thread create its sockets in this host, as do the threads and processes that it starts
-        meanwhile.
-        """
-        with _back():
+        """Move this thread into the host's network namespace. New threads and processes inherit it."""
+        with _restore_namespace():
             _check(_LIBC.setns(self._namespace, _CLONE_NEWNET))
             yield
 
     def socket(self, info: tuple) -> socket.socket:
-        """Create a socket in this host. For aiohttp's ``socket_factory``."""
+        """Create a socket on this host. The signature matches aiohttp's ``socket_factory``."""
         family, kind, protocol, *_ = info
         with self.inside():
             return socket.socket(family, kind, protocol)
@@ -91,10 +89,10 @@ class Host:
 
 
 class Network:
-    """Hosts on one switch.
+    """A set of hosts connected to one switch.
 
-    Packet loss is set for each pair of hosts and each direction, as a share; 1 is a cut link. Packets are
-    dropped at the receiver, so the sender does not notice.
+    Packet loss is a fraction that is set per pair of hosts and per direction, where 1 cuts the link. Packets
+    are dropped at the receiver, so the sender sees no error.
     """
 
     def __init__(self) -> None:
@@ -103,7 +101,7 @@ class Network:
         self._switch = Host("switch", "", "")
         self._switch.run("ip", "-batch", "-", given="link add bridge type bridge\nlink set bridge up\n")
         self._loss: dict[tuple[str, str], float] = {}
-        self._slow: dict[str, SlowWire] = {}
+        self._slow: dict[str, DelayedLink] = {}
 
     def __enter__(self):
         return self
@@ -115,7 +113,7 @@ class Network:
             host.close()
 
     def host(self, name: str) -> Host:
-        """Return a host, and create it if need be."""
+        """Return the named host, creating it on first use."""
         if name not in self.hosts:
             number = len(self.hosts)
             host = self.hosts[name] = Host(name, next(self._addresses), f"10.96.0.{number + 1}")
@@ -131,7 +129,7 @@ class Network:
         return self.hosts[name]
 
     def move(self, name: str) -> None:
-        """Give a host an unused address, as a new pod has."""
+        """Assign a new IP address to a host, as happens when a pod is recreated."""
         host = self.hosts[name]
         host.address = next(self._addresses)
         host.run("ip", "-batch", "-", given=(
@@ -143,7 +141,7 @@ class Network:
     # --- faults ---
 
     def lose(self, share: float, source: str, *targets: str, back: bool = True) -> None:
-        """Drop a share of a host's packets to others and, by default, of the packets back."""
+        """Drop a fraction of the packets from source to targets, and in reverse if ``back`` is set."""
         for target in targets:
             self._loss[source, target] = share
             if back:
@@ -151,15 +149,15 @@ class Network:
         self._apply_rules()
 
     def cut(self, source: str, *targets: str, back: bool = True) -> None:
-        """Drop all of a host's packets to others and, by default, the packets back."""
+        """Drop all packets from source to targets, and in reverse if ``back`` is set."""
         self.lose(1.0, source, *targets, back=back)
 
     def slow(self, seconds: float, *names: str) -> None:
-        """Delay all traffic of some hosts. To be called in the event loop."""
+        """Add latency to all traffic to and from the named hosts. This requires a running event loop."""
         for name in names:
             port = self._port(name)
-            self._straight(name)
-            self._slow[name] = SlowWire(self._switch, port, seconds)
+            self._remove_delay(name)
+            self._slow[name] = DelayedLink(self._switch, port, seconds)
             self._switch.run("ip", "-batch", "-", given=(
                 f"link add {port}-c type bridge\nlink set {port} master {port}-c\n"
                 f"link set {port}-a master {port}-c\nlink set {port}-b master bridge\n"
@@ -167,13 +165,13 @@ class Network:
             ))  # fmt: skip
 
     def heal(self) -> None:
-        """End all faults."""
+        """Clear all network faults."""
         for name in list(self._slow):
-            self._straight(name)
+            self._remove_delay(name)
         self._loss.clear()
         self._apply_rules()
 
-    def _straight(self, name: str) -> None:
+    def _remove_delay(self, name: str) -> None:
         """Connect a host to the switch without a delay."""
         wire = self._slow.pop(name, None)
         if wire is not None:
@@ -191,7 +189,7 @@ class Network:
         services = ", ".join(f"{host.service} : {host.address}" for host in self.hosts.values())
         for host in self.hosts.values():
             lost = "".join(
-                f"    ip saddr {self.hosts[source].address} {_chance(share)} drop\n"
+                f"    ip saddr {self.hosts[source].address} {_random_match(share)} drop\n"
                 for (source, target), share in self._loss.items()
                 if target == host.name and share
             )
@@ -204,13 +202,13 @@ class Network:
             ))  # fmt: skip
 
 
-def _chance(share: float) -> str:
+def _random_match(share: float) -> str:
     return "" if share >= 1 else f"numgen random mod 10000 < {share * 10000:.0f}"
 
 
 @contextlib.contextmanager
-def _back() -> Iterator[None]:
-    """Return this thread to its present network namespace afterwards."""
+def _restore_namespace() -> Iterator[None]:
+    """Restore the thread's current network namespace on exit."""
     here = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         yield

@@ -1,4 +1,4 @@
-"""A sidecar, and a caller that looks up one service after the other without a pause."""
+"""A sidecar process, and a caller that continuously looks up services through it."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ if TYPE_CHECKING:
 
     from fleet.fleet import Fleet
 
-EVERY = 0.02
+LOOKUP_INTERVAL = 0.02
 """Seconds between lookups."""
 
 
 class Sidecar:
-    """A sidecar and its caller, which end with the ``async with`` block.
+    """A sidecar and its caller, which run for the duration of the ``async with`` block.
 
     Args:
-        fleet: its registries.
-        directory: for its log.
-        wanted: the number of healthy instances that each service has.
+        fleet: the replicas to connect to.
+        directory: where the sidecar writes its log.
+        wanted: the expected number of healthy instances per service.
 
     Attributes:
         lookups: the number of lookups.
-        failures: the errors of failed ones.
+        failures: an error message for each failed lookup.
     """
 
     def __init__(self, fleet: Fleet, directory: Path, *, wanted: int) -> None:
@@ -53,33 +53,33 @@ class Sidecar:
                 env=environment, stdout=log, stderr=log,
             )  # fmt: skip
         self._http = aiohttp.ClientSession()
-        await until(self._answers)
-        self._asking = asyncio.create_task(self._ask())
+        await until(self._is_ready)
+        self._lookup_task = asyncio.create_task(self._run_lookups())
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        self._asking.cancel()
-        await asyncio.gather(self._asking, return_exceptions=True)
+        self._lookup_task.cancel()
+        await asyncio.gather(self._lookup_task, return_exceptions=True)
         await self._http.close()
         self._process.terminate()
         await self._process.wait()
 
-    async def _answers(self) -> bool:
+    async def _is_ready(self) -> bool:
         assert self._process.returncode is None, self._log.read_text()
         with contextlib.suppress(aiohttp.ClientError):
             return all([not await self._lookup(n) for n in range(SERVICES)])
         return False
 
-    async def _ask(self) -> None:
+    async def _run_lookups(self) -> None:
         while True:
             wrong = await self._lookup(self.lookups % SERVICES)
             self.lookups += 1
             if wrong:
                 self.failures.append(wrong)
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(LOOKUP_INTERVAL)
 
     async def _lookup(self, number: int) -> str:
-        """Look up a service. Returns what is wrong with the response."""
+        """Look up a service, and return an error message, or an empty string on success."""
         async with self._http.get(f"http://127.0.0.1:8849/services/orders-{number}?healthy=true") as answer:
             if answer.status != 200:
                 return f"orders-{number}: {answer.status} {await answer.text()}"

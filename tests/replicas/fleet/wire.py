@@ -1,6 +1,6 @@
-"""A link with a fixed delay: two tap devices, and this process, which forwards frames between them in order.
+"""A fixed-latency link, implemented by forwarding frames in order between two TAP devices.
 
-It replaces netem on kernels without it.
+This stands in for netem, which not all kernels provide.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 
 _TUNSETIFF = 0x400454CA
 _IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000
-_LARGEST = 1 << 16
+_MAX_FRAME_BYTES = 1 << 16
 
 
-class SlowWire:
-    """Two taps, ``NAME-a`` and ``NAME-b``, on a host.
+class DelayedLink:
+    """A delayed link between the TAP devices ``NAME-a`` and ``NAME-b``.
 
     Args:
-        host: where they are created.
-        name: of the link.
+        host: the host on which to create the devices.
+        name: the prefix of the device names.
         seconds: the delay in each direction.
     """
 
@@ -36,7 +36,7 @@ class SlowWire:
         with host.inside():
             self._ends = [_tap(f"{name}-{end}") for end in "ab"]
         for source, sink in (self._ends, reversed(self._ends)):
-            self._loop.add_reader(source, self._came, source, sink, deque())
+            self._loop.add_reader(source, self._on_readable, source, sink, deque())
 
     def close(self) -> None:
         for end in self._ends:
@@ -44,13 +44,13 @@ class SlowWire:
             os.close(end)
         self._ends = []
 
-    def _came(self, source: int, sink: int, waiting: deque[bytes]) -> None:
+    def _on_readable(self, source: int, sink: int, waiting: deque[bytes]) -> None:
         with contextlib.suppress(BlockingIOError):
             while True:
-                waiting.append(os.read(source, _LARGEST))
-                self._loop.call_later(self._seconds, self._arrive, sink, waiting)
+                waiting.append(os.read(source, _MAX_FRAME_BYTES))
+                self._loop.call_later(self._seconds, self._deliver, sink, waiting)
 
-    def _arrive(self, sink: int, waiting: deque[bytes]) -> None:
+    def _deliver(self, sink: int, waiting: deque[bytes]) -> None:
         frame = waiting.popleft()
         if sink in self._ends:
             # A full queue drops packets, as in a real link.

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- What the driver needs on its class path; src/Driver.java itself is compiled by javac. -Dnacos.version=1.4.8
-     takes the client of Nacos 1, which uses HTTP, instead. -->
+<!-- The driver's class path. src/Driver.java itself is compiled with javac. Pass -Dnacos.version=1.4.8
+     to select the Nacos 1 client, which uses HTTP. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>rollbook</groupId>
@@ -16,7 +16,7 @@
       <artifactId>nacos-client</artifactId>
       <version>${nacos.version}</version>
     </dependency>
-    <!-- Both clients log by this, and say nothing where it has nothing behind it. -->
+    <!-- Without a logging backend, the clients discard their log output. -->
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>

@@ -1,4 +1,4 @@
-// Driver of the npm package nacos: reads commands as JSON lines from stdin, and writes responses and events to
+// Driver for the npm package nacos: reads commands as JSON lines from stdin, and writes responses and events to
 // stdout. tests/conformance/README.md describes the protocol.
 'use strict';
 
@@ -6,7 +6,7 @@ const path = require('path');
 const readline = require('readline');
 
 const options = JSON.parse(process.argv[2]);
-// The package is installed beside this file's copy, or where the tests say.
+// The package is installed in the build cache, whose path the tests pass in.
 const modules = options.modules;
 const { NacosNamingClient, NacosConfigClient } = require(path.join(modules, 'nacos'));
 const { version } = require(path.join(modules, 'nacos', 'package.json'));
@@ -25,7 +25,7 @@ const client = new NacosNamingClient({
   username: options.username || undefined,
   password: options.password || undefined,
 });
-// The SDK sends its first heartbeats 10 s after its start, whatever interval its instances have. Instances with
+// The SDK sends its first heartbeats 10 s after startup, regardless of the configured interval. Instances with
 // a shorter timeout would expire before that.
 if (options.first_beat) client._beatReactor._clientBeatInterval = options.first_beat;
 client.on('error', error => quiet('error', error));
@@ -51,12 +51,12 @@ function entry(instance) {
 
 let configClient;
 
-// NacosConfigClient itself is one per process, whatever its options are.
+// NacosConfigClient is a per-process singleton, regardless of its options.
 function configs() {
   if (!configClient) {
     configClient = new NacosConfigClient.DataClient({
       serverAddr: options.server,
-      // As its documentation says, the default namespace has no name here.
+      // This SDK expects an empty string for the default namespace.
       namespace: options.namespace === 'public' ? '' : options.namespace,
       username: options.username || undefined,
       password: options.password || undefined,

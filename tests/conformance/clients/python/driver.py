@@ -1,7 +1,7 @@
-"""Driver of nacos-sdk-python: reads commands as JSON lines from stdin, and writes responses and events to
-stdout.
+"""Test driver for nacos-sdk-python, which runs in its own virtual environment.
 
-``tests/conformance/README.md`` describes the protocol. The driver runs in its own virtual environment.
+It reads JSON Lines commands from stdin and writes responses and events to stdout. See
+``tests/conformance/README.md`` for the protocol.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def emit(**fields):
     sys.stdout.flush()
 
 
-def shown(hosts):
+def serialize_hosts(hosts):
     return [
         {
             "id": host.instanceId,
@@ -55,7 +55,7 @@ async def on_config(_, group, data_id, content):
 def keep_listening(proxy):
     """Restart the listener task if the SDK canceled it (see ``docs/reference/nacos-compatibility.md``).
 
-    gRPC cancels a caller only if the client itself closes the channel, so this hides no answer of a server.
+    gRPC cancels a caller only when the client closes its own channel, so this cannot mask a server error.
     """
 
     def restart(task):
@@ -124,7 +124,7 @@ class Driver:
         where = {name: command[name] for name in ("service", "group", "clusters")}
 
         async def on_change(hosts):
-            emit(event="list", **where, hosts=shown(hosts))
+            emit(event="list", **where, hosts=serialize_hosts(hosts))
 
         param = SubscribeServiceParam(
             service_name=command["service"],
@@ -140,15 +140,15 @@ class Driver:
         await self._naming.unsubscribe(self._callbacks.pop(json.dumps(where)))
 
     async def list(self, command):
-        # The SDK's own list is that of its subscription. Only this call asks the registry.
+        # The public API returns the subscription's cached instances. Only this call queries the registry.
         proxy = self._naming.grpc_client_proxy
         service = await proxy.query_instance_of_service(
             command["service"], command["group"], ",".join(command["clusters"]), command["healthy_only"]
         )
-        return shown(service.hosts)
+        return serialize_hosts(service.hosts)
 
     async def select(self, command):
-        return shown(
+        return serialize_hosts(
             await self._naming.list_instances(
                 ListInstanceParam(
                     service_name=command["service"],
@@ -214,7 +214,7 @@ class Driver:
         except asyncio.CancelledError:
             if asyncio.current_task().cancelling():
                 raise
-            await self.do(command)  # the SDK has cancelled it, as in keep_listening
+            await self.do(command)  # canceled by the SDK; see keep_listening
         except Exception as error:  # noqa: BLE001  # the response reports any exception of the SDK
             emit(id=command["id"], error=f"{type(error).__name__}: {error}")
 

@@ -1,7 +1,7 @@
-"""Driver of nacos-sdk-python 1, whose calls block: reads commands as JSON lines from stdin, and writes
-responses and events to stdout.
+"""Test driver for the synchronous nacos-sdk-python 1.x.
 
-``tests/conformance/README.md`` describes the protocol.
+It reads JSON Lines commands from stdin and writes responses and events to stdout. See
+``tests/conformance/README.md`` for the protocol.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from nacos.listener import SubscribeListener
 
 HEARTBEAT_INTERVAL = 5.0
 POLL_INTERVAL = 1
-"""Seconds between two requests of a subscription."""
+"""The polling interval of a subscription, in seconds."""
 
 _output_lock = threading.Lock()
 
@@ -30,7 +30,7 @@ def emit(**fields):
         sys.stdout.flush()
 
 
-def shown(hosts):
+def serialize_hosts(hosts):
     names = {"id": "instanceId", "cluster": "clusterName"}
     fields = ("id", "ip", "port", "weight", "healthy", "enabled", "ephemeral", "cluster", "metadata")
     return [{field: host[names.get(field, field)] for field in fields} for host in hosts]
@@ -60,7 +60,7 @@ class Driver:
         )
 
     def subscribe(self, command):
-        # Its listener gets one changed instance at a time.
+        # The SDK reports one changed instance at a time, so the listener fetches the full list.
         where = {name: command[name] for name in ("service", "group", "clusters")}
 
         def on_change(_event, _instance):
@@ -75,7 +75,7 @@ class Driver:
 
     def list(self, command):
         found = self._client.list_naming_instance(command["service"], group_name=command["group"])
-        return shown(found["hosts"])
+        return serialize_hosts(found["hosts"])
 
     def get_config(self, command):
         return self._client.get_config(command["data_id"], command["group"])
@@ -112,7 +112,7 @@ def main():
     namespace = options["namespace"]
     client = nacos.NacosClient(
         options["server"],
-        # As its documentation says, the default namespace has no name here.
+        # This SDK expects an empty string for the default namespace.
         namespace="" if namespace == "public" else namespace,
         username=options["username"] or None,
         password=options["password"] or None,
@@ -130,7 +130,7 @@ def main():
         driver.do(command)
         if command["do"] == "close":
             break
-    # The client's processes and threads never end.
+    # The SDK's child processes and threads never exit on their own.
     for process in multiprocessing.active_children():
         process.terminate()
     os._exit(0)

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- What an ordinary Spring Boot application has that finds others by Nacos; src/ itself is compiled by javac. -->
+<!-- The dependencies of a typical Spring Boot application that uses Nacos. src/ is compiled by javac. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>rollbook</groupId>

@@ -1,4 +1,4 @@
-// Driver of nacos-client (Java): reads commands as JSON lines from stdin, and writes responses and events to
+// Driver for nacos-client (Java): reads commands as JSON lines from stdin, and writes responses and events to
 // stdout. tests/conformance/README.md describes the protocol. It compiles against 1.4.8, 2.5.1 and 3.1.1 alike.
 
 import com.alibaba.nacos.api.NacosFactory;
@@ -106,14 +106,14 @@ public final class Driver {
     private Object batch(String method, JsonNode command, String service, String group) throws Exception {
         List<Instance> instances = new ArrayList<>();
         command.get("instances").forEach(instance -> instances.add(entry(instance)));
-        // The client of Nacos 1 has no such methods.
+        // The Nacos 1 client has no such methods.
         NamingService.class.getMethod(method, String.class, String.class, List.class)
             .invoke(naming, service, group, instances);
         return true;
     }
 
     private Object watchServices(String verb, String servicePattern, String groupPattern) throws Exception {
-        // Only the client of Nacos 3 has it.
+        // Only the Nacos 3 client supports fuzzy watches.
         Class<?> kind = Class.forName("com.alibaba.nacos.api.naming.listener.FuzzyWatchEventWatcher");
         Object watcher = Proxy.newProxyInstance(kind.getClassLoader(), new Class<?>[] {kind},
             (self, method, given) -> {
@@ -150,7 +150,7 @@ public final class Driver {
 
     /** Makes the client encrypt configurations named cipher-aes-..., as users' plugins do. */
     private static Object joinCipher(String masterKey) throws Exception {
-        // The client of Nacos 1 has no such plugins.
+        // The Nacos 1 client has no such plugins.
         Class<?> kind = Class.forName("com.alibaba.nacos.plugin.encryption.spi.EncryptionPluginService");
         Object plugin = Proxy.newProxyInstance(kind.getClassLoader(), new Class<?>[] {kind},
             (self, method, given) -> {
@@ -201,7 +201,7 @@ public final class Driver {
         String type = command.get("type").asText();
         String md5 = command.get("md5").asText();
         if (!md5.isEmpty()) {
-            // The client of Nacos 1 has no such method.
+            // The Nacos 1 client has no such method.
             return ConfigService.class
                 .getMethod("publishConfigCas", String.class, String.class, String.class, String.class)
                 .invoke(configs(), id, group, content, md5);
@@ -225,7 +225,7 @@ public final class Driver {
     }
 
     private Object watchConfigs(String idPattern, String groupPattern) throws Exception {
-        // Only the client of Nacos 3 has it.
+        // Only the Nacos 3 client supports fuzzy watches.
         Class<?> kind = Class.forName("com.alibaba.nacos.api.config.listener.FuzzyWatchEventWatcher");
         Object watcher = Proxy.newProxyInstance(kind.getClassLoader(), new Class<?>[] {kind},
             (self, method, given) -> {
@@ -363,7 +363,7 @@ public final class Driver {
     }
 
     public static void main(String[] arguments) throws Exception {
-        // Output of libraries must not mix with the driver's.
+        // Keep library output out of the driver protocol.
         System.setOut(System.err);
         JsonNode options = JSON.readTree(arguments[0]);
         Properties properties = new Properties();

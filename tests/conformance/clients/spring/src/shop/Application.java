@@ -1,5 +1,5 @@
-// An ordinary application of Spring Cloud Alibaba: it registers itself when its server listens, finds others,
-// and deregisters when it ends. It uses the other drivers' protocol (tests/conformance/README.md).
+// A typical Spring Cloud Alibaba application that registers on startup, discovers other services,
+// and deregisters on shutdown. It implements the driver protocol (tests/conformance/README.md).
 package shop;
 
 import com.fasterxml.jackson.databind.JsonNode;
@@ -57,7 +57,7 @@ public class Application {
         }
     }
 
-    /** Gets the property "greeting" of the application's configuration, and is made anew when that changes. */
+    /** Holds the "greeting" property. Spring recreates this bean when the configuration changes. */
     @Component
     @RefreshScope
     public static class Settings {
@@ -113,7 +113,7 @@ public class Application {
     }
 
     public static void main(String[] arguments) throws Exception {
-        // Output of libraries must not mix with the driver's.
+        // Keep library output out of the driver protocol.
         System.setOut(System.err);
         JsonNode options = JSON.readTree(arguments[0]);
         String server = options.get("server").asText();
@@ -124,7 +124,7 @@ public class Application {
         properties.put("spring.cloud.nacos.discovery.server-addr", server);
         properties.put("spring.cloud.nacos.discovery.ip", "127.0.0.1");
         properties.put("spring.cloud.nacos.config.server-addr", server);
-        // It need not exist.
+        // The import is optional because not every test publishes this configuration.
         properties.put("spring.config.import", "optional:nacos:" + options.get("name").asText() + ".yaml");
         options.path("properties").fields().forEachRemaining(e -> properties.put(e.getKey(), e.getValue().asText()));
         ConfigurableApplicationContext shop = new SpringApplicationBuilder(Application.class)
