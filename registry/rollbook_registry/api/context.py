@@ -1,4 +1,4 @@
-"""What every API needs in order to handle a request."""
+"""The shared dependencies that every API uses to handle requests."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ def name_http_client(identity: ClientIdentity, address: str) -> str:
 
 
 def can_see_authors(viewer: ClientIdentity) -> bool:
-    """Usernames are half of a credential, so they are shown only to authenticated clients."""
+    """Return whether a viewer can see usernames, which would help anonymous clients guess credentials."""
     return viewer.role not in ANONYMOUS_ROLES
 
 

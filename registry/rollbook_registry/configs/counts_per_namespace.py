@@ -40,7 +40,8 @@ class ReadableCounts:
         grants = frozenset(grant for grant, _ in self._access.list_grants(identity) if grant.allows(READ))
         if grants not in self._results and len(self._results) >= MAX_CACHED_RESULTS:
             self.invalidate()
-        # If the catalog changes during the count, the result goes into a cache that has been replaced.
+        # Keep a reference to the current cache. If it is invalidated during the count, the stale result is
+        # discarded along with it.
         results = self._results
         if grants not in results:
             results[grants] = await self._count_uncached(identity, grants)

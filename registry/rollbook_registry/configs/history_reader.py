@@ -22,7 +22,7 @@ _ENTRY_OVERHEAD: Final = 4096
 
 
 class HistoryReader:
-    """Each reader has its own queue, so clients that read old versions cannot delay a rollback."""
+    """Restores earlier versions. Each reader has its own queue, so history reads cannot delay a rollback."""
 
     def __init__(self, catalog: ConfigCatalog) -> None:
         self._catalog = catalog

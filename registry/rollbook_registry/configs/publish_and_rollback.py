@@ -341,9 +341,9 @@ class ConfigWriter:
     async def _plan_within_limits(
         self, plan: Callable[[], WritePlan[T]]
     ) -> tuple[WritePlan[T], CatalogGrowth]:
-        """Return a plan that fits as a whole, and the room to reserve for it.
+        """Return a plan that is within the limits, and the capacity to reserve for it.
 
-        If only the writes in flight are in the way, wait for their outcome instead of rejecting the plan.
+        If the plan exceeds a limit only because of writes in flight, wait for them and plan again.
         """
         while True:
             planned = plan()
@@ -396,7 +396,7 @@ class ConfigWriter:
         log.info("configs_changed", changes=[_describe_change(c.key, c.record) for c in changes if c.record])
 
     async def _commit(self, changes: list[RecordChange]) -> None:
-        """Commit the changes. If live data fills the store, give up deleted configurations to make room."""
+        """Commit the changes. If the store is full, purge deleted configurations to free space."""
         versions = [change for change in changes if isinstance(change, ConfigChange)]
         current = [ConfigChange(change.key, self._catalog.find_record(change.key)) for change in versions]
         try:

@@ -39,7 +39,7 @@ ADD_ROW_STEP: Final = "add"
 REMOVE_ROW_STEP: Final = "remove-{}"
 
 _OUTDATED: Final = "If-Match"
-"""The field that the API names when a record has changed, and that `_check_version` names as well."""
+"""The `Problem.field` with which both the API and `_check_version` report a concurrent change."""
 
 _FIELD_PART: Final = re.compile(r"[\[.]")
 
@@ -142,8 +142,8 @@ class ActionPages:
     async def _render(
         self, request: PageRequest, action: Action, values: FormValues, problem: Problem | None = None
     ) -> web.Response:
-        # The form keeps the version that it was opened with until the viewer has been told about a change.
-        # Otherwise, adding a row or correcting a value would hide the change.
+        # Keep the form's original version until the viewer has seen the conflict error. Otherwise, adding a
+        # row or correcting a value would hide a concurrent change.
         is_outdated = problem is not None and problem.field == _OUTDATED
         if is_outdated:
             values = values.replace(version=action.version)

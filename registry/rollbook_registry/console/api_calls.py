@@ -131,7 +131,7 @@ class ApiCaller:
             if route.method != "GET":
                 describe_route(audited, f"{route.method} {route.path}", call.path, call.query)
             if audited.action:
-                form.action = ""  # this event replaces the form's
+                form.action = ""  # audit the API call instead of the form submission
             values = route.parse_parameters(call.path, call.query.items())
             response = await route.handler(_ConsoleRequest(request, call, viewer), values)
         body = response.body if isinstance(response, web.Response) else None

@@ -116,7 +116,7 @@ class BrowserSessions:
             self._logins.check_identity(viewer)
         else:
             raise Problem("unauthenticated", _METHOD_DISABLED)
-        # Logging out could not revoke a cookie without a session ID.
+        # Require a session ID, because a cookie without one could not be revoked at logout.
         if not SESSION_ID.fullmatch(viewer.login.session):
             raise Problem("unauthenticated", "this session is no longer valid; log in again")
         return viewer
@@ -164,7 +164,7 @@ class BrowserSessions:
         self._set_cookie(request, response, SESSION_COOKIE, cookie, remaining)
 
     async def issue_command_line_token(self, request: web.Request, viewer: ClientIdentity) -> LoginResult:
-        """Issue a token that ends with the viewer's session at the latest, so it cannot prolong a login."""
+        """Issue a command-line token. It cannot outlive the viewer's session."""
         with audit_attempt("token.create", request) as event:
             event.identity, event.target = viewer, viewer.name
             if not can_issue_token(viewer):
@@ -201,7 +201,7 @@ class BrowserSessions:
                     event.identity, event.target = viewer, viewer.name
                     await self._logins.end_session(viewer.subject, viewer.login.session)
         except Problem as problem:
-            # An invalid session needs no revocation. In any other case, the viewer must know that it failed.
+            # A 401 means that the session is already invalid. Report any other failure to the viewer.
             if problem.status != web.HTTPUnauthorized.status_code:
                 notice = (
                     "You have been logged out in this browser, but the session could not be revoked, so a "

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.record_service import RecordService
 
 MAX_CLIENT_OVERRIDES: Final = 10_000
-"""The maximum number of overrides that users can create natively. Pods have a separate, equal limit."""
+"""Limit on the overrides created through the native API. It applies separately to users and to pods."""
 
 # An update sends both the old and the new record to the store.
 _SETTINGS_LIMIT: Final = (
@@ -184,7 +184,7 @@ class RecordWriter:
         )
 
     def check_native_override(self, ref: EntryRef) -> None:
-        """Limit the overrides of pods and users, which do not expire as Nacos instance updates do."""
+        """Limit the overrides that pods and users create. Unlike Nacos updates, these do not expire."""
         identity = CURRENT_IDENTITY.get()
         if identity.role not in {Role.POD, Role.USER}:
             return
@@ -233,7 +233,8 @@ class RecordWriter:
         author, reason, now = _format_override_author(), wanted.reason, time.time()
         is_user = CURRENT_IDENTITY.get().role is Role.USER
         if is_user and not self._service_roles and has_administrator_values(before):
-            # Taking the instance offline must not lift the protection of the administrator's values.
+            # Keep the original author, so that the administrator's values remain protected after a user takes
+            # the instance offline.
             author = get_override_author(before)
             reason = before.reason if reason == NACOS_OVERRIDE_REASON else reason
         return msgspec.structs.replace(

@@ -231,7 +231,7 @@ class Registry:
     def register_http_instance(
         self, lease: LeaseId, entry: Entry, *, interned: bool = False, client: str = ""
     ) -> int:
-        """Call :meth:`.HttpInstanceCommands.register_http_instance` without a closure for :meth:`apply`."""
+        """Register an instance for a plain HTTP client, bypassing :meth:`apply` to avoid a closure."""
         try:
             term = self.catalog.http_instances.register_http_instance(
                 lease, entry, term=0, now=self.now(), interned=interned

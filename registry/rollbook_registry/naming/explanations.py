@@ -176,7 +176,7 @@ def _explain_absence(events: Iterable[PastEvent]) -> str:
     for event in events:
         if event.reason in REMOVAL_REASONS:
             return f"it was removed because {event.describe_removal()}"
-    # The history is bounded and does not survive a restart, so it cannot prove that there never was one.
+    # The instance may have existed earlier, because the history is bounded and is lost on restart.
     return "it is not registered now, and the registry has no recent record of its removal"
 
 

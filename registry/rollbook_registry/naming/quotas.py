@@ -173,7 +173,7 @@ class QuotaChecks:
         new = [key for key in dict.fromkeys(keys) if self._services.get(key) is None]
         demand: Demand = Counter(("services", key.namespace) for key in new)
         demand[_SERVICES] = demand[_PODLESS_SERVICES] = len(new)
-        # Report the overall limit in preference to the share.
+        # Check the overall limit first, so that its error takes precedence over the ownerless share's error.
         self.check_demand(Counter({_SERVICES: len(new)}))
         self.check_demand(demand, trusted=trusted)
 
@@ -251,7 +251,10 @@ class QuotaChecks:
 def _check_quota(
     resource: str, current: int, new: int, limit: int, namespace: str = "", *, flags: tuple[str, ...] = ()
 ) -> None:
-    """``flags`` is the flag that sets the limit, followed by any flag that it is a share of."""
+    """Raise ``limit_reached`` if the new usage would exceed the limit.
+
+    ``flags`` names the flag that sets the limit. If that flag is a fraction, the flag for the total follows.
+    """
     if new and current + new > limit:
         scope = f" in namespace {namespace}" if namespace else ""
         flags = () if namespace else flags or (f"--max-{resource}",)

@@ -10,5 +10,5 @@ ServiceFilter = Callable[[ServiceKey], bool]
 
 
 def any_service(_: ServiceKey) -> bool:
-    """The filter of an unrestricted client. Callers compare with it to use totals instead of counting."""
+    """Allow every service. Callers check for this filter so that they can use precomputed totals."""
     return True

@@ -24,7 +24,7 @@ def format_mib(size: int) -> str:
 
 
 def advise_on_space(directory: Path) -> str:
-    """Say how to make room, naming the files that earlier moves have left behind."""
+    """Return advice on freeing disk space, listing any files left over from earlier moves."""
     paths = sorted({*directory.glob("*.db.moved*"), *directory.glob("*.db.replaced-*")})
     if not paths:
         return "expand the volume"

@@ -1,4 +1,4 @@
-"""Tells the records that any registry accumulates from those that somebody has chosen to store."""
+"""Distinguishes automatically generated records from user data."""
 
 from __future__ import annotations
 

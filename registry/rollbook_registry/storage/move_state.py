@@ -1,4 +1,4 @@
-"""Reads and writes what a data directory remembers about moves between SQLite and etcd.
+"""Reads and writes a data directory's record of moves between SQLite and etcd.
 
 Two things are stored, and earlier versions of Rollbook handle both safely. This matters because rolling back
 a release also restores its image.
@@ -79,7 +79,7 @@ def describe_etcd(endpoints: Sequence[str], prefix: str) -> str:
 
 
 def read_marker(file: Path) -> str:
-    """Return the place that the marker of a database names, or an empty string if there is no marker."""
+    """Return the location stored in a database's marker, or an empty string if there is no marker."""
     try:
         with log_path(file).open("rb") as marker:
             start = marker.read(_MAX_MARKER_BYTES)

@@ -58,7 +58,7 @@ def check_start_without_etcd(settings: StorageSettings) -> None:
 
 
 def find_other_place(file: Path) -> str:
-    """Return where the records of a database have gone, or an empty string if a registry can use it."""
+    """Return the location that a database's records were moved to, or an empty string if it is usable."""
     if not file.exists() and (place := read_marker(file)):
         return place
     moved_file, copy_file = moved_path(file), file.with_name(ETCD_COPY_FILE)
@@ -143,7 +143,8 @@ class EtcdLocationCheck:
         if not has_new_prefix and not has_new_address:
             return
         count = await self._count_etcd_records()
-        # While etcd is down, the registry can serve a copy of the same prefix but would discard any other.
+        # While etcd is down, the registry can serve its local copy only if the prefix is unchanged. With a
+        # new prefix, it would discard the copy.
         if count == 0 or (count is None and has_new_prefix):
             previous = previous or _describe_origin(copy)
             raise StoreOpenError(
@@ -156,7 +157,7 @@ class EtcdLocationCheck:
             )
 
     async def _count_etcd_records(self) -> int | None:
-        """Return the number of records that no registry generated, or ``None`` if etcd does not respond."""
+        """Count the records in etcd, excluding generated ones. Return ``None`` if etcd does not respond."""
         found = await _read_digests(self._make_etcd_store())
         return None if found is None else sum(not is_generated(key) for key in found)
 

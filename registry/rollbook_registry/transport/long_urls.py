@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 MAX_LINE_BYTES: Final = 8190
-"""Maximum size of a header, of a path, and of any URL that cannot be long."""
+"""Maximum size of a header or a path. It also limits the URL on routes that do not accept long URLs."""
 
 MAX_URL_BYTES: Final = 512 * 1024
 """Maximum size of a long URL. Nacos has the same limit."""

@@ -64,14 +64,14 @@ class ApiRequest(abc.ABC):
         """Return the body. Raise the error from `make_large_body_error` if it exceeds ``limit`` bytes."""
 
     async def can_see_authors(self) -> bool:
-        """Return whether to show usernames. A public route ignores credentials that are not valid."""
+        """Return whether the response can include usernames. Invalid credentials count as anonymous."""
         try:
             return can_see_authors(await self.authenticate())
         except Problem:
             return False
 
     async def read_limited(self, limit: int, rule: str) -> bytes:
-        """Like `read_body`, but report ``rule``, which states the limit of the field that can be large."""
+        """Read the body like `read_body`. If it is too large, cite the size limit ``rule`` in the error."""
         try:
             return await self.read_body(limit)
         except Problem as problem:
@@ -84,7 +84,7 @@ class ApiRequest(abc.ABC):
 
 
 def describe_limits(type_: Any) -> str:
-    """State the limits of those fields of a request body that can be large."""
+    """Describe the size limits of a request body's large fields, for use in an error message."""
     return ", and ".join(_FIELD_LIMITS[name] for name in type_.__struct_fields__ if name in _FIELD_LIMITS)
 
 

@@ -36,10 +36,10 @@ ENTRY_OVERHEAD_BYTES: Final = 512
 
 LARGE_LIST_INSTANCES: Final = 5000
 LARGE_LIST_METADATA_BYTES: Final = 8 * 1024 * 1024
-"""A service with more instances or more bytes of metadata than this has a large list."""
+"""A list is considered large if its instance count or metadata size exceeds these thresholds."""
 
 MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
-"""A large list is shared and cached up to this size. Beyond it, each response encodes the list as it goes."""
+"""Maximum size of a cached list. Larger lists are encoded incrementally for each response."""
 
 
 Query = TypeVar("Query")

@@ -414,7 +414,7 @@ class RolesApi:
 
 
 def _keep_resources(wanted: tuple[AnyGrant, ...], known: tuple[AnyGrant, ...]) -> tuple[AnyGrant, ...]:
-    """Keep the Nacos spelling of unchanged grants, which the native API does not show."""
+    """Preserve the Nacos ``resource`` field of unchanged grants, because the native API omits that field."""
     spelled: defaultdict[AnyGrant, list[AnyGrant]] = defaultdict(list)
     for grant in known:
         spelled[role_records.strip_resource(grant)].append(grant)

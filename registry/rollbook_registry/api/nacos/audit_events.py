@@ -82,10 +82,13 @@ GRPC_ACTIONS: Final = {
     "ConfigPublishRequest": "config.publish",
     "ConfigRemoveRequest": "config.delete",
 }
-"""The action of each type of request that changes something."""
+"""The audit action for each type of write request."""
 
 _ADMINISTRATIVE_REQUESTS: Final = GRPC_ACTIONS.keys() - {"InstanceRequest", "BatchInstanceRequest"}
-"""The other requests affect only the connection's own instances, and are audited only if they are denied."""
+"""The request types that are always audited.
+
+The excluded types affect only the connection's own instances, so they are audited only when denied.
+"""
 
 _BATCH_SELECTORS: Final = {"POST /cs/configs": ("import", "clone"), "DELETE /cs/configs": ("delType",)}
 

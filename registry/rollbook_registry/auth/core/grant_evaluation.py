@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 Key = TypeVar("Key", bound=tuple[str, str, str])
 
 POD_DEFAULTS_ROLE: Final = "pods"
-"""A role with this name replaces the default read access of pods. For services, it must cover some."""
+"""The name of the role that replaces the default read access of pods.
+
+It replaces their default access to services only if at least one of its grants covers services.
+"""
 
 MAX_CACHED_IDENTITIES: Final = 10_000
 MAX_CACHED_GROUPS: Final = 1_000

@@ -22,7 +22,7 @@ CLOCK_LEEWAY: Final = 10.0
 """Tolerated clock skew between the registry and the Kubernetes API server, in seconds."""
 
 EXTERNAL_PREFIX: Final = "sso:"
-"""Starts the name of every external identity. Usernames and service accounts cannot contain a colon."""
+"""The name prefix of external identities. Usernames and service accounts cannot contain a colon."""
 
 
 class Role(Enum):
@@ -137,7 +137,7 @@ def make_user_identity(name: str, *, admin: bool, expires: float = 0.0) -> Clien
 
 
 def make_external_identity(name: str, *, admin: bool, roles: Iterable[str]) -> ClientIdentity:
-    """Return the identity of a person whom an identity provider knows as ``name``."""
+    """Return the identity of a user who was authenticated by an identity provider."""
     identity = make_user_identity(EXTERNAL_PREFIX + name, admin=admin)
     return identity._replace(provider_roles=tuple(sorted(set(roles))))
 

@@ -101,7 +101,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         return functools.cache(self.make_live_filter(identity))
 
     def authorize_listing(self, identity: ClientIdentity) -> ServiceFilter:
-        """Return `make_filter`, but ask an anonymous client without any grants to log in instead."""
+        """Return the filter for a listing. Raise a 401 `Problem` for an anonymous client with no grants."""
         if self.is_enforced and identity.role in ANONYMOUS_ROLES and not self.list_grants(identity):
             self._refuse(identity, READ, "services")
         return self.make_filter(identity)
@@ -144,7 +144,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
             yield EffectiveGrant(EVERYTHING, "--bridge-account")
         if not identity.service_account:
             return
-        # A role that only limits the configurations of pods must not cut off their sidecars.
+        # If the `pods` role covers only configurations, sidecars keep their default access to services.
         role = self._roles.get(POD_DEFAULTS_ROLE)
         if role is None or not self._select_grants(role):
             yield EffectiveGrant(Grant(access=READ, namespace=WILDCARD), "default of pods")

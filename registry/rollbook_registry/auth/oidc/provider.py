@@ -104,7 +104,7 @@ class OidcProvider:
         return f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(query)}"
 
     async def finish_login(self, attempt: LoginAttempt, code: str) -> Person:
-        """Redeem an authorization code and return who logged in. The caller must check the state."""
+        """Redeem an authorization code and return the user. The caller must verify the OAuth ``state``."""
         settings = self._settings
         async with self._connect() as http:
             metadata = await self._discover(http)

@@ -30,7 +30,7 @@ MAX_LISTED_PROBLEMS: Final = 1000
 
 
 class _SessionStatus(NamedTuple):
-    """A session's files, and its most urgent state, which counts as a problem from ``late_at`` on."""
+    """The status of a session's files. The ``worst`` state is reported as a problem after ``late_at``."""
 
     files: Mapping[tuple[ConfigKey, str], FileStatus]
     worst: DeliveryProblem

@@ -86,7 +86,7 @@ class ListenerState(NamedTuple):
 
 
 class FileStatus(NamedTuple):
-    """How far the content with the hash ``md5`` has progressed."""
+    """The delivery state that a sidecar reported for the content with the hash ``md5``."""
 
     md5: str
     state: str

@@ -235,7 +235,7 @@ def _find_registration_times(newest_first: Iterable[PastEvent]) -> dict[Instance
 
 def _find_missing(catalog: Catalog, newest_first: list[PastEvent], now: float) -> list[MissingInstance]:
     missing: dict[InstanceKey, MissingInstance] = {}
-    seen = {""}  # the key of changes to the settings
+    seen = {""}  # skip settings events, which have an empty key
     for event in newest_first:
         if event.key in seen:
             continue

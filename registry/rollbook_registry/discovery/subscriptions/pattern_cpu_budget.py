@@ -47,7 +47,7 @@ class PatternWork:
 
     def start_job(self, owner: object, job: Steps[None]) -> bool:
         """Run a job until it first yields, and return whether it has finished."""
-        self._request_iteration()  # which renews the budget
+        self._request_iteration()  # the next iteration renews the budget
         return self._advance_job(owner, job)
 
     def _advance_job(self, owner: object, job: Steps[None]) -> bool:

@@ -62,7 +62,7 @@ class PatternSubscriptions:
         self._patterns: dict[str, dict[Pattern, dict[Subscriber, None]]] = {}
         """The subscribers to each pattern, grouped by namespace."""
         self._new_services: deque[ServiceKey] = deque()
-        """Services that have not been compared with all patterns yet. A job is running unless it is empty."""
+        """New services waiting to be matched against all patterns. A job runs until this queue is empty."""
         self._scans: dict[object, tuple[str, list[ServiceKey]]] = {}
         """The namespace of each running scan, and the services that it has yet to compare."""
         self._refilling: set[Subscriber] = set()
@@ -181,8 +181,9 @@ class PatternSubscriptions:
     def start_postponed(self, subscriber: Subscriber, keys: list[ServiceKey]) -> Steps[None]:
         """Start the remaining subscriptions of a pattern.
 
-        The client already expects these lists, so it is told if a new service has taken the room for one.
-        Barriers need not wait for a postponed subscription, because its first list will be a current one.
+        The client already expects these lists, so it is notified of any that no longer fit within its
+        subscription limit. Barriers need not wait for a postponed subscription, because its first list will
+        be up to date.
         """
         for key in keys:
             if self._pattern_work.spend(SUBSCRIPTION_COST):

@@ -212,7 +212,7 @@ class Subscriptions:
             self._release_subscription(subscription)
 
     def _release_subscription(self, subscription: Subscription) -> None:
-        """End a pattern-based subscription to a removed service, and use its room for an omitted one."""
+        """End a pattern-based subscription to a removed service, and give its slot to an omitted match."""
         self._table.end_if_service_removed(subscription)
         self._patterns.subscribe_omitted(subscription.subscriber)
 

@@ -37,7 +37,7 @@ class AttachedLease(NamedTuple):
 
 @contextlib.contextmanager
 def _changing_many_entries(lease: Lease) -> Iterator[None]:
-    """Make ``lease.down`` mutable for a while. Otherwise, each unhealthy entry would copy the whole set."""
+    """Temporarily make ``lease.down`` mutable, to avoid copying the set for each unhealthy entry."""
     lease.down = cast("frozenset[EntryRef]", set(lease.down))
     try:
         yield
@@ -153,7 +153,7 @@ class RegistrationCommands:
                     self._entries.set_entry_down(lease, lease_entry, down=ref in down)
             lease.down = down or NO_REFS
         self._leases.commit_command(now)
-        # The heartbeat still counts for the remaining entries, because a drain's barrier may be next.
+        # Raise only after renewing the remaining entries, because a draining client may send a barrier next.
         if lease.has_lost_entries:
             raise _lease_ended_problem(id_)
 
@@ -189,7 +189,7 @@ class RegistrationCommands:
     def check_bulk_registration(
         self, id_: LeaseId, entries: Collection[Entry], demand: Demand, now: float
     ) -> None:
-        """Raise the errors of :meth:`register_entries`, given the demand that the quotas measured."""
+        """Validate a registration as :meth:`register_entries` does, using a precomputed quota demand."""
         self._writable_lease(id_, now)
         self._check_new_entries(id_, entries, now, limited=False)
         self._quotas.check_demand(demand)

@@ -51,7 +51,7 @@ class SupersededEntries:
                     self._remove_superseded_entry(former, other, now)
 
     def remove_outdated_entries(self, lease: Lease, now: float) -> bool:
-        """Remove the lease's entries that newer publishers have replaced, and return whether any were."""
+        """Remove the lease's entries that newer publishers have replaced. Return whether it had any."""
         outdated = [
             e
             for e in lease.entries.values()
@@ -62,7 +62,7 @@ class SupersededEntries:
         return bool(outdated)
 
     def remove_unclaimed_entries(self, origin: int, now: float) -> None:
-        """Remove entries that still await a successor, now that all writes from their replica are in."""
+        """Remove entries that still await a successor after all writes from their replica have arrived."""
         if not self._entries.awaiting_successor:
             return
         for lease_entry in list(self._entries.awaiting_successor.values()):

@@ -163,7 +163,7 @@ class EtcdCopy:
         self._has_queued.set()
 
     async def wait_for_room(self, seconds: float) -> None:
-        """Wait until the queue is short. A disk that fails or makes no progress is not waited for."""
+        """Wait until the queue has room. Stop waiting if the disk fails or stalls."""
         while self._queued_bytes > FULL_QUEUE_BYTES and not self._is_stalled:
             try:
                 async with asyncio.timeout(seconds):

@@ -25,9 +25,9 @@ MAX_RESPONSE_BYTES: Final = 4 * 1024 * 1024
 FIRST_PAGE_SIZE: Final = 2
 SMALL_PAGE_SIZE: Final = 32
 PAGES_PER_RANGE: Final = 200
-"""Pages grow beyond `SMALL_PAGE_SIZE` only as far as is needed to read the rest in this many requests.
+"""Target number of requests for the remaining keys. Pages exceed `SMALL_PAGE_SIZE` only to meet it.
 
-etcd builds each response in memory, so a long page is dangerous if it runs into large records. However, etcd
+etcd builds each response in memory, so a long page of large records can exhaust its memory. However, etcd
 also counts all remaining keys for each request, which makes short pages slow when there are many keys.
 """
 

@@ -112,7 +112,7 @@ class SpaceMonitor:
             try:
                 return await write()
             except NoSpaceError as problem:
-                # Only preconditions make it safe for a retry to follow writes that were submitted later.
+                # Retry only conditional writes. An unconditional retry could overwrite a later write.
                 may_retry = has_preconditions and await self._wait_for_recovery(deadline)
                 if self.space is not None and self.space.exhausted:
                     # Ask only one caller to free the missing space, until the next survey shows the effect.

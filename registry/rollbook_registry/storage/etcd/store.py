@@ -3,8 +3,8 @@
 `committer` sends each write as a transaction. `watcher` receives the commits of all replicas and passes them
 to the sink in revision order. A write returns only after its own commit has reached the sink.
 
-The store of a running registry has two more parts than that of a command: a `space_monitor`, and a
-`LocationCheck` that keeps it from opening while the records are in another store.
+Unlike the command-line tools, a running registry also uses a `space_monitor` and a `LocationCheck`. The check
+keeps this store from opening while the records are in another store.
 
 A write that receives no response is never retried, for the reason given in `client`. It fails with status 503
 and the outcome ``uncertain`` or ``timeout``. If etcd did commit it, the watch still delivers it.
@@ -71,7 +71,7 @@ PROBE_KEY: Final = ".probe"
 
 
 class LocationCheck(Protocol):
-    """Verifies and records that etcd is where a registry's records are."""
+    """Verifies that a registry's records are stored in etcd, and saves that location for later starts."""
 
     async def check_before_opening(self) -> bool:
         """Raise `StoreOpenError` if the records are elsewhere, and return whether etcd should have any."""
@@ -263,7 +263,7 @@ class EtcdStore(RecordStore):
     async def _wait_until_loaded(self) -> None:
         """Wait a limited time for etcd. The registry can serve ephemeral instances without it."""
         watcher = self._watcher
-        # A command has no data directory and nothing to serve, so it waits for as long as records arrive.
+        # Command-line tools have no data directory or clients, so they wait as long as records keep arriving.
         for _ in itertools.count() if self._directory is None else range(MAX_START_WAITS):
             pages = watcher.loaded_page_count
             await self._wait_once_until_loaded()

@@ -101,7 +101,7 @@ class EtcdWatcher:
         self.loaded = asyncio.Event()
         self.is_watching = False
         self.expects_records = False
-        """Whether an empty etcd at the next load means that it has lost the synced records."""
+        """Whether the next load should treat an empty etcd as data loss."""
         self.last_error: EtcdError | None = None
         self.failed_at = math.inf
         """The event loop time at which the current etcd outage began, or infinity if there is none."""
@@ -247,7 +247,7 @@ class EtcdWatcher:
             self._notify_progress()
 
     async def _watch_until_moved(self, url: str) -> None:
-        # The timeout has no deadline. It serves to interrupt whichever request is waiting for the member.
+        # Use a timeout without a deadline as a cancel scope, to interrupt any pending request to the member.
         scope = asyncio.timeout(None)
         try:
             async with scope:
@@ -306,11 +306,11 @@ class EtcdWatcher:
             )
 
     async def _has_lost_records(self, url: str) -> bool:
-        """Return whether etcd is empty, apart from what a replica that started without records generated."""
+        """Return whether etcd has lost its data, ignoring records that a replica has generated since."""
         synced, is_empty = self.synced_records, True
         async for page in self.open_pages(url).read():
             for key, value in page:
-                # A generated record that is already known shows that the others were deleted deliberately.
+                # If a known generated record has survived, the other records were deleted deliberately.
                 if not is_generated(key.decode(errors="replace")) or synced.has_value(key, value):
                     return False
                 is_empty = False

@@ -253,7 +253,7 @@ def import_(
             if (file := _find_missing_file(place, settings)) is not None:
                 if dry_run:
                     return _print_import_plan(plan_import(wanted.digests, {}), {})
-                # Importing into a database that was moved away is a deliberate return to it.
+                # An explicit import puts this database back in use, even if its records were moved earlier.
                 remove_marker(file)
             async with open_records(place, settings) as target:
                 plan = await _plan_import(wanted, target, overwrite=overwrite, replace=replace)
@@ -279,7 +279,10 @@ def _choose_spool_directory(place: str, settings: StorageSettings) -> Path:
 
 
 async def _peek_at_digests(place: str, settings: StorageSettings) -> Mapping[str, bytes]:
-    """Return the digests in PLACE if it can be opened now. The command that feeds the pipe may lock it."""
+    """Return the store's digests, or an empty mapping if its database is missing or locked.
+
+    The lock may be held by the command whose output is piped into this import.
+    """
     if _find_missing_file(place, settings) is None:
         try:
             async with open_records(place, settings) as opened:

@@ -105,7 +105,7 @@ def list_differing_keys(one: Mapping[str, bytes], other: Mapping[str, bytes]) ->
 async def find_equivalent_keys(
     keys: Iterable[str], *, read_one: ReadValue, read_other: ReadValue
 ) -> set[str]:
-    """Return the keys whose two values differ only in spelling."""
+    """Return the keys whose two values are different encodings of the same record."""
     return {
         key
         for key in keys

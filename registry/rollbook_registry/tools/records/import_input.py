@@ -79,7 +79,7 @@ class ImportInput:
         return value
 
     async def take_value(self, key: str) -> bytes | None:
-        """Return a value for the last time."""
+        """Return a value and release it from the spool. It must not be read again."""
         value = await self.read_value(key)
         if self._spool is not None and value is not None:
             self._spool.release_value(key)

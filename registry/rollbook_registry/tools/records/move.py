@@ -201,7 +201,7 @@ class Mover(NamedTuple):
         return plan
 
     def _check_not_lost(self, existing: Mapping[str, bytes], records: Mapping[str, bytes]) -> None:
-        """Reject an empty etcd if it had more records than the file has, because those would be lost."""
+        """Reject the move if etcd is empty but previously held more records than the file contains."""
         if self.file.name != RECORDS_FILE or not are_all_generated(existing):
             return
         copy = self.file.with_name(ETCD_COPY_FILE)
@@ -292,10 +292,10 @@ async def _copy_records(*, source: RecordStore, target: RecordStore, wanted: dic
 
 
 def _keep_database(file: Path) -> Path:
-    """Give a file that is about to be replaced a second name. A hard link does so without using any space.
+    """Back up a database that is about to be replaced, using a hard link if possible to save space.
 
-    The name cannot be ``FILE.moved`` yet. After an interruption, that would follow the changes to the file,
-    and the next move would conclude that there were none.
+    The backup cannot be named ``FILE.moved`` yet. After an interruption, the link would reflect all later
+    writes to the database, so the next move would compare the two files and find no changes.
     """
     path = _find_unused_path(file.with_name(f"{moved_path(file).name}.previous"))
     try:
@@ -324,7 +324,7 @@ def _find_unused_path(path: Path) -> Path:
 
 
 def _free_moved_path(file: Path) -> Path:
-    """Return the path ``FILE.moved``, after giving any earlier file of that name a number."""
+    """Return the path ``FILE.moved``. If that file already exists, rename it with a numeric suffix first."""
     moved = moved_path(file)
     if moved.exists():
         moved.rename(_find_unused_path(moved))

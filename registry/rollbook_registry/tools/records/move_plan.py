@@ -34,7 +34,7 @@ _TEXT_PREFIX: Final = f"{CONFIG_TEXTS.name}/"
 
 
 class Ancestry(NamedTuple):
-    """What is known about the common past of the database and etcd."""
+    """The common ancestor of the database and etcd, which serves as the base of a three-way merge."""
 
     digests: Mapping[str, frozenset[bytes]] | None
     """The baseline. ``None`` means that it is unknown, so every difference is a conflict."""
@@ -56,7 +56,7 @@ def infer_ancestry(
     moved: Mapping[str, bytes] | None,
     used_etcd: bool,
 ) -> Ancestry:
-    """Work out the past of a database that has no baseline.
+    """Infer the ancestry of a database that has no baseline.
 
     Args:
         file: The records in the database.
@@ -68,7 +68,7 @@ def infer_ancestry(
         return Ancestry({})
     if moved == file:
         return Ancestry(make_digests(file))
-    # Configuration content proves nothing, because the operator publishes it again in an empty registry.
+    # Ignore matching configuration content, because the operator republishes it to an empty registry.
     is_copy = moved is None or any(
         value in (etcd.get(key), moved.get(key))
         for key, value in file.items()
@@ -89,7 +89,7 @@ def plan_move(
 ) -> MovePlan:
     """Merge the records of a database into those of etcd.
 
-    ``equivalent`` contains the keys whose values differ only in spelling.
+    ``equivalent`` contains the keys whose values are different encodings of the same record.
 
     Raises:
         Problem: 409 ``conflict`` if both sides have changed a record and ``prefer`` is not set.
@@ -99,7 +99,7 @@ def plan_move(
     if is_etcd_unused:
         baseline = {}
     elif baseline is not None and _lacks_most_records(etcd, baseline):
-        # This is more likely a different etcd than a mass deletion, so do not drop the records unasked.
+        # A different etcd cluster is more likely than a mass deletion, so treat all differences as conflicts.
         baseline = None
 
     plan = MovePlan([], {})
@@ -158,7 +158,7 @@ def _group_differences(
 
 
 def _name_unit(key: str) -> str:
-    """Name the group of records that must come from the same side, which is a whole configuration."""
+    """Return the name of a record's merge unit. All records of a configuration are merged as one unit."""
     kind, *parts = key.split("/")
     return "/".join([CONFIGS.name, *parts[:3]]) if kind in _CONFIG_KINDS else key
 

@@ -45,7 +45,7 @@ class IncompleteMessages:
         self._awaited_since.setdefault(call, now)
 
     def stop_timeout(self, call: GrpcCall) -> None:
-        """Keep counting a message's memory but not its time, because the registry is making it wait."""
+        """Stop the timeout of a message that the registry is delaying. Its memory is still counted."""
         self._awaited_since.pop(call, None)
 
     def update_size(self, call: GrpcCall, size: int) -> bool:

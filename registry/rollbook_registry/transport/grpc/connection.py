@@ -81,7 +81,7 @@ class GrpcServerConnection(MonitoredConnection):
         peer_port: The client's port.
         last_received_at: When data was last received, on the monitor's clock.
         idle_since: When the connection last had an active call.
-        reserved_until: Until when the API expects a client that has announced itself to open its stream.
+        reserved_until: The deadline for a client that has sent its first request to open its stream.
     """
 
     __slots__ = (

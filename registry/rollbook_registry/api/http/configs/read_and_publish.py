@@ -508,7 +508,8 @@ class ConfigsApi:
         identity = await request.authenticate()
         data = await request.read_limited(MAX_WRITES_BYTES, BATCH_LIMIT)
         if len(data) > MAX_UNCHECKED_BYTES:
-            # A small batch is parsed in any case, so that the error can name the forbidden configuration.
+            # Reject a client without write access before parsing a large batch. Small batches skip this
+            # check, so that the error can name the forbidden configuration.
             await self._center.confirm_current()
             self._center.access.check_writes_any(identity)
         try:

@@ -54,7 +54,7 @@ class NamespaceBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class NamespacesApi:
-    """Handler docstrings are published in ``/openapi.json``."""
+    """Serves the namespace routes. Handler docstrings are published in ``/openapi.json``."""
 
     def __init__(
         self,

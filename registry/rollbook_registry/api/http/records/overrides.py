@@ -65,7 +65,7 @@ _OVERRIDE_NOT_EMPTY: Final = {
 
 
 class OverridesApi:
-    """Handler docstrings are published in ``/openapi.json``."""
+    """Serves the override routes. Handler docstrings are published in ``/openapi.json``."""
 
     def __init__(
         self,

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class PersistentInstancesApi:
-    """Handler docstrings are published in ``/openapi.json``."""
+    """Serves the persistent instance routes. Handler docstrings are published in ``/openapi.json``."""
 
     def __init__(
         self,

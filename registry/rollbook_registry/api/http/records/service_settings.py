@@ -82,7 +82,7 @@ class SettingsBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class ServiceSettingsApi:
-    """Handler docstrings are published in ``/openapi.json``."""
+    """Serves the service settings routes. Handler docstrings are published in ``/openapi.json``."""
 
     def __init__(
         self,

@@ -240,7 +240,7 @@ class NacosConnection:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the client has left. A request that has paused must not add any state after that."""
+        """Whether the client has disconnected. Requests that resume afterward must not add any state."""
         return self.config_listener.is_closed
 
     @property

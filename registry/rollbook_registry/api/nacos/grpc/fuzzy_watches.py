@@ -112,7 +112,7 @@ class FuzzyWatcher(Generic[K, P]):
             self._push(*self._watches.make_sync(sync, {}))
 
     def _update_known(self, key: K, pattern: P | None = None) -> bool:
-        """Return whether the client should have a name now, and if so, remember that it does."""
+        """Return whether a name is visible to the client. If it is, add it to ``known``."""
         is_visible = self._watches.can_see(self.identity, key) and (pattern is None or pattern.matches(key))
         if is_visible and self.patterns:
             self.known.add(key)

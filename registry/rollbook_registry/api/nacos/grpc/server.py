@@ -432,9 +432,9 @@ class NacosGrpcServer:
     async def _handle_server_check(
         self, transport: GrpcServerConnection, client_ip: str
     ) -> messages.NacosResponse:
-        """Respond to a client's first request, and turn the client away if the connection is taken.
+        """Respond to a client's first request, or reject it if another client is using the connection.
 
-        This is the only safe moment for clients on the same host, because their later requests look alike.
+        Clients on the same host must be rejected here, because their later requests are indistinguishable.
         The error is a gRPC status, because the Go client ignores most error responses to this request.
         """
         now = self._clock()

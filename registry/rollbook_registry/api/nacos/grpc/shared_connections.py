@@ -33,8 +33,8 @@ def make_shared_connection_error() -> Problem:
 def needs_own_connection(peer: GrpcPeer, transport: GrpcServerConnection) -> bool:
     """Return whether the client's SDK opens a new connection for every client object and every reconnect.
 
-    The Python SDK does so reliably from version 3. If its gRPC library is connected directly, however, the
-    connection provably belongs to one process, so there is no need to rely on that.
+    The Python SDK does so from version 3. It is exempt when it connects without a proxy, because the
+    connection is then known to belong to a single process.
     """
     if _PYTHON_3_OR_LATER.match(peer.user_agent):
         return not transport.is_from_grpc_core

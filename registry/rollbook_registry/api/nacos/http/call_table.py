@@ -196,7 +196,7 @@ def make_call_table(
 
 
 def _audit_fast_path(line: str, call: NacosCall) -> NacosCall:
-    """Audit the forms that the fast path serves. All its other requests are reads or routine."""
+    """Add auditing to a fast-path form handler. Other fast-path handlers serve reads or routine writes."""
     handle_form = call.handle_form
     if handle_form is None:
         return call

@@ -272,7 +272,7 @@ async def _send_page(
     roles: Sequence[tuple[str, Sequence[T]]],
     describe: Callable[[str, T], dict[str, str]],
 ) -> web.Response:
-    """Send one page of the roles' users or grants, without building the up to one million other rows."""
+    """Send one page of users or grants. Only that page is built, because there can be a million rows."""
     page = make_page(range(sum(len(items) for _, items in roles)), request.parameters)
     shown: range = page["pageItems"]
 

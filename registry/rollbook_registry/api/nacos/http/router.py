@@ -79,7 +79,7 @@ CONSOLE_PATHS: Final = ("", "/index.html")
 _METHODS_WITH_BODY: Final = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 
 _RESTRICTED_ACCOUNT_ROLES: Final = frozenset({Role.POD, Role.ACCOUNT, Role.BRIDGE})
-"""Service accounts that cannot change instances without an owner, which is the kind that this API creates."""
+"""Service account roles that cannot change ownerless instances. This API creates only such instances."""
 
 
 class AccessDenied(Exception):  # noqa: N818  # named after the response

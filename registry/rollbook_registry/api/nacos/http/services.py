@@ -86,7 +86,7 @@ class ServiceHandlers:
                     f"specified service {grouped_service_name(key)} already exists!",
                     code=NacosErrorCode.EXISTS,
                 )
-            # Making the service persistent would lock out ephemeral instances that have yet to move here.
+            # A persistent service would reject ephemeral instances that have not migrated here yet.
             kind = self._context.service_persistence.is_ephemeral_service(key)
             settings = msgspec.structs.replace(settings, ephemeral=settings.ephemeral or kind)
         await self._record_writer.write_service_settings(key, settings)

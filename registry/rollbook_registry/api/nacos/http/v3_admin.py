@@ -79,7 +79,7 @@ def _unwrap_for_java(handler: Handler) -> Handler:
     """Omit the envelope for the Java maintainer client, which cannot decode it in these responses.
 
     The client does not identify itself. It is recognized by the JDK's default user agent together with two
-    headers that Nacos' HTTP library adds to every request, and that are unusual in a GET request.
+    headers that the Nacos HTTP library adds to every request, and that are unusual in a GET request.
     """
 
     async def handle(request: RequestContext) -> object:

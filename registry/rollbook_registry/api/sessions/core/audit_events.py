@@ -20,7 +20,7 @@ MESSAGE_ACTIONS: Final[dict[type, str]] = {
     protocol.Fence: "pod.remove",
     protocol.Synced: "pod.remove",
 }
-"""The action of each type of message that changes something."""
+"""The audit action for each type of write message."""
 
 
 def audit_refusal(

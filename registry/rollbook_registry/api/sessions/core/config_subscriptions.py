@@ -121,7 +121,10 @@ class SessionConfigs:
             self._emptied_tags[subscriptions.client.tag] = None
 
     def _remove_empty_tags(self) -> None:
-        """Prune separately, because a subscription can end while `send_delayed` iterates over the tags."""
+        """Remove the tags that have no subscriptions left.
+
+        This is a separate step because a subscription can end while `send_delayed` iterates over the tags.
+        """
         for tag in self._emptied_tags:
             if not self._by_tag[tag].configs:
                 del self._by_tag[tag]
@@ -153,7 +156,7 @@ class SessionConfigs:
             if config.state not in REPORTED_STATES:
                 raise bad_value(f"configs[{n}].state", config.state, f"one of {', '.join(REPORTED_STATES)}")
             files[_check_frame(config)] = FileStatus(config.md5, config.state, clean_reason(config.reason))
-        # The operator records Events on this pod, so the client's own claim counts only with --auth none.
+        # The operator records Events on this pod, so trust a client-supplied UID only with --auth none.
         pod = self._identity.pod_uid
         if self._identity.role is Role.UNRESTRICTED and frame.owner:
             pod = check_id(frame.owner, "owner")

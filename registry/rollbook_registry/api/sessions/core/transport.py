@@ -38,7 +38,7 @@ class SessionTransport(Subscriber):
         """Stop reading from the client until :attr:`RegistrySession.can_read_more` is true again."""
 
     def run_steps(self, steps: Steps[None]) -> None:
-        """Run steps to their end, and do not read from the client in the meantime."""
+        """Run the steps to completion, without reading from the client in the meantime."""
         finish_steps(steps)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:

@@ -68,7 +68,7 @@ class MemberSpace(NamedTuple):
 
     @property
     def usable(self) -> int:
-        """The largest size that leaves enough room to disarm the alarm without raising it again at once."""
+        """The largest database size at which the alarm can be disarmed without immediately recurring."""
         return self.quota - min(self.quota // 4, max(self.quota // 20, 2 * MAX_BATCH_BYTES))
 
 

@@ -49,7 +49,7 @@ MAX_DOWNLOADS: Final = 8
 MAX_STALL_SECONDS: Final = 300.0
 """How long a client can stop reading before its download is canceled."""
 MAX_BUSY_STALL_SECONDS: Final = 2.0
-"""The same limit while another export is waiting to start."""
+"""Replaces `MAX_STALL_SECONDS` while another export is waiting to start."""
 
 WARNING_HEADER: Final = "Rollbook-Warning"
 """Response header that repeats the comment of the zip file. Non-ASCII characters are percent-encoded."""
@@ -164,7 +164,7 @@ class _Download:
 
 
 class _Pipe(io.RawIOBase):
-    """An unseekable file that holds what is written to it until it is taken."""
+    """A non-seekable file that buffers writes until `take` is called."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
@@ -283,7 +283,7 @@ def _describe_old_format_losses(configs: Sequence[StoredConfig]) -> Iterator[str
             "The legacy format omits the type, description, tags, encrypted data key or other metadata of "
             f"{_list_names(names)}. Use exportV2=true to include them."
         )
-    # Without a list of configurations, an import takes a data ID such as Thumbs.db for clutter.
+    # The legacy format has no manifest, so an import mistakes a data ID such as Thumbs.db for a system file.
     every = {_get_name(config.key.config) for config in configs}
     if mistaken := find_clutter(every) | {name for name in every if name.partition("/")[2] in METADATA_FILES}:
         yield (
