@@ -91,7 +91,7 @@ class BridgeStatus:
             if self._link_throttle.should_log((link, "down")):
                 self._logged_as_down.add(link)
                 log.warning("link_down", link=link, error=error)
-        # A logged failure is always followed by its recovery, so that the log never ends on a stale warning.
+        # Always log the recovery from a logged failure, so that the log never ends on a stale warning.
         elif has_changed and (link in self._logged_as_down or self._link_throttle.should_log((link, "up"))):
             self._logged_as_down.discard(link)
             log.info("link_up", link=link)

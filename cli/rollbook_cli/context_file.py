@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 PATH_VARIABLE: Final = "ROLLBOOKCONFIG"
-"""Like ``KUBECONFIG``. It lacks the underscore because the servers treat ``ROLLBOOK_`` names as settings."""
+"""The environment variable that overrides the file's path, like ``KUBECONFIG``.
+
+Its name has no underscore because the servers treat ``ROLLBOOK_`` variables as settings.
+"""
 
 
 class SavedContext(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -64,7 +64,7 @@ def load_client_settings(context: click.Context, *, uses_context: bool = True) -
     saved = contexts.find(name) if name else contexts.contexts.get(contexts.current)
     if saved is None or (at is not None and not is_same_address(at, saved.url)):
         if saved and is_on_command_line(context, "context_name") and not is_on_command_line(context, "at"):
-            # Whichever address won, the user might change a registry that they did not mean to.
+            # Do not guess between the two addresses, or the user might modify the wrong registry.
             raise click.UsageError(
                 f"--context {name} selects {saved.url}, but ROLLBOOK_AT is set to {at}; unset ROLLBOOK_AT"
             )

@@ -180,8 +180,8 @@ class OperatorApp:
         interval, rules = chosen.reconcile_interval, chosen.namespace_rules
         token = create_token_reader(chosen.token_file)
         client = Client(*chosen.registry, token=token, ssl=tls, kind="operator", epoch=elector.epoch)
-        # Drains of the services that the operator's own session subscribes to wait for Ingress controllers,
-        # so the lists that only serve to report statuses need another session.
+        # When the operator's session subscribes to a service, that service's drains wait for Ingress
+        # controllers. Use a separate session for status reporting to avoid that delay.
         status_client = Client(*chosen.registry, token=token, ssl=tls)
         registry_client = RegistryClient(
             lambda: client.peer,

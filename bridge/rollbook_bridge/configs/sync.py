@@ -59,7 +59,7 @@ LISTED_PER_SECOND: Final = 500
 COMPARISON_INTERVAL: Final = 60.0
 RECONNECT_DELAY: Final = 0.5
 UNAVAILABLE_DELAY: Final = 15.0
-"""Interval between attempts to list mappings that nobody asked for and that a side does not serve."""
+"""Seconds between retries if optional Dubbo mappings cannot be listed or a deletion is unconfirmed."""
 
 _DENIED_CODES: Final = {"forbidden", "unauthenticated"}
 
@@ -229,7 +229,7 @@ class ConfigSync:
             if key not in self._configs:
                 is_foreign = key in local and (key in copies) != (policy.direction == IMPORT)
                 self._configs[key] = _Config(WriteGuard(can_claim=is_foreign and not namespace.listed_at))
-            # A local version that this replica has written or read does not need another look.
+            # Skip local versions that this replica has already read or written.
             if key in remote_changes or key not in local or local[key] != self._configs[key].local_stamp:
                 self._mark_changed(key, is_urgent=False)
         missing = len(copies - remote.keys())
@@ -253,7 +253,7 @@ class ConfigSync:
         return found
 
     async def _compare_hashes(self) -> None:
-        """Listen to everything again, as Nacos clients do, because a push can get lost."""
+        """Resubscribe to all configurations to detect lost pushes, as Nacos clients do."""
         self._next_comparison = time.monotonic() + COMPARISON_INTERVAL
         md5s = {key: c.listened_md5 for key, c in self._configs.items() if c.listened_md5 is not None}
         with contextlib.suppress(Problem):
@@ -300,7 +300,7 @@ class ConfigSync:
             config.is_changed, config.is_running = False, True
             if config.timer is not None:
                 config.timer.cancel()
-            # Without a connection, the configuration stays pending until the next one marks it as changed.
+            # While disconnected, leave the configuration pending. Reconnecting queues it again.
             if self._remote.connection is not None:
                 await self._process(key, config)
                 self._report_progress()
@@ -336,8 +336,8 @@ class ConfigSync:
     async def _read_and_plan(self, key: ConfigKey) -> tuple[list[Step], Version | None, Version | None]:
         namespace, config = self._namespaces[key.namespace], self._configs[key]
         was_pushed, config.was_pushed = config.was_pushed, False
-        # Read the destination first. If the conditional write then succeeds, the source was read after
-        # every version that the destination has had.
+        # Read the destination before the source. A conditional write then fails if the destination has
+        # changed since the source was read.
         try:
             if namespace.policy.direction == EXPORT:
                 remote = await self._remote.read(key)
@@ -416,7 +416,7 @@ class ConfigSync:
     async def _watch(
         self, key: ConfigKey, config: _Config, local: Version | None, remote: Version | None
     ) -> bool:
-        """Subscribe to both sides, or forget a configuration that neither has and return ``True``."""
+        """Watch a configuration. If it exists on neither side, stop tracking it and return ``True``."""
         namespace = self._namespaces[key.namespace]
         if not (local or remote or key in namespace.local or key in namespace.remote):
             await self._remote.listen({key: ""}, listen=False)

@@ -57,7 +57,7 @@ def _measure_service(service: ServiceKey) -> int:
 
 
 def _measure(service: ServiceKey, copy: Instance) -> int:
-    # The key stands for Nacos' metadata ID. The service's name is repeated in each instance of a push.
+    # The key approximates the Nacos metadata ID. A push repeats the service name in every instance.
     texts = copy.metadata, copy.instance_id, copy.ip, copy.cluster, copy.key, service.group, service.name
     return _measure_encoded(texts, _INSTANCE_OVERHEAD)
 

@@ -23,7 +23,7 @@ MAX_REPAIRS: Final = len(REPAIR_DELAYS)
 """Repairs of a copy stop after this many, even if each of them appears to help for a moment."""
 
 STABLE_TIME: Final = 60.0
-"""Seconds without drift after which the earlier repairs of a copy no longer count."""
+"""Seconds without drift after which a copy's repair count is reset."""
 
 CONTEST_TIME: Final = 10.0
 """A copy that is displaced again within this many seconds is probably mistaken for a native instance."""
@@ -43,7 +43,7 @@ class Publication:
     """The copies that a side has accepted, and the ones that it has rejected.
 
     Attributes:
-        handover_ends: When to remove the copies from a connection that they have left, if there is one.
+        handover_ends: When to remove the copies from their previous connection, if they have moved.
     """
 
     def __init__(self) -> None:

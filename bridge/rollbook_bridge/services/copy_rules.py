@@ -99,8 +99,8 @@ class RemoteList:
             self._echoes = tuple((i.ip, i.port) for i in forwarded if (i.ip, i.port) in echoes)
             sources += [i for i in forwarded if (i.ip, i.port) not in echoes]
         if self.is_protected:
-            # Nacos now reports every instance as healthy, so the last known health is the better answer. A
-            # replica that has just started takes it from the other replica's copies.
+            # At the protection threshold, Nacos reports every instance as healthy, so use the last known
+            # health instead. A replica that has just started reads it from the other replica's copies.
             health = {copy_key(i): i.healthy for i in local if is_copy_from(i, remote_name)}
             health |= {key: i.healthy for key, i in previous.items()}
             sources = [msgspec.structs.replace(i, healthy=health.get(i.key, i.healthy)) for i in sources]

@@ -168,7 +168,7 @@ class BridgedService:
         before = exports.copies
         if self._writer is None or self._writer.connection is not self._published_on:
             exports.copies, self._is_batch_unknown = {}, False
-        # r-nacos removes an instance when either replica disconnects, so a loss cannot wait.
+        # r-nacos removes an instance when either replica disconnects, so restore lost copies immediately.
         drift = self._find_export_drift()
         exports.record_drift(drift, now, is_urgent=exports.has_lost_copies(drift))
         drift = exports.start_repair(now) if can_repair else None
@@ -230,7 +230,7 @@ class BridgedService:
             self._is_batch_unknown = self._former_batches.pop(link, None) is not None
             self.exports.copies, self.exports.handover_ends = {}, None
         self._writer, self._published_on = link, connection
-        # Other services must not take the room while either version of the batch may be registered.
+        # Reserve capacity for the larger of the old and new batches, because either may be registered.
         link.set_batch_size(self.key, BatchSize(*map(max, size, link.batch_sizes.get(self.key, size))))
         send = partial(self._send_batch, link, connection)
         if strays is not None or self._is_batch_unknown:

@@ -19,7 +19,7 @@ MAX_ACK_DELAY: Final = 4.0
 
 
 class HeldAcks:
-    """The acknowledgments that are waiting for the remote side, each as the function that sends it."""
+    """Holds the callbacks that send acknowledgments until the remote side has accepted the change."""
 
     def __init__(self) -> None:
         self._acks: dict[ServiceKey, dict[Callable[[], None], asyncio.TimerHandle]] = {}

@@ -57,7 +57,8 @@ class LocalSide:
         self._listings_due: dict[str, float] = {}  # 0 until the omitted services have been found
         self._listing_error = ""
         self._pattern_errors: dict[Pattern, str] = {}
-        # Only an instance list says whether the registry has settled, and the namespaces may have none.
+        # The end of the registry's initial sync is visible only on an instance list. Subscribe to a probe
+        # service in case the namespaces are empty.
         self._probe = ServiceKey(next(iter(settings.namespace_map)), DEFAULT_GROUP, PROBE_SERVICE)
 
     def start(self) -> None:
@@ -123,7 +124,7 @@ class LocalSide:
             client.remove(*(ref for ref in refs if ref in client.session.entries))
 
     async def maintain(self) -> None:
-        """Retry what the registry has refused, and find the services that the patterns have omitted."""
+        """Retry rejected leases and patterns, and find the services omitted from pattern subscriptions."""
         for client in self._publishers:
             if client.session.lease_problem:
                 client.put()  # attaches again
@@ -183,7 +184,7 @@ class LocalSide:
                         self._put_entries([entry])
 
     def _reject_entry(self, client: Client, entry: Entry, problem: Problem) -> None:
-        # This also removes any earlier version, which would no longer follow the instance's health.
+        # This also removes any previously accepted version, whose health would otherwise go stale.
         client.remove(entry.ref)
         if self._limits.learn_from(problem):
             self._put_entries([entry])

@@ -141,7 +141,7 @@ async def send_accepted(
                 raise
             if len(part) == 1 or problem.code == "forbidden":
                 rejected |= {i.key: problem for i in part}
-                # An earlier version would no longer follow the instance's health.
+                # Drop previously accepted versions too, because their health would go stale.
                 batch = {key: i for key, i in batch.items() if key not in rejected}
             else:
                 untried += part[len(part) // 2 :], part[: len(part) // 2]

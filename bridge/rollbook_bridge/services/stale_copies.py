@@ -125,7 +125,7 @@ def _adopt(copy: Instance, versions: list[Instance]) -> Instance:
         i for i in versions if (i.healthy, i.weight, i.metadata) != (copy.healthy, copy.weight, copy.metadata)
     ]
     if len(others) != 1:
-        # An override hides which version is this replica's, or there are several others.
+        # There is no single version to adopt: either several differ, or an override masks the difference.
         return msgspec.structs.replace(copy, healthy=all(i.healthy for i in versions))
     (other,) = others
     return msgspec.structs.replace(copy, healthy=other.healthy, weight=other.weight, metadata=other.metadata)

@@ -268,7 +268,7 @@ class ServiceSync:
 
     @property
     def _can_repair(self) -> bool:
-        """During the first pass, the lists lag too far behind to be compared with the copies."""
+        """Whether repairs can run. During the first pass, the lists lag too much to detect drift."""
         return self.synced.is_set() or not self._unpublished
 
     def _observe_lag(self, key: ServiceKey, direction: str) -> None:
@@ -360,7 +360,8 @@ class ServiceSync:
             self._check_outages(now)
             for service in self._damaged if self._can_repair else ():
                 if self._is_repair_due(service, now):
-                    self._read_again(service)  # a push may only be late, so a repair starts from a fresh list
+                    # Reread the list before repairing, because a delayed push can look like drift.
+                    self._read_again(service)
             self._publish_status()
 
     def _is_repair_due(self, service: BridgedService, now: float) -> bool:
@@ -375,7 +376,7 @@ class ServiceSync:
     def _check_outages(self, now: float) -> None:
         """Withdraw the copies from a side that has been unreachable or unreadable for ``--keep-for``."""
         if self._grace.record_local_state(now, is_down=bool(self._local.read_error)):
-            self._enqueue_all(self._services)  # whether the exports are stale has changed
+            self._enqueue_all(self._services)  # the exports have just become stale or current
         if self._is_local_usable:
             is_usable = not self._grace.has_local_expired(now)
         else:
@@ -402,7 +403,7 @@ class ServiceSync:
             remote_error = remote_error or self._find_denial()
             if not remote_error and not self._local.error and self._is_published():
                 self.synced.set()
-        # A first attempt that is still under way is neither a success nor a failure.
+        # Do not report a link's state until its first connection attempt has finished.
         if self._local.error or self._local.has_answered:
             self._status.set_connected("registry", self._local.error)
         if remote_error or is_connected:

@@ -264,7 +264,7 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
         listed = [] if error.field else await fetch_roles(api)
         current, unchanged = next((each for each in listed if each.role == role), Role()), {}
     if current.built_in and not wanted.permissions:
-        current.grants = []  # the registry keeps them
+        current.grants = []  # the registry preserves built-in grants, so do not report them as removed
     kept = wanted.list_entries()
     removed = [entry for entry in current.list_entries() if entry not in kept]
     if current.description and not wanted.description:

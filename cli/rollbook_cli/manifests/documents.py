@@ -74,7 +74,8 @@ def parse_json(text: str) -> Document:
 
 
 def _parse_integer(text: str) -> float:
-    # int() refuses very long input without saying where it is. Validation rejects infinity by its field.
+    # The error from int() for very long input has no position. Return infinity instead, which validation
+    # rejects with an error that names the field.
     return int(text) if len(text) <= _MAX_INTEGER_LENGTH else math.inf
 
 

@@ -27,7 +27,7 @@ def check_prune_options(name: str, *, namespace: str, group: str) -> None:
         )
     try:
         check_namespace(namespace, "--namespace")
-        if group not in {".", ".."}:  # These are the only service groups that are not configuration groups.
+        if group not in {".", ".."}:  # These two group names are valid for services but not configurations.
             check_config_group(group, "--group")
     except Problem as problem:
         raise click.UsageError(problem.detail) from None

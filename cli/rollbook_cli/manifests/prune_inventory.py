@@ -124,10 +124,11 @@ class PruneSet:
         return frozenset[str]().union(*(part.identities for part in self._parts.values()))
 
     def _choose_adopted(self) -> frozenset[str]:
-        """Return the entries of the inventory from an earlier version that belong to this set.
+        """Return the entries in the legacy inventory that belong to this set.
 
-        All of them do if they are confined to the namespaces and groups that this run uses. Otherwise, the
-        inventory may come from a run with other options, and only this run's own namespace is safe to adopt.
+        The whole inventory is adopted if it is confined to the namespaces and groups that this run uses.
+        Otherwise, it may come from a run with other options, so only entries in this run's own namespace are
+        safe to adopt.
         """
         listed, own_place = self._legacy.identities, (self._namespace, self._group)
         places = {each: place for each in listed if (place := _get_place(each)) is not None}
@@ -140,7 +141,7 @@ class PruneSet:
         return listed if is_confined and (places or listed & self._wanted) else own
 
     async def check_can_prune(self, identities: Collection[str]) -> None:
-        """Refuse to delete records if there is reason to doubt that they belong to this set alone."""
+        """Raise an error if the records to prune might belong to another set or environment."""
         before, after = (_get_namespaces(each) | {self._namespace} for each in (self._previous, self._wanted))
         emptied, added = _get_namespaces(identities) - after, after - before
         if emptied and added:

@@ -101,7 +101,7 @@ def parse_yaml(text: str) -> list[Document]:
         DocumentError: the text is not valid YAML, has a duplicate key, or exceeds a limit.
     """
     if yaml.__with_libyaml__:
-        # On failure, the Python parser has the last word, so that errors are the same on every installation.
+        # If libyaml fails, retry with the Python parser so that errors are the same on every installation.
         with contextlib.suppress(yaml.YAMLError, ValueError):
             return _load_documents(yaml.CSafeLoader(text))
     parser = None

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 _UNKNOWN: Final = "unknown"
-"""Stands for the address of a client that declares none."""
+"""Placeholder for a client that does not report its address."""
 
 
 class NacosClients:
-    """What the clients of Nacos do, leaving out the bridge.
+    """The subscriptions and registrations of all Nacos clients except the bridge.
 
     Attributes:
         subscribers: The addresses of each service's subscribers.

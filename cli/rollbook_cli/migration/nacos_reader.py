@@ -50,7 +50,10 @@ class NacosSettings:
 
 
 class _Response(msgspec.Struct, rename="camel", kw_only=True):
-    """Fields that decide the result have no default, so that an unknown format cannot look empty."""
+    """Base class for Nacos responses.
+
+    Essential fields have no default, so that an unknown format fails to decode instead of appearing empty.
+    """
 
 
 class NacosNamespace(_Response):
@@ -188,7 +191,7 @@ class NacosReader(RemoteServer):
         return [cls(dataclasses.replace(settings, remote_addresses=[a])) for a in settings.remote_addresses]
 
     async def connect(self, *_: object, **__: object) -> NoReturn:
-        """Reject the fallback of :meth:`list_services` to gRPC, which would list only some groups."""
+        """Prevent :meth:`list_services` from falling back to gRPC, which would list only some groups."""
         raise self._api.make_denial("Nacos denied listing the services of all groups")
 
     # --- data that all nodes share -----------------------------------------------------------------------

@@ -37,7 +37,7 @@ def make_instance_rows(instances: Sequence[Instance], output: str) -> list[tuple
 
 
 def format_instance_state(instance: Instance) -> str:
-    """Return the same word as the console."""
+    """Return the label for an instance's state, using the same wording as the console."""
     if not instance.healthy:
         return "unhealthy"
     if not instance.enabled:

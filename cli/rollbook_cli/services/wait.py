@@ -88,7 +88,7 @@ async def wait_for_instances(
         raise click.UsageError("--gone and --healthy are mutually exclusive")
     goal = Goal(0 if gone else healthy or 1)
     query = {"selector": selector} if selector else {}
-    # For each service that has not reached the goal, this is its latest list or the reason that it has none.
+    # Maps each service that has not reached the goal to its latest instance list or error message.
     missing: dict[str, ServiceList | str] = dict.fromkeys(service, f"no response from {api.url}")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout or None):

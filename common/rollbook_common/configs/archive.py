@@ -40,11 +40,11 @@ T = TypeVar("T")
 
 _BASE_METADATA_BYTES: Final = 16 * 1024 * 1024
 _BASE_METADATA_ITEMS: Final = 20_000
-"""The metadata that any archive can have. More is accepted only in proportion to the number of files."""
+"""Base limits on the metadata file. They are raised in proportion to the number of files."""
 _METADATA_BYTES_PER_FILE: Final = 256 * 1024
 
 _MAX_TAGS: Final = 16
-"""More tags than any configuration can have. The rest stay in one string, and publishing rejects them all."""
+"""Maximum number of splits in a list of tags. Publishing rejects a list this long anyway."""
 
 
 class ArchivedConfig(NamedTuple):
@@ -346,7 +346,10 @@ def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:
 
 
 def _compose(name: str) -> str:
-    """Restore a name that macOS has decomposed. Other names are kept, because NFC also replaces letters."""
+    """Recompose a name that macOS has decomposed.
+
+    Other names are returned unchanged, because NFC normalization also substitutes some letters.
+    """
     is_decomposed = unicodedata.is_normalized("NFD", name) or any(map(unicodedata.combining, name))
     return normalize_name(name) if is_decomposed else name
 

@@ -24,7 +24,7 @@ _MAX_KEYS: Final = 32
 _EVENTS_PER_ITEM: Final = 30
 """An item that has all ten known keys produces 22 events."""
 _WHITESPACE_BUDGET: Final = 50_000_000_000
-"""Limit on the longest run of whitespace times the size of the file, which libyaml's time can reach."""
+"""Limit on the file size multiplied by the longest run of whitespace, which is libyaml's worst-case cost."""
 
 _LINE_BREAKS: Final = "\r\n\x85\u2028\u2029"
 

@@ -38,7 +38,7 @@ _FALSE_INDENT: Final = re.compile(
     rf"|\n[ \t]*+(?P<space>[{FALSE_SPACES}])[ \t{FALSE_SPACES}]*+(?=<)",
     re.DOTALL,
 )
-"""Matches a comment, a CDATA section, or the false spaces before a tag, which schemas reject as text."""
+"""Matches a comment, a CDATA section, or `FALSE_SPACES` before a tag, which schemas reject as text."""
 
 _HTML_CHUNK_SIZE: Final = 64 * 1024
 _TAG_START: Final = re.compile(r"<(?:/|[A-Za-z])")
@@ -95,7 +95,7 @@ class _XmlCheck:
             reason = expat.ErrorString(error.code)
             raise make_syntax_error(self._text, self._get_offset(), "XML", reason) from None
         finally:
-            # The handlers form a reference cycle, which the registry's garbage collector rarely looks for.
+            # Break the reference cycle with the handlers, because the registry rarely collects cycles.
             del self._parser
 
     def _get_offset(self) -> int:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 MAX_FINDINGS: Final = 10
 MAX_CHECKED_TOML_TABLES: Final = 100_000
-"""Lower than the SDK's limit, because a warning is not worth as much memory as a value."""
+"""Lower than the SDK's limit to save memory, because this check only produces warnings."""
 
 _PROPERTIES_BOM: Final = Finding(
     1,

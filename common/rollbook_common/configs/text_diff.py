@@ -101,7 +101,7 @@ def _count_equal(a: list[bytes], b: list[bytes]) -> int:
 
 
 def _match_unique_lines(a: list[bytes], b: list[bytes]) -> list[tuple[int, int]]:
-    """Return the positions of the most unique lines that are in the same order, and then of the two ends."""
+    """Return index pairs for the longest common subsequence of unique lines, then ``(len(a), len(b))``."""
     in_a, in_b = _find_unique_lines(a), _find_unique_lines(b)
     # Use patience sorting to find the longest increasing subsequence of the positions in b.
     tops = [-1]

@@ -1,8 +1,8 @@
 """Checks YAML without building its value, so custom tags are accepted and aliases are never expanded.
 
 Besides syntax errors, the check reports two mistakes that most parsers accept: duplicate keys, which stop
-Spring Boot from starting, and indentation with false spaces, which silently changes the structure.
-It also reports valid YAML that Spring Boot cannot parse.
+Spring Boot from starting, and indentation with characters that only look like spaces, which silently changes
+the structure. It also reports valid YAML that Spring Boot cannot parse.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _MISPLACED_SPACE: Final = re.compile(
     rf"(?!(?<=[:-] ){IDEOGRAPHIC_SPACE})[{FALSE_SPACES}]",
     re.MULTILINE,
 )
-"""Matches up to a false space in the indentation, after a dash, or next to the colon of a key."""
+"""Matches up to a `FALSE_SPACES` character in the indentation, after a dash, or next to a key's colon."""
 _TAB_STARTING_BLOCK: Final = re.compile(r"([|>][+-]?(?: ++#.{0,200}+| *+)\n[ \n]*+(?<= ))\t")
 """A block scalar's content may start with a tab. Only libyaml rejects it, so the check masks that tab."""
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _ENTRY_SIGNATURE: Final = b"PK\x01\x02"
 _END_SIGNATURE: Final = b"PK\x05\x06"
 _MAX_END_RECORD_BYTES: Final = 22 + 65_536
-"""The end of a zip file, including its comment. A smaller directory needs no check."""
+"""Maximum size of a zip file's end record, including its comment. Reads up to this size are not checked."""
 _ENCRYPTED_FLAG: Final = 0x1
 
 _ENTRIES_PER_FILE: Final = 4
@@ -116,7 +116,7 @@ def _read_entry(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, name: str) -> 
     if entry.compress_type not in {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}:
         # ``zipfile`` decompresses bzip2 and LZMA without a limit on the size of the output.
         raise _make_problem(f"{name} uses an unsupported compression method; use deflate")
-    # Deflate barely expands data, so a small file has no reason to take long to read.
+    # Deflate adds little overhead, so a compressed size far above the declared size indicates corruption.
     if entry.compress_size <= 2 * entry.file_size + 1024:
         with contextlib.suppress(*_READ_ERRORS), archive.open(entry) as file:
             # Without a size, ``read`` decompresses everything before it discards the excess.

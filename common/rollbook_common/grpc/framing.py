@@ -449,7 +449,7 @@ class GrpcFraming:
                 unsent[0] = message[room:]
             else:
                 unsent.popleft()
-                # The client's window updates were needed to deliver this message, so they are no flood.
+                # The client's window updates were needed to deliver this message, so reset the flood counter.
                 self._control_frames = 0
         return True
 

@@ -13,7 +13,7 @@ PROTO_MODULE: Final = "rollbook_common.nacos.proto"
 """Imported lazily, because protobuf adds 2 MiB to the memory footprint."""
 
 MAX_ENVELOPE_BYTES: Final = 64 * 1024
-"""Size limit for everything but the body. Decoding a message that consists of headers would take seconds."""
+"""Size limit for everything but the body. Without it, a message full of headers takes seconds to decode."""
 
 
 class InvalidPayload(ValueError):  # noqa: N818  # named after the input that it rejects

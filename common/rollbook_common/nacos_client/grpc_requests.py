@@ -219,12 +219,12 @@ class RemoteConnection:
         await self._request("SubscribeServiceRequest", request, service)
 
     async def query_healthy(self, service: ServiceKey) -> list[GrpcInstance]:
-        """Return the instances that really are healthy. This filter precedes the protection threshold."""
+        """Return only healthy instances. Nacos applies this filter before the protection threshold."""
         request = messages.ServiceQueryRequest(**_name_service(service), cluster="", healthy_only=True)
         return (await self._request_list("ServiceQueryRequest", request, service)).hosts or []
 
     async def list_group(self, namespace: str, group: str) -> list[ServiceKey]:
-        # Nacos cuts pages from an unordered set, so only a single page is reliable.
+        # Nacos paginates an unordered set, so request everything in one page.
         request = messages.ServiceListRequest(
             namespace=namespace, group_name=group, service_name="", page_no=1, page_size=1_000_000
         )

@@ -35,7 +35,7 @@ LOGIN_RETRY_DELAY: Final = 5.0
 """Seconds before a rejected login is repeated, so that waiting requests cannot lock the account."""
 
 DENIAL_GRACE: Final = 15.0
-"""Seconds during which denials cause no further login, after a new token has been denied as well."""
+"""Seconds before a denied request can trigger another login, once a fresh token has also been denied."""
 
 UNSUPPORTED_STATUSES: Final = {HTTPStatus.NOT_FOUND, HTTPStatus.GONE, HTTPStatus.NOT_IMPLEMENTED}
 _DENIED_STATUSES: Final = {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
@@ -205,7 +205,7 @@ class RemoteHttpApi:
 
 
 def to_tenant(namespace: str) -> str:
-    """Return the name of a namespace in configuration requests. Nacos 2 never finds ``public`` in them."""
+    """Return the tenant for configuration requests. Nacos 2 requires an empty string for ``public``."""
     return "" if namespace == DEFAULT_NAMESPACE else namespace
 
 

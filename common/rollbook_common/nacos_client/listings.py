@@ -142,7 +142,7 @@ class RemoteServer:
         on_config: Callable[[ConfigKey], object] | None = None,
     ) -> RemoteConnection:
         """Log in and open a gRPC connection, trying each address once."""
-        # The CLI uses the listings where h2 is not installed.
+        # Import lazily, because the CLI uses this module and may be installed without h2.
         from rollbook_common.nacos_client.grpc_channel import GrpcChannel  # noqa: PLC0415
         from rollbook_common.nacos_client.grpc_requests import RemoteConnection  # noqa: PLC0415
 
@@ -186,7 +186,7 @@ class RemoteServer:
         raise Problem("not_found", f"{response.url} did not return a list of namespaces")
 
     async def list_services(self, namespace: str) -> list[ServiceKey]:
-        """List the services in all groups, or only in the known groups if ``warnings`` says so."""
+        """List the services in all groups. Falling back to only the known groups adds to ``warnings``."""
         subject, query = f"services in {namespace}", {"namespaceId": namespace, "withInstances": "false"}
         endpoints = [
             _Endpoint("/v1/ns/catalog/services", query),

@@ -378,7 +378,7 @@ def open_multipart_body(request: web.BaseRequest, on_line: Callable[[bytes], Non
 
 
 def take_unread_data(body: StreamReader) -> bytes:
-    """Return the data that arrived before a body failed, which the public methods withhold."""
+    """Return the data buffered before a body failed. The public read methods raise the error instead."""
     return body._read_nowait(-1)  # noqa: SLF001
 
 

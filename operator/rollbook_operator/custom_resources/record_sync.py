@@ -79,7 +79,7 @@ class RecordSet(Generic[K, V]):
         self._refused: dict[K, tuple[V, Problem]] = {}
         self._forbidden: dict[ResourceGeneration, Problem] = {}
         self._denials: dict[str, RecordOwner | None] = {}
-        """The owner that each resource lost to, by UID. A resource's status can lag behind this value."""
+        """Maps each denied resource's UID to the record's owner. The resource's status can lag behind."""
 
     def replace_records(self, records: dict[K, V]) -> None:
         self.records = records
@@ -102,7 +102,7 @@ class RecordSet(Generic[K, V]):
             resources, self._parse_spec, self._forbidden, namespace_rules, find_owner
         )
         for resource in resources:
-            # A resource that is invalid for a while must not forget the owner.
+            # Keep the recorded owner while a resource is temporarily invalid.
             if (name := resource_name(resource)) not in self.claims.invalid:
                 denials[resource["metadata"]["uid"]] = self.claims.denied.get(name)
         self._denials = denials

@@ -285,7 +285,8 @@ class SliceController:
         if not (view.known or is_cut_off):
             return None
         if view.settled and view.confirmed and not is_cut_off:
-            # A pod can be gone a moment before the registry reports it, and the connection can fail then.
+            # Remember a deleted pod's address while the registry still lists it, in case the connection fails
+            # before the removal arrives.
             tracked.pod_hosts = (tracked.pod_hosts & {(i.ip, i.port) for i in view.instances}) | nodes.keys()
             tracked.inherited = []
             desired = self._builder.build_endpoints(service, view.instances, view.protect_threshold, nodes)

@@ -44,7 +44,7 @@ SOURCE_HEADER: Final = "Rollbook-Source"
 The operator and the bridge send this header, and neither can replace what the other has published.
 """
 BRIDGE_SOURCE_PREFIX: Final = "remote registry "
-"""Starts the source of a copy that a bridge has imported. The name of the remote side follows."""
+"""Prefix of the source of a configuration imported by a bridge. It is followed by the remote side's name."""
 IF_VERSION_HEADER: Final = "If-Config-Version"
 """Makes a write conditional on the version number. Unlike the hash, it changes with every write."""
 

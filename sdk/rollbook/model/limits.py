@@ -7,7 +7,7 @@ from typing import Final
 from rollbook.errors import Problem, bad_value
 
 MAX_METADATA_PAIRS: Final = 1024
-"""Nacos limits only the total length, by default to 1,024 characters, which allows for this many keys."""
+"""Maximum number of metadata keys. This is as many as fit in the default Nacos limit of 1,024 characters."""
 
 MAX_METADATA_BYTES: Final = 32 * 1024
 """Maximum total size of metadata keys and values, encoded as UTF-8. Dubbo lists every method name here."""

@@ -58,7 +58,7 @@ def check_properties(text: str) -> Iterator[Finding]:
 
 
 def _find_false_space(text: str, entry: _Entry) -> int | None:
-    """Find a false space in the key, at the start of the value, or at the start of a continuation line."""
+    """Find a `FALSE_SPACE` match in the key, or at the start of the value or a continuation line."""
     # Chinese and Japanese paragraphs are indented with ideographic spaces, so a value may start with one.
     if FALSE_SPACE.search(entry.key) or FALSE_SPACE.match(entry.value[:1].replace(IDEOGRAPHIC_SPACE, "")):
         # Search the source, because a character that is written as an escape is intentional.

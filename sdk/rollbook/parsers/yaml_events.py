@@ -25,7 +25,7 @@ SAFE_LOADER: Final[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 LINE_BREAKS: Final = "\n\x85\u2028\u2029"
 
 MAX_WHITESPACE: Final = 10_000
-"""After every word of a scalar, libyaml clears a buffer that is as large as the scalar's longest gap."""
+"""Maximum run of whitespace. After every word of a scalar, libyaml clears a buffer as large as that run."""
 MAX_TAG_DIRECTIVES_LENGTH: Final = 1000
 """libyaml compares every ``%TAG`` directive with all earlier ones, and copies its prefix into every tag."""
 

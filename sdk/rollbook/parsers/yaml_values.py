@@ -87,7 +87,7 @@ def _resolve(value: str) -> str:
 
 
 def _construct_scalar(text: str, node: Any) -> Any:
-    """Convert a scalar. One that only resembles its type, like the date ``2023-02-30``, stays a string."""
+    """Convert a scalar. A value that only resembles a type, like the date ``2023-02-30``, stays a string."""
     if not isinstance(node, yaml.ScalarNode):
         raise make_yaml_error(text, node, _INVALID_VALUE)
     if len(node.value) > MAX_NUMBER_LENGTH and node.tag != f"{STANDARD_TAG}binary":

@@ -55,7 +55,7 @@ class StatusReporter:
             self._awaiting_reload.clear()
         else:
             self._awaiting_reload.update(p for p in written if (p, written[p]) not in self._seen.items())
-            # A reload without a change follows a repair, which can concern any file.
+            # If no content has changed, the reload was caused by a repair, which can affect any file.
             self._awaiting_reload = self._awaiting_reload or set(written)
         # Until the files are complete, a reload may be left over from a previous process. It is not known
         # which files that reload was for, so all of them count as changed.
@@ -65,7 +65,7 @@ class StatusReporter:
             for path, cached in configs.items()
             if cached.version is None or cached.version.content != written[path]
         }
-        # If a write fails although no content has changed, it was meant to repair the files.
+        # If no content has changed, the failed write was a repair, so report all files as failed.
         failed = (unwritten.difference(self._files.kept) or written) if self._files.write_error else ()
         status = []
         for path, cached in configs.items():

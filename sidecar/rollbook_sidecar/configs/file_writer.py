@@ -79,7 +79,7 @@ class ConfigDirectory:
         self._directory_mode = mode | 0o300 | (mode & 0o444) >> 2
         self._mount_points = mount_points
         self._managed: Collection[str] = ()
-        """The paths of the last update, in case someone deletes their record on disk."""
+        """The paths written by the last update, kept in memory in case the record on disk is deleted."""
 
     def read_files(self, sources: Mapping[str, str]) -> dict[str, bytes] | None:
         """Read the current files, skipping any that came from a different configuration than in ``sources``.

@@ -50,7 +50,7 @@ class SavedList(msgspec.Struct, frozen=True, kw_only=True):
     instances: tuple[Instance, ...]
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
-    proxy: ProxySettings | msgspec.UnsetType = msgspec.UNSET  # omitted unless the service has any
+    proxy: ProxySettings | msgspec.UnsetType = msgspec.UNSET  # omitted if the service has no proxy settings
 
 
 class CorruptCacheError(Exception): ...

@@ -35,7 +35,7 @@ MAX_BODY_BYTES: Final = 4096
 """Maximum size of the body of a request that is not proxied."""
 
 MAX_HALF_CLOSED_CONNECTIONS: Final = 128
-"""Beyond this number, a half-close counts as a disconnect.
+"""Maximum number of half-closed connections. Any further half-close is treated as a disconnect.
 
 Otherwise, clients that keep giving up on a hung service would use up the sidecar's file descriptors.
 """

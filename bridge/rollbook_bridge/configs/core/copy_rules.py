@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 IMPORT: Final = "import"
 EXPORT: Final = "export"
 HANDOVER: Final = "handover"
-"""The reason of a step that reverses the ownership of a configuration."""
+"""The ``reason`` for a step that transfers ownership of a configuration to the other side."""
 NOT_CONVERGING: Final = "not_converging"
 """The reason for a skip when writing does not make both sides equal."""
 MAPPING_GROUP: Final = "mapping"
@@ -53,7 +53,7 @@ _DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
 
 
 class Version(NamedTuple):
-    """A configuration on one side. ``description`` and ``tags`` are ``None`` if the side cannot tell.
+    """A configuration on one side. ``description`` and ``tags`` are ``None`` if they are unknown.
 
     Attributes:
         extras: The remote attributes that are not copied, but that every write must repeat to preserve them.
@@ -99,12 +99,15 @@ class Policy(NamedTuple):
 
     @property
     def mapping_directions(self) -> frozenset[str]:
-        """Without ``--configs``, a one-way bridge does not write to the side that it reads from."""
+        """The directions in which Dubbo mappings are merged.
+
+        Without ``--configs``, a one-way bridge does not write to the side that it reads from.
+        """
         return frozenset((IMPORT, EXPORT)) if self.direction else self.service_directions
 
 
 class Step(NamedTuple):
-    """A write, or with the action ``skip``, the reason why there is none.
+    """A planned write, or a ``skip`` action that explains why nothing is written.
 
     The other actions are ``create``, ``overwrite``, ``update`` (metadata only), ``delete``, ``merge``,
     ``adopt`` (make an identical configuration read-only), and ``detach`` (make a copy writable).
@@ -162,7 +165,7 @@ def _plan_dubbo(
     if _DUBBO_DEFINITION.fullmatch(key.data_id):
         directions = {policy.direction}
     elif _DUBBO_REVISION.fullmatch(key.group) and all(b'"services"' in v.content for v in present):
-        # Consumers need this metadata to call the instances, so it also travels with them.
+        # Consumers need this metadata to call the instances, so copy it wherever instances are copied.
         directions = {policy.direction, *policy.service_directions}
     else:
         return None
@@ -242,7 +245,7 @@ def _plan_export(
     if local is None:
         return _plan_remote_deletion(remote, history, policy) if remote else None
     if local.source == policy.source:
-        # The remote side was the source until now, so its latest change is taken over first.
+        # The remote side was the source until now, so import its latest change while detaching.
         last = _make_imported(remote, local, policy) if remote else local
         return Step(
             EXPORT, "detach", last._replace(source=""), "the imported copy becomes writable", HANDOVER
@@ -311,7 +314,10 @@ def _plan_remote_deletion(remote: Version, history: Sequence[ConfigInfo], policy
 
 
 def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> Version:
-    """Return what to write. Nacos erases omitted attributes, so it repeats those that Rollbook lacks."""
+    """Build the version to export.
+
+    Nacos erases attributes that a write omits, so those set only on the remote side are carried over.
+    """
     removed = {tag for old in history for tag in old.tags}.difference(local.tags or ())
     tags = (tag for tag in (*(remote.tags or ()), *(local.tags or ())) if tag not in {*removed, policy.tag})
     description = local.description

@@ -1,4 +1,4 @@
-"""Keeps a copy whose original seems to be deleted, if the source may have failed or lost its data instead."""
+"""Prevents an outage or data loss at the source from being mistaken for a deletion."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def is_mass_deletion(missing: int, remaining: int) -> bool:
 
 
 def check_deletion(step: Step, *, listing_error: str, is_listed: bool, may_be_lost: bool) -> Step:
-    """Return the step, or a skip if it is a deletion that the remote side has not confirmed."""
+    """Turn a deletion into a skip unless the remote side has confirmed it. Other steps are unchanged."""
     if step.action != "delete":
         return step
     detail = listing_error

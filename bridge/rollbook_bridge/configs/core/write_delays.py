@@ -60,7 +60,7 @@ class WriteGuard:
 
     def find_settle_delay(self, step: Step, destination_md5: str, now: float, jitter: float) -> float:
         if step.writes_remote and step.action == "update":
-            # The hash does not cover metadata, so only a random delay keeps both replicas from writing it.
+            # Compare-and-set does not cover metadata, so use a random delay to avoid duplicate writes.
             if self._update_due is None:
                 self._update_due = now + jitter * SETTLE_TIME
             return self._update_due - now

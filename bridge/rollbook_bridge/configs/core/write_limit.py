@@ -52,5 +52,5 @@ class WriteLimit:
         self._writes += 1
 
     def record_failure(self) -> None:
-        """Note a failed write, which counts only if the destination then turns out to have changed."""
+        """Record a failed write. It counts toward the limit only if the destination changes anyway."""
         self._has_failed = True

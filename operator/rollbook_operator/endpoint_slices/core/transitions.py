@@ -12,10 +12,10 @@ if TYPE_CHECKING:
 
 
 def keep_inherited(groups: EndpointGroups, inherited: Iterable[PublishedEndpoint]) -> None:
-    """Keep what was published before the operator started, until the registry says otherwise.
+    """Preserve the endpoints published before the operator started, until the registry's list is complete.
 
-    Only pods have a node name. They are already in ``groups`` unless they are gone, but they must not become
-    ready, because the registry may have disabled them.
+    Endpoints with a node name belong to pods, which are already in ``groups`` if they still exist. A pod that
+    was published as not ready stays that way, because the registry may have disabled it.
     """
     for shape, address, endpoint in inherited:
         if "nodeName" not in endpoint:

@@ -134,7 +134,8 @@ def create_mount_patch(
     """
     for path, container, nested in _list_mounting_containers(metadata, spec, config, volume):
         mounts = container.get("volumeMounts") or []
-        # The runtime can create a mount point that the sidecar has not prepared only in a writable volume.
+        # The sidecar cannot prepare a mount point of an unknown kind. The container runtime has to create it,
+        # which requires a writable volume.
         read_only = all(mount.kind != "unknown" for mount in nested)
         mount = {"name": volume, "mountPath": config.configs_path, "readOnly": read_only}
         index = next((n for n, each in enumerate(mounts) if each.get("name") == volume), None)

@@ -56,7 +56,7 @@ PendingRequest = (
     | PendingConfig
     | None
 )
-"""What a request asked for. ``None`` stands for a barrier or release, whose response becomes an event."""
+"""A request in flight. ``None`` represents a barrier or release, whose response becomes an event."""
 
 
 class Outbox:

@@ -24,7 +24,7 @@ REGISTER_BATCH_SIZE: Final = 500
 """Maximum entries per ``register`` message, so that one message cannot stall the registry's event loop."""
 
 _REGISTER_BATCH_CHARACTERS: Final = 256 * 1024
-"""Metadata after which a ``register`` message ends, so that it stays within the registry's frame limits."""
+"""Metadata size at which a ``register`` batch is split, to stay within the registry's frame limits."""
 
 MAX_REMEMBERED_REMOVALS: Final = 4096
 """Number of recent removals that the client repeats whenever it attaches its lease."""

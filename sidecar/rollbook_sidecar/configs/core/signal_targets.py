@@ -23,7 +23,7 @@ STARTUP_TIME: Final = 30.0
 """Seconds that a process has to install its handler before the reload is reported as failed."""
 
 SETTLING_TIME: Final = 10.0
-"""Minimum age in seconds of a process whose handler may be a fatal default that it has yet to replace."""
+"""Seconds to let a new process replace its runtime's default signal handler, which would terminate it."""
 
 _FILE_TIME_PRECISION: Final = 1.0
 
@@ -55,12 +55,12 @@ class Process(NamedTuple):
 
 
 class SignalPlan(NamedTuple):
-    """What to do about one application.
+    """The plan for signaling one application.
 
     Attributes:
         targets: the processes to signal now.
         is_starting: whether a process may need the signal later, but is not ready for it yet.
-        unhandled: the process to name in an error, if none handles the signal although it has had time.
+        unhandled: the process to name in an error, if none handles the signal after ``STARTUP_TIME``.
     """
 
     targets: tuple[Process, ...] = ()

@@ -56,7 +56,8 @@ def _translate_url(url: str, target: RequestTarget, authority: str) -> str:
 
 
 def _add_prefix(path: str, target: RequestTarget) -> str:
-    # An instance that was asked for a path under /proxy/ has such routes of its own.
+    # If the forwarded path starts with /proxy/, the instance has its own routes there. In that case, only a
+    # path with this service's full prefix is treated as already translated.
     known = f"{target.prefix}/" if target.target.startswith(PROXY_PATH_PREFIX) else PROXY_PATH_PREFIX
     return path if f"{path}/".startswith(known) else f"{target.prefix}{path}"
 

@@ -33,7 +33,7 @@ _OUTLIER_INTERVAL: Final = 5.0
 """Seconds over which clients count failures. A shorter interval would need more traffic to eject anything."""
 
 _MAX_EJECTION_PERCENT: Final = 50
-"""Clients eject instances until they reach the percentage, so a higher one could eject the last instance."""
+"""Clients keep ejecting until this percentage is reached, so a higher value could eject every instance."""
 
 _VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
