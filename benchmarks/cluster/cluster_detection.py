@@ -305,6 +305,9 @@ def _result(times: PodTimestamps, deleted: dict[str, float], written: dict[str, 
                 limit=between(deleted, times.terminating),
             ),
         ],
-        limit="a raw watch: from a write's being sent (first row: of an annotation) to its event",
+        limit=(
+            "the time from sending a write until a Kubernetes watch reports it; the first row"
+            " writes an annotation"
+        ),
         notes=[f"{len(times.listed)} pods became Ready, {len(deleted)} were deleted, {BATCH_SIZE} at a time"],
     )

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 KWOK: Final = {"type": "kwok"}
 """The label of the nodes that kwok simulates."""
 
-ANYWHERE: Final = [{"operator": "Exists"}]
+TOLERATE_ALL_TAINTS: Final = [{"operator": "Exists"}]
 """Pods need these tolerations because the simulated nodes are tainted."""
 
 CONCURRENCY: Final = 16
@@ -47,7 +47,11 @@ async def _wait_for_kwok(kube: KubeApi, node: str) -> None:
     node is Ready. This function therefore keeps updating a probe pod until that pod becomes ready.
     """
     path = "/api/v1/namespaces/default/pods"
-    spec = {"nodeName": node, "containers": [{"name": "app", "image": "none"}], "tolerations": ANYWHERE}
+    spec = {
+        "nodeName": node,
+        "containers": [{"name": "app", "image": "none"}],
+        "tolerations": TOLERATE_ALL_TAINTS,
+    }
     pod = await kube.request("POST", path, body={"metadata": {"name": node}, "spec": spec})
     for tries in itertools.count():
         if is_ready(pod):

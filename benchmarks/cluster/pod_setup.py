@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 
-from benchmarks.cluster.kwok_nodes import ANYWHERE, is_ready, nodes
+from benchmarks.cluster.kwok_nodes import TOLERATE_ALL_TAINTS, is_ready, nodes
 from benchmarks.harness import machine
 from benchmarks.harness.process import Process, Registry, Skipped, free_port, responds_ok
 from rollbook.client import Client
@@ -225,7 +225,7 @@ def pod_template(service: str, **spec: Any) -> dict[str, Any]:
     container = {"name": "app", "image": "none", "ports": [{"containerPort": 8080}]}
     return {
         "metadata": {"labels": MANAGED, "annotations": notes},
-        "spec": {"containers": [container], "tolerations": ANYWHERE, **spec},
+        "spec": {"containers": [container], "tolerations": TOLERATE_ALL_TAINTS, **spec},
     }
 
 

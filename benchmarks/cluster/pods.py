@@ -150,7 +150,7 @@ async def run(_: Options) -> Result:
         finally:
             await scene.kube.request("DELETE", f"/api/v1/nodes/{NAMESPACE}")
     return Result(
-        limit="a bare kopf that does nothing with the same pods; for latencies, a bare watch",
+        limit="an empty kopf operator that watches the same pods; for latencies, a Kubernetes watch",
         notes=[f"{COUNT:,} pods on {len(NODES)} simulated nodes; latencies include the API server's write"],
         rows=[*storm, *singles, *restart],
     )

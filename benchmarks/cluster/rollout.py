@@ -81,7 +81,7 @@ async def run(_: Options) -> Result:
             )
             await until(lambda: not scene.watch.ready_count, "all pods are deleted")
     return Result(
-        limit="what a bare watch of the pods sees; for processor time, a bare kopf that does nothing",
-        notes=[f"{REPLICAS:,} replicas; at most {UNAVAILABLE} more, and {UNAVAILABLE} fewer, at a time"],
+        limit="a Kubernetes watch on the pods; for CPU time, an empty kopf operator",
+        notes=[f"{REPLICAS:,} replicas, with maxSurge and maxUnavailable set to {UNAVAILABLE}"],
         rows=rows,
     )

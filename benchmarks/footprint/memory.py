@@ -151,7 +151,10 @@ async def run(options: Options) -> Result:
     ]
     return Result(
         rows=[sizes.row(name, limit) for name, limit in with_limits.items()] + each,
-        limit=f"a bare aiohttp server, idle or with {SESSIONS:,} WebSockets; of imports: aiohttp, pass",
+        limit=(
+            f"a bare aiohttp server, idle or with {SESSIONS:,} WebSockets; for imports, a "
+            "process that imports aiohttp or nothing"
+        ),
         steady=True,
-        notes=[f"{ROUNDS} processes of each kind; private is what no other process shares"],
+        notes=[f"{ROUNDS} processes of each kind; private memory excludes shared pages"],
     )

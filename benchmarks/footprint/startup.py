@@ -119,8 +119,9 @@ async def run(options: Options) -> Result:
         limit="named in each row",
         notes=[
             (
-                f"{ROUNDS} starts each in turn, after one that does not count; the sidecar has no registry, "
-                f"{SNAPSHOT_ROUNDS} with a snapshot of {INSTANCES:,} in {SESSIONS:,} leases"
+                f"{ROUNDS} interleaved starts after one warm-up, or {SNAPSHOT_ROUNDS} with a "
+                f"snapshot of {INSTANCES:,} instances in {SESSIONS:,} leases; the sidecar runs "
+                "without a registry"
             )
         ],
     )

@@ -159,9 +159,9 @@ async def run(options: Options) -> Result:
         rows += await _measure(listeners, changes, options)
     return Result(
         rows=rows,
-        limit="a bare grpc.aio server with as many round trips and bytes, which stores nothing",
+        limit="a bare grpc.aio server with the same round trips and payload sizes, but no storage",
         notes=[
-            f"a text has {TEXT_BYTES:,} bytes, and is flushed to the disk before anybody gets it",
-            "one process makes all requests one after the other: a good part of each figure is its own",
+            f"each configuration is {TEXT_BYTES:,} bytes and is flushed to disk before delivery",
+            "results include significant client overhead, because one process sends all requests",
         ],
     )

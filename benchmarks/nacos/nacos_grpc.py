@@ -244,9 +244,9 @@ async def run(options: Options) -> Result:
         rows += await _latencies(subscribers, changes, size, options)
     return Result(
         rows=rows,
-        limit="a bare grpc.aio server that sends as many bytes to as many streams and reads the answers",
+        limit="a bare grpc.aio server that broadcasts payloads of the same size and reads acknowledgments",
         notes=[
-            f"a push has {size} bytes: a list of {SERVICE_SIZE}",
-            "one process reads all streams one after the other: a good part of each figure is its own",
+            f"each push is {size} bytes and contains {SERVICE_SIZE} instances",
+            "results include significant client overhead, because one process reads all streams",
         ],
     )

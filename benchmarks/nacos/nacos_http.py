@@ -129,11 +129,11 @@ async def run(options: Options) -> Result:
         rows.append(await _compared("registrations", registry, fresh, fresh, 2, options))
     return Result(
         rows=rows,
-        limit="a bare aiohttp application that answers the same requests with as many prepared bytes",
+        limit="a bare aiohttp server that returns precomputed responses of the same size",
         notes=[
-            f"{CONNECTIONS} connections, one request under way on each",
-            "each with a RequestId of its own, as the client's have",
-            "registrations are of new instances, without subscribers",
+            f"{CONNECTIONS} connections with one request in flight each",
+            "each request has a unique RequestId, as in the Java client",
+            "each registration adds a new instance; there are no subscribers",
         ],
     )
 

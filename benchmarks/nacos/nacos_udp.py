@@ -132,11 +132,11 @@ async def run(options: Options) -> Result:
     ]
     return Result(
         rows=rows,
-        limit="a process that sends the same bytes to the same sockets, one datagram after the other",
+        limit="a process that sends the same datagram to each subscriber sequentially",
         notes=[
-            f"{SUBSCRIBERS:,} subscribers with a socket each, in one process, which acknowledge",
-            f"{CHANGES} changes in a round, one at a time; {len(rounds[-1][1])} bytes",
-            f"target: the last of them within {TARGET * 1000:g} ms",
+            f"{SUBSCRIBERS:,} subscribers in one process; each has a socket and acknowledges pushes",
+            f"{CHANGES} sequential changes per round; each push is {len(rounds[-1][1])} bytes",
+            f"the target is to reach all subscribers within {TARGET * 1000:g} ms",
         ],
     )
 

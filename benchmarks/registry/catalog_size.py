@@ -289,13 +289,13 @@ async def run(options: Options) -> Result:
     return Result(
         rows=rows + memory,
         limit=(
-            f"the same operation with {SMALLEST:,} instances in the same round; for heartbeats, as many "
-            "objects in a dict, looked up in the same order, one attribute set"
+            f"the same operation with {SMALLEST:,} instances in the same round; for "
+            "heartbeats, a lookup and an attribute assignment in a dict of the same size"
         ),
         notes=[
-            "one process, no sockets; rates are per second of its processor time",
-            "each instance has a session of its own, ten to a service; half as many more are one operator's",
-            "bytes are what Python's allocator gave out for 20,000 instances with metadata, divided by them",
+            "one process without network I/O; rates are per CPU second",
+            "one session per instance and ten instances per service; an operator registers another 50%",
+            "bytes per instance are Python allocations averaged over 20,000 instances with metadata",
         ],
     )
 

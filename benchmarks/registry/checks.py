@@ -153,10 +153,12 @@ async def run(options: Options) -> Result:
         rows = [await _row(kind, server.port, options) for kind in ("tcp", "http")]
     return Result(
         rows=rows,
-        limit="a loop that opens connections with asyncio's streams, asks and reads one line if it is HTTP, "
-        "and closes them, as many at a time",
+        limit=(
+            "a loop that opens and closes asyncio streams at the same concurrency; for HTTP, "
+            "it also sends a request and reads one line"
+        ),
         notes=[
-            f"{INSTANCES} instances that are always due, at most {CONCURRENCY} checks under way",
-            "all of them ask one bare aiohttp server on loopback; both sides on uvloop",
+            f"{INSTANCES} instances that are always due, with at most {CONCURRENCY} checks in flight",
+            "all checks target one bare aiohttp server on loopback; both sides use uvloop",
         ],
     )

@@ -184,9 +184,12 @@ async def run(_: Options) -> Result:
             )
             for name in sides["plan"][0]
         ],
-        limit="no limit but the other side: the same registry with Python's own thresholds",
+        limit="the same registry with Python's default garbage collection thresholds",
         notes=[
-            f"{INSTANCES:,} instances over {SESSIONS} sessions, {PER_FRAME} in a frame; {CHANGES:,} changes",
-            "a ping counts from the moment at which it was due",
+            (
+                f"{INSTANCES:,} instances across {SESSIONS} sessions, {PER_FRAME} per frame; "
+                f"{CHANGES:,} changes"
+            ),
+            "latency is measured from each ping's scheduled time",
         ],
     )

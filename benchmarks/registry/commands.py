@@ -249,12 +249,12 @@ async def run(options: Options) -> Result:
     return Result(
         rows=rows,
         limit=(
-            "a dict of dicts with the same keys that remembers when it was touched; where a body comes in, "
-            "it is decoded and encoded by msgspec too"
+            "nested dicts that store timestamps under the same keys, plus msgspec decoding "
+            "and encoding for commands with a body"
         ),
         notes=[
-            "one process, no sockets; microseconds of its processor time for one command",
-            f"{BASE_INSTANCES:,} instances are registered, each by a plain HTTP client, ten to a service",
+            "one process without network I/O; results are CPU microseconds per command",
+            f"{BASE_INSTANCES:,} instances registered by HTTP clients, ten per service",
             "there are no subscribers; the journal is written, and the debug log is off",
         ],
     )

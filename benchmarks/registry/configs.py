@@ -388,8 +388,12 @@ async def run(options: Options) -> Result:
     rows += await _memory_rows()
     return Result(
         rows=rows,
-        limit="a bare aiohttp server that gets and sends as many bytes, and stores nothing; of sessions: "
-        "after SQLite has committed the text; of Nacos' listeners: until the publisher has its answer; of "
-        "memory: the texts alone, and bare WebSockets",
-        notes=[f"a text has {TEXT_BYTES:,} bytes; a publish changes one line, and is flushed to the disk"],
+        limit=(
+            "a bare aiohttp server with the same payload sizes and no storage; for sessions, "
+            "a broadcast after a SQLite commit; for Nacos listeners, the publish response "
+            "time; for memory, the raw content and bare WebSockets"
+        ),
+        notes=[
+            f"each configuration is {TEXT_BYTES:,} bytes; a publish changes one line and is flushed to disk"
+        ],
     )

@@ -25,6 +25,11 @@ async def run(options: Options) -> Result:
         )
     return Result(
         rows=[row],
-        limit="a bare aiohttp application that answers the same requests with an empty 202",
-        notes=[f"{CONNECTIONS} connections, one request under way on each; {INSTANCES} instances in turn"],
+        limit="a bare aiohttp server that returns an empty 202 response",
+        notes=[
+            (
+                f"{CONNECTIONS} connections with one request in flight each, cycling through "
+                f"{INSTANCES} instances"
+            )
+        ],
     )

@@ -325,12 +325,18 @@ async def run(options: Options) -> Result:
     rows += await _bytes_of_a_change()
     return Result(
         rows=rows,
-        limit="bare aiohttp WebSockets that are sent and send as much; of bytes: the changed instance",
+        limit=(
+            "a bare aiohttp server that exchanges WebSocket frames of the same size; for "
+            "bytes, the size of the changed instance"
+        ),
         notes=[
             f"{CHANGES_AT_100} changes with 100 subscribers, {CHANGES_AT_1000} with 1,000, one at a time",
-            f"{CHANGES_AT_MANY} with {MANY:,} in each of {ROUNDS_AT_MANY} rounds, the limit in turns",
-            f"a delta has {sizes['delta']} bytes",
-            "the process that measures reads all sockets one after the other: part of each figure is its own",
+            (
+                f"{CHANGES_AT_MANY} changes with {MANY:,} subscribers in each of {ROUNDS_AT_MANY} "
+                "rounds, interleaved with the baseline"
+            ),
+            f"each delta is {sizes['delta']} bytes",
+            "results include client overhead, because one process reads all sockets",
         ],
     )
 

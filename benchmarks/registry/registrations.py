@@ -29,8 +29,13 @@ async def run(options: Options) -> Result:
             )
     return Result(
         rows=[row],
-        limit="a bare aiohttp application that reads the same bodies and answers with as many prepared bytes",
+        limit=(
+            "a bare aiohttp server that reads each body and returns a precomputed response of the same size"
+        ),
         notes=[
-            f"{CONNECTIONS} connections, one request under way on each; every instance is new; no subscribers"
+            (
+                f"{CONNECTIONS} connections with one request in flight each; all instances are "
+                "new; no subscribers"
+            )
         ],
     )

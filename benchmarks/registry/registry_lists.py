@@ -22,8 +22,8 @@ async def run(options: Options) -> Result:
         rows = [await _row(registry, size, options) for size in SIZES]
     return Result(
         rows=rows,
-        limit="a bare aiohttp application that answers the same requests with as many prepared bytes",
-        notes=[f"{CONNECTIONS} connections, one request under way on each; the list does not change"],
+        limit="a bare aiohttp server that returns precomputed responses of the same size",
+        notes=[f"{CONNECTIONS} connections with one request in flight each; the instances do not change"],
     )
 
 

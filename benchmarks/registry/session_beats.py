@@ -161,9 +161,12 @@ async def run(options: Options) -> Result:
                 publisher.close()
     return Result(
         rows=rows,
-        limit="a bare aiohttp WebSocket that reads and discards as many frames of as many bytes",
+        limit="a bare aiohttp server that reads and discards equivalent WebSocket frames",
         notes=[
-            "both sides answer the ping after each batch",
-            "a frame alone: a beat and a ping in one packet, then the answer, on each of 500 connections",
+            "both servers respond to the ping that ends each batch",
+            (
+                "for single frames, each of 500 connections sends a heartbeat and a ping in one "
+                "packet and waits for the pong"
+            ),
         ],
     )

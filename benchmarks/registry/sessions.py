@@ -185,10 +185,13 @@ async def run(options: Options) -> Result:
                 limit=Spread(tuple((full - limit.empty) * 1024 / count for full in limit.full)),
             ),
         ],
-        limit="a bare aiohttp server with as many WebSockets, and as many frames of as many bytes discarded",
+        limit="a bare aiohttp server that discards equivalent traffic on the same number of WebSockets",
         notes=[
-            f"each has one instance, and follows {SUBSCRIPTIONS} lists of {sample_instances.PER_SERVICE}",
-            f"each beats every {INTERVAL:g} s, all of them evenly",
-            "resident memory: what a registry has without sessions is in it, too",
+            (
+                f"each session has one instance and subscribes to {SUBSCRIPTIONS} services of "
+                f"{sample_instances.PER_SERVICE} instances"
+            ),
+            f"each session sends a heartbeat every {INTERVAL:g} s, evenly staggered",
+            "resident memory includes the footprint of an empty registry",
         ],
     )

@@ -130,9 +130,9 @@ async def run(options: Options) -> Result:
         ]
     return Result(
         rows=rows,
-        limit="a loop that looks at as many objects in a dict, and sets an attribute of each that turns",
+        limit="a loop that scans a dict of the same size and sets an attribute on each object that times out",
         notes=[
-            f"{INSTANCES:,} plain HTTP clients, ten to a service, no subscribers; {ROUNDS} times",
-            "ms of this process' time; between two holds the event loop is free for others",
+            f"{INSTANCES:,} HTTP clients, ten per service, and no subscribers; {ROUNDS} rounds",
+            "results are CPU milliseconds; other tasks can run between the blocking steps",
         ],
     )

@@ -176,7 +176,9 @@ async def run(options: Options) -> Result:
         shutil.rmtree(directory)
     return Result(
         rows=rows,
-        limit="of writes: appending the same bytes to a file and flushing each; of a snapshot: encoding or "
-        "decoding the same records at once, without a disk",
-        notes=["the longest hold is processor time of one slice: encoding goes on between other work"],
+        limit=(
+            "for writes, appending the same bytes to a file and flushing each write; for "
+            "snapshots, encoding or decoding the same records in memory in one batch"
+        ),
+        notes=["the longest hold is the CPU time to encode one slice; other tasks can run between slices"],
     )

@@ -84,12 +84,12 @@ async def run(options: Options) -> Result:
         rows.append(await _memory(settings, tls))
     return Result(
         rows=rows,
-        limit="the same registry, asked without TLS",
+        limit="the same registry without TLS",
         notes=[
             "TLS 1.3, a certificate with a P-256 key, no resumption",
-            f"lists and beats: {CONNECTIONS} connections, one request under way on each",
-            f"session frames: a beat and a ping in one packet, on each of {SESSIONS} connections",
-            f"new connections: {CONNECTING_CLIENTS} clients that connect, ask once and go",
+            f"lookups and heartbeats: {CONNECTIONS} connections with one request in flight each",
+            f"session frames: a heartbeat and a ping in one packet, on each of {SESSIONS} connections",
+            f"new connections: {CONNECTING_CLIENTS} clients that reconnect for every request",
         ],
     )
 

@@ -190,7 +190,7 @@ async def run(options: Options) -> Result:
         rows += await _measure_notifications(replicas, etcd, options)
     return Result(
         rows=rows,
-        limit="the same transactions, sent to etcd by the same load; of an override: until etcd answers it",
+        limit="the same transactions sent directly to etcd; for overrides, the etcd response time",
         notes=[
             f"{COUNT} replicas and {MEMBERS} members on one core and one disk; each commit is flushed",
             f"{CHANGES} overrides, one at a time",

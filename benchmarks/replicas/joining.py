@@ -110,9 +110,9 @@ async def run(options: Options) -> Result:
     more = {"processor time": used}
     return Result(
         rows=[Row(name=name, unit="s", ours=ready, limit=_measure_baseline(), more=more)],
-        limit="a process that reads as many records from a file",
+        limit="a process that reads the same number of records from a file",
         notes=[
-            f"{COUNT} replicas; each instance has a lease of its own",
-            "the new replica has a core of its own, the others share one",
+            f"{COUNT} replicas; one lease per instance",
+            "the new replica has a dedicated core, and its peers share another",
         ],
     )

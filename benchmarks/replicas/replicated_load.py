@@ -77,9 +77,9 @@ async def run(options: Options) -> Result:
         ]
     return Result(
         rows=rows,
-        limit="one registry that is alone, on the same core",
+        limit="a standalone registry on the same core",
         notes=[
-            f"{COUNT * POOL_SIZE} connections, one request under way on each, divided among {COUNT} replicas",
-            "a beat that comes to another replica than its instance's owner is passed on",
+            f"{COUNT * POOL_SIZE} connections across {COUNT} replicas, with one request in flight each",
+            "heartbeats are forwarded to the replica that owns the instance",
         ],
     )

@@ -43,11 +43,11 @@ async def run(options: Options) -> Result:
             limit.close()
     return Result(
         rows=rows,
-        limit="two bare aiohttp servers, of which the second passes on what the first broadcasts",
+        limit="two bare aiohttp servers, where the second relays the broadcasts of the first",
         notes=[
             (
-                f"{CHANGES} changes, one at a time; {COUNT} replicas on one core, the publisher at one, all "
-                "subscribers at another"
+                f"{CHANGES} sequential changes; {COUNT} replicas share one core; the publisher "
+                "connects to one replica and all subscribers to another"
             )
         ],
     )

@@ -137,9 +137,9 @@ async def run(options: Options) -> Result:
                 )
     return Result(
         rows=rows,
-        limit="the changed instance, or the name of the lease that beats",
+        limit="the size of the changed instance; for heartbeats, the size of the lease name",
         notes=[
-            f"{COUNT} replicas; each instance has a lease of its own; beats are sent for one row only",
-            f"changes: {CHANGES}, one after the other; rest: {IDLE:g} s, two rounds of digests",
+            f"{COUNT} replicas; one lease per instance; only one row includes heartbeats",
+            f"{CHANGES} sequential changes; the idle period of {IDLE:g} s covers two rounds of digests",
         ],
     )

@@ -115,5 +115,5 @@ async def run(options: Options) -> Result:
             for name, rates in found.items()
         ],
         limit="random.choice; after a change, copying the list",
-        notes=["per second of processor time; calls of a closure, on both sides"],
+        notes=["rates are per CPU second; both sides include the cost of calling a closure"],
     )

@@ -88,5 +88,5 @@ async def run(options: Options) -> Result:
             for size, rates in found.items()
         ],
         limit="decoding the frame",
-        notes=["per second of processor time"],
+        notes=["rates are per CPU second"],
     )

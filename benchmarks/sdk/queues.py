@@ -33,14 +33,16 @@ class Scenario(NamedTuple):
     rate: float
 
 
-SCENES: Final = {
+QUEUE_SCENARIOS: Final = {
     "all alike": Scenario((0.01,) * 10, 700),
     "one takes 5 times as long": Scenario((0.05, *(0.01,) * 9), 550),
     "half take 3 times as long": Scenario((0.03,) * 5 + (0.01,) * 5, 400),
 }
 
 
-def waits(scenario: Scenario, strategy: str, *, seed: int, seconds: float = SECONDS) -> list[float]:
+def simulate_response_times(
+    scenario: Scenario, strategy: str, *, seed: int, seconds: float = SECONDS
+) -> list[float]:
     now = 0.0
     rng = random.Random(seed)
     instances = tuple(
@@ -88,10 +90,10 @@ def _p99_ms(took: list[float]) -> float:
 
 async def run(options: Options) -> Result:
     rows = []
-    for title, scenario in SCENES.items():
-        best = [waits(scenario, "", seed=seed) for seed in range(options.rounds)]
+    for title, scenario in QUEUE_SCENARIOS.items():
+        best = [simulate_response_times(scenario, "", seed=seed) for seed in range(options.rounds)]
         for name in balance.STRATEGIES:
-            found = [waits(scenario, name, seed=seed) for seed in range(options.rounds)]
+            found = [simulate_response_times(scenario, name, seed=seed) for seed in range(options.rounds)]
             rows.append(
                 Row(
                     name=f"{title}: {name}",
@@ -102,7 +104,7 @@ async def run(options: Options) -> Result:
             )
     return Result(
         rows=rows,
-        limit="a choice that knows all queues",
-        notes=[f"what 99 % of the requests take at most; {SECONDS:g} simulated seconds a round"],
+        limit="an ideal balancer that knows every instance's queue and speed",
+        notes=[f"99th percentile response time; {SECONDS:g} simulated seconds per round"],
         steady=True,
     )

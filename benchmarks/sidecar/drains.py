@@ -120,7 +120,7 @@ async def run(options: Options) -> Result:
                 limit=Spread(tuple(received)),
             )
         ],
-        limit="when the last subscriber has heard of it",
-        notes=[f"{PODS} pods, one after the other; their sidecars do not linger"],
+        limit="the time until the last subscriber receives the removal",
+        notes=[f"{PODS} pods terminate sequentially, with --linger disabled"],
         steady=False,
     )

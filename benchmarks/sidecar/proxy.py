@@ -76,10 +76,13 @@ async def run(options: Options) -> Result:
     server.close()
     return Result(
         rows=rows,
-        limit="a bare reverse proxy of thirty lines, with aiohttp's server and client, to one place",
+        limit="a minimal aiohttp reverse proxy with one fixed upstream",
         notes=[
-            f"{CONNECTIONS} connections, one request under way on each; the load is the instance, too",
-            f"added time: the median of {SAMPLES} requests in a row, less that of as many without a proxy",
+            (
+                f"{CONNECTIONS} connections with one request in flight each; the load generator is"
+                " also the upstream"
+            ),
+            f"added latency is the median of {SAMPLES} sequential requests minus the median without a proxy",
         ],
     )
 

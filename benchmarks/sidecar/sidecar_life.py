@@ -365,7 +365,7 @@ async def run(options: Options) -> Result:
     ]
     return Result(
         rows=rows,
-        limit="a bare subscriber's WebSocket; for the others a bare aiohttp server",
-        notes=[f"{CHANGES} changes a round; {ROUNDS} sidecars, {IDLE:g} s of rest each; {STARTS} starts"],
+        limit="for change latency, a direct WebSocket subscription; otherwise, a bare aiohttp server",
+        notes=[f"{CHANGES} changes per round; {ROUNDS} sidecars, each idle for {IDLE:g} s; {STARTS} starts"],
         steady=False,
     )

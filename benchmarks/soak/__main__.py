@@ -418,10 +418,10 @@ class Soak:
         return Findings(
             result=Result(
                 rows=rows,
-                limit="a bare aiohttp WebSocket on the registry's core answers 200 bytes, all the while",
+                limit="200-byte responses from a bare aiohttp WebSocket that shares the registry's core",
                 notes=[
                     f"{took:.0f} s; {self._plan}",
-                    f"memory, MiB, from the beginning: {', '.join(f'{m:.0f}' for m in self._memory)}",
+                    f"memory over time, in MiB: {', '.join(f'{m:.0f}' for m in self._memory)}",
                 ],
             ),
             promises=promises,

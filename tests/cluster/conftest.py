@@ -28,7 +28,7 @@ from clusters import (
     choose,
     until,
 )
-from clusters.session import DEFAULT_TAG, images_of_the_project, kept, session_lock
+from clusters.session import DEFAULT_TAG, build_project_images, kept, session_lock
 from clusters.tools import report_progress
 from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
 from scenes.control_plane import Pods
@@ -150,7 +150,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     with _capture_disabled(config), contextlib.suppress(ClusterError):
         cluster = session_cluster.ensure_running("node" if "cluster" in wanted else "control")
         if "images" in wanted:
-            images_of_the_project(cluster, REPOSITORY, DEFAULT_TAG)
+            build_project_images(cluster, REPOSITORY, DEFAULT_TAG)
         if "kwok" in wanted:
             cluster.up(session_cluster.level, kwok=True)
 
@@ -267,7 +267,7 @@ def helm(control_cluster: Cluster) -> Helm:
 def images(cluster: Cluster) -> dict[str, str]:
     """References to freshly built images, keyed by `registry`, `sidecar`, and `operator`."""
     try:
-        return images_of_the_project(cluster, REPOSITORY, DEFAULT_TAG)
+        return build_project_images(cluster, REPOSITORY, DEFAULT_TAG)
     except ClusterError as error:
         pytest.fail(str(error), pytrace=False)
 

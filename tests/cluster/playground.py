@@ -1,7 +1,4 @@
-"""``make cluster``: a real Kubernetes with Rollbook and a sample application, to try.
-
-``make cluster-down`` stops it.
-"""
+"""Implements `make cluster` and `make cluster-down`, which run Rollbook and a sample application."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from clusters.api import ClusterError
 from clusters.choose import choose
-from clusters.session import DEFAULT_TAG, images_of_the_project, keep, session_lock
+from clusters.session import DEFAULT_TAG, build_project_images, keep, session_lock
 
 if TYPE_CHECKING:
     from clusters.api import Cluster
@@ -38,9 +35,12 @@ def _run(cluster: Cluster, program: str, *arguments: str) -> None:
 def up(cluster: Cluster) -> None:
     """Start the cluster, install Rollbook from new images, and deploy the sample application."""
     with session_lock(cluster, "make cluster", wait=0):
+        _say(f"[1/4] Starting Kubernetes ({cluster.name})")
         cluster.up("node")
         keep(cluster, wanted=True)
-        images_of_the_project(cluster, ROOT, DEFAULT_TAG)
+        _say("[2/4] Building the images, which takes a few minutes the first time")
+        build_project_images(cluster, ROOT, DEFAULT_TAG)
+        _say("[3/4] Installing Rollbook")
         _run(
             cluster, "helm", "upgrade", "--install", "rollbook", str(ROOT / "charts/rollbook"),
             "--namespace", NAMESPACE, "--create-namespace", "--set", f"image.tag={DEFAULT_TAG}",
@@ -54,6 +54,7 @@ def up(cluster: Cluster) -> None:
             # New images have the tag of the old ones, so the pods must be restarted.
             _run(cluster, "kubectl", "-n", NAMESPACE, "rollout", "restart", part)
             _run(cluster, "kubectl", "-n", NAMESPACE, "rollout", "status", part, "--timeout=120s")
+        _say("[4/4] Deploying the sample application")
         if f"namespace/{SHOP}" not in _namespaces(cluster):
             _run(cluster, "kubectl", "create", "namespace", SHOP)
         _run(cluster, "kubectl", "-n", SHOP, "apply", "-f", str(ROOT / "examples/orders"))
@@ -90,12 +91,12 @@ def down(cluster: Cluster) -> None:
 
 
 def main() -> int:
-    ways = {"up": up, "down": down}
-    if len(sys.argv) != 2 or sys.argv[1] not in ways:
-        _say(f"usage: python -m playground {{{'|'.join(ways)}}}")
+    commands = {"up": up, "down": down}
+    if len(sys.argv) != 2 or sys.argv[1] not in commands:
+        _say(f"usage: python -m playground {{{'|'.join(commands)}}}")
         return 2
     try:
-        ways[sys.argv[1]](choose())
+        commands[sys.argv[1]](choose())
     except (ClusterError, subprocess.CalledProcessError) as error:
         _say(f"{error}")
         return 1

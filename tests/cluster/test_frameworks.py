@@ -95,7 +95,7 @@ def test_helm_test_passes_although_anonymous_lookups_are_denied(install, helm):
 @pytest.mark.usefixtures("admin_secret")
 async def test_applications_work_with_least_privilege(cluster, install, kubectl, namespace, tmp_path, more):
     if more:
-        etcd.lend_image(cluster)
+        etcd.load_etcd_image(cluster)
     async with Applications(install("values-nacos-auth.yaml", *more), tmp_path, PASSWORD) as applications:
         applications.create_users()
         await check_frameworks(applications, Stage(kubectl, namespace))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import sys
 
 import pytest
@@ -36,8 +37,9 @@ def commands_of(page):
 def shell(cluster, images, tmp_path_factory):
     """Run a command in a directory that looks like a checkout, and return its output."""
     checkout = tmp_path_factory.mktemp("checkout")
-    for name in ("Makefile", "Dockerfile", "charts", "examples", "tests"):
+    for name in ("Makefile", "Dockerfile", "examples", "scripts", "sdk", "tests"):
         (checkout / name).symlink_to(ROOT / name)
+    shutil.copytree(ROOT / "charts", checkout / "charts")  # `make images` writes to the chart.
     env = tool_env(cluster) | {
         "CONTAINER_TOOL": f"{sys.executable} -m scenes.container_tool",
         "PYTHONPATH": os.pathsep.join(sys.path),
@@ -72,7 +74,7 @@ def test_the_tutorial_ends_with_a_rolling_update_without_failed_requests(tutoria
 
 
 def test_the_high_availability_guide_keeps_the_values_the_records_and_the_traffic(tutorial, shell, cluster):
-    etcd.lend_image(cluster, "registry.example.com")
+    etcd.load_etcd_image(cluster, "registry.example.com")
     shell(f"{CLI} namespace set retail --title 'Set before scaling'")
     replicas = []
     for step in commands_of(HIGH_AVAILABILITY) + commands_of(CHANGE_TOPOLOGY):

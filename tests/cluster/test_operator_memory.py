@@ -101,7 +101,7 @@ async def test_peak_memory_does_not_depend_on_the_size_of_the_config_maps(
             # The operator learns about these ConfigMaps from its watch, and cannot publish them yet.
             plane.registry.stop()
             await maps.create_large(range(count))
-            plane.registry.go_on()
+            plane.registry.resume_process()
             await maps.wait_for_versions(count)
             peaks["outage and first publication"] = read_peak_mib(operator)
 
@@ -109,7 +109,7 @@ async def test_peak_memory_does_not_depend_on_the_size_of_the_config_maps(
             await maps.publish_change("small", "2")
             await maps.publish_change("small", "3")
             assert await maps.wait_for_versions(count) == {1}
-            notes = [entry["note"] for entry in operator.said("resource_event")]
+            notes = [entry["note"] for entry in operator.find_log_events("resource_event")]
             assert [note for note in notes if "large" in note] == [], "a restart writes nothing"
             peaks["restart"] = read_peak_mib(operator)
     print(f"peak MiB with {count} ConfigMaps: {peaks}; without them: {idle}")
@@ -123,7 +123,9 @@ async def test_peak_memory_does_not_depend_on_config_maps_that_cannot_be_publish
 
     async def wait_for_warnings(operator):
         def count_warned():
-            return len({e["name"] for e in operator.said("resource_event") if e["level"] == "warning"})
+            return len(
+                {e["name"] for e in operator.find_log_events("resource_event") if e["level"] == "warning"}
+            )
 
         async with asyncio.timeout(TIMEOUT):
             while count_warned() < 3 * count:

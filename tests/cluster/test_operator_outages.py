@@ -59,7 +59,7 @@ async def test_a_second_operator_takes_over_and_the_first_one_is_ignored(plane, 
         await seen.wait_for_state(healthy("10.78.0.1"))
         # With such a long duration, the third operator can only take over if the Lease is released.
         async with plane.operator("--lease-duration=5m", name="second") as second:
-            await second.says("lease_seen")
+            await second.wait_for_log_event("lease_seen")
             # Freeze the leader so that it appears dead but can resume later.
             first.process.send_signal(signal.SIGSTOP)
             await second.wait_until_reconciled()
@@ -67,13 +67,13 @@ async def test_a_second_operator_takes_over_and_the_first_one_is_ignored(plane, 
             await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
 
             first.process.send_signal(signal.SIGCONT)
-            await first.says("superseded")
+            await first.wait_for_log_event("superseded")
             async with asyncio.timeout(120):
                 assert await first.process.wait() == 1
             await seen.wait_for_state(healthy("10.78.0.1", "10.78.0.2"))
 
             async with plane.operator(name="third") as third:
-                await third.says("lease_seen")
+                await third.wait_for_log_event("lease_seen")
                 await second.end()
                 await third.wait_until_reconciled()
                 await pods.delete("a", grace=0)
@@ -166,7 +166,7 @@ async def test_the_operator_survives_a_temporary_loss_of_its_permissions(
             await wait_for_permission(kube, allowed=False, **pods_everywhere)
             await api_proxy.interrupt()  # Force a reconnect, because open watches are not reauthorized.
             await api_proxy.resume()
-            await operator.says("reconcile_failed")
+            await operator.wait_for_log_event("reconcile_failed")
             await pods.delete("goes", grace=0)
             await pods.create("new", "10.78.0.3")
             await asyncio.sleep(5)
@@ -197,7 +197,7 @@ async def test_the_operator_registers_changes_after_a_registry_outage(plane, pod
                 await pods.edit("stays", annotations={"rollbook.io/weight": str(weight + 1)})
             await asyncio.sleep(12)  # longer than the session timeout
         finally:
-            plane.registry.go_on()
+            plane.registry.resume_process()
         await seen.wait_for_state(healthy("10.78.0.2", "10.78.0.3"))
         await until(
             lambda: {i.weight for i in seen.instances if i.ip == "10.78.0.2"} == {5.0},
@@ -227,8 +227,8 @@ async def test_pods_deleted_during_a_registry_crash_are_not_restored(plane, pods
         saved = snapshot_format.decode_snapshot((first.directory / "book/snapshot").read_bytes())
         assert {record.entry.owner for _, write in saved.leases for record in write.put} == uids
         await pods.delete("goes", grace=0)
-        await operator.says("pod_gone")
+        await operator.wait_for_log_event("pod_gone")
         async with RegistryProcess(tmp_path, *flags) as second:
-            assert second.said("snapshot_loaded")
+            assert second.find_log_events("snapshot_loaded")
             await seen.wait_for_state(healthy("10.78.0.2"))
             assert all("10.78.0.2:8080" in state for _, state in seen.states[before:])

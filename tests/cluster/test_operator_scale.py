@@ -81,7 +81,9 @@ async def test_500_pods_are_registered_and_unaffected_by_an_operator_restart(
             for start in range(0, PODS, 20):
                 await asyncio.gather(
                     *(
-                        pods.create(f"p-{n}", nodeName=nodes[n % NODES], tolerations=kwok_nodes.ANYWHERE)
+                        pods.create(
+                            f"p-{n}", nodeName=nodes[n % NODES], tolerations=kwok_nodes.TOLERATE_ALL_TAINTS
+                        )
                         for n in range(start, start + 20)
                     )
                 )
@@ -94,7 +96,7 @@ async def test_500_pods_are_registered_and_unaffected_by_an_operator_restart(
             assert operator.process.returncode is None
         before, listed = seen.changes, addresses(seen)
         async with plane.operator() as successor:
-            first = await successor.says("reconciled", TIMEOUT)
+            first = await successor.wait_for_log_event("reconciled", TIMEOUT)
             progress.reached("the new operator has reconciled")
             assert first["pods"] == first["entries"] == PODS
             # Changes arrive in order, so this one confirms that all earlier changes have been delivered.

@@ -191,13 +191,13 @@ async def test_rbac_permissions_are_necessary_and_sufficient(
 
         async def serve():
             async with part("webhook", "--https-port=0") as webhook, restore_permissions(recorder, webhook):
-                await webhook.says("certificate_served")
+                await webhook.wait_for_log_event("certificate_served")
                 async with asyncio.timeout(60):
                     while policies - recorder.used:
                         await asyncio.sleep(0.05)
 
         async with part("operator", *flags) as operator, restore_permissions(recorder, operator):
-            await operator.says("lease_taken")
+            await operator.wait_for_log_event("lease_taken")
             recorder.withheld |= leases
             await serve()
             # The webhook only updates the Secret when it has to replace an unusable certificate.
@@ -235,12 +235,15 @@ async def test_operator_degrades_gracefully_with_an_older_role(
         async with ComponentProcess(
             release, "operator", through=recorder, directory=tmp_path, more=flags
         ) as operator:
-            await operator.says("reconciled")
+            await operator.wait_for_log_event("reconciled")
             # Any kind of custom resource may have been requested first.
-            assert ".rollbook.io is forbidden" in (await operator.says("resources_withheld"))["error"]
+            assert (
+                ".rollbook.io is forbidden"
+                in (await operator.wait_for_log_event("resources_withheld"))["error"]
+            )
             await seen.wait_for_state({"10.79.0.1:8080": True})
             release.upgrade(CHART, *webhook_scope(namespace))
-            await operator.says("resources_not_withheld")
+            await operator.wait_for_log_event("resources_not_withheld")
             await seen.wait_for_state({"10.79.0.1:8080": True, "10.79.0.2:8080": True})
 
 
@@ -273,7 +276,7 @@ async def test_crds_can_be_installed_and_deleted_while_the_operator_runs(
         async with ComponentProcess(
             release, "operator", through=recorder, directory=tmp_path, more=flags
         ) as operator:
-            await operator.says("reconciled")
+            await operator.wait_for_log_event("reconciled")
             for is_reinstall in (False, True):
                 if is_reinstall:
                     await run_kubectl("delete", "-f", crds)
@@ -335,8 +338,8 @@ async def test_upgrades_keep_the_certificate_and_uninstalling_leaves_nothing(
             more=["--registry", registry.address, "--token-file", str(tmp_path / "token")],
         ) as operator,
     ):
-        await webhook.says("certificate_served")
-        await operator.says("reconciled")
+        await webhook.wait_for_log_event("certificate_served")
+        await operator.wait_for_log_event("reconciled")
     # The components have stopped, so they cannot mask damage caused by an upgrade.
     before = await read_certificates()
     assert before[0]
@@ -403,8 +406,8 @@ async def webhook_process(release, recorder, kube, namespace, tmp_path):
     async with ComponentProcess(
         release, "webhook", through=recorder, directory=tmp_path, more=["--https-port=0"]
     ) as webhook:
-        port = (await webhook.says("started"))["port"]
-        await webhook.says("certificate_served")
+        port = (await webhook.wait_for_log_event("started"))["port"]
+        await webhook.wait_for_log_event("certificate_served")
         path = f"/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{release.name}-webhook"
         where = "/webhooks/0/clientConfig"
         change = [
@@ -429,7 +432,7 @@ async def webhook_process(release, recorder, kube, namespace, tmp_path):
 async def test_webhook_injects_a_valid_sidecar_into_selected_pods_only(webhook_process, kube, namespace):
     pods = f"/api/v1/namespaces/{namespace}/pods"
 
-    port = (await webhook_process.says("started"))["health_port"]
+    port = (await webhook_process.wait_for_log_event("started"))["health_port"]
 
     async def reviews():
         """Read the admission review count from the metrics, because the log lags behind."""

@@ -584,7 +584,7 @@ async def test_resources_report_a_registry_outage(plane, operator, resources):
         for name in ("known", "new"):
             await resources.until(ResourceKind.EXTERNAL, name, Ready="RegistryUnavailable")
     finally:
-        plane.registry.go_on()
+        plane.registry.resume_process()
     for name in ("known", "new"):
         await resources.until(ResourceKind.EXTERNAL, name, Ready="Registered")
 

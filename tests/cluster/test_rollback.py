@@ -29,7 +29,7 @@ REGISTRY = "statefulset/rollbook-registry"
 @pytest.fixture
 def release(cluster, images, kubectl):
     """A kubectl for the namespace of the release, on a cluster that can run etcd."""
-    etcd.lend_image(cluster)
+    etcd.load_etcd_image(cluster)
     return kubectl.within(RELEASE_NAMESPACE)
 
 

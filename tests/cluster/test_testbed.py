@@ -262,7 +262,7 @@ def test_kubectl_errors_include_the_server_message(kubectl, namespace):
 async def test_simulated_nodes_run_pods(kwok, kubectl, namespace):
     node = f"fake-{namespace}"
     containers = [{"name": "app", "image": "fake"}]
-    spec = {"nodeName": node, "containers": containers, "tolerations": kwok_nodes.ANYWHERE}
+    spec = {"nodeName": node, "containers": containers, "tolerations": kwok_nodes.TOLERATE_ALL_TAINTS}
     manifest = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "fake"}, "spec": spec}
     async with KubeApi.from_kubeconfig(kwok.kubeconfig) as kube, kwok_nodes.nodes(kube, [node]):
         kubectl.apply(manifest, namespace=namespace)

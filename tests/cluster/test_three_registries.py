@@ -35,7 +35,7 @@ REGISTRY = "statefulset/rollbook-registry"
 @pytest.fixture(scope="module")
 def single_registry(rollbook, cluster, kubectl, helm):
     """A release with one registry, on a cluster that can run etcd."""
-    etcd.lend_image(cluster)
+    etcd.load_etcd_image(cluster)
     with volumes(cluster, kubectl):
         yield
         uninstall(helm)

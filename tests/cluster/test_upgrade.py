@@ -7,7 +7,7 @@ import json
 import pytest
 
 from clusters import Helm
-from clusters.session import images_of_the_project
+from clusters.session import build_project_images
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
 from scenes.release import PREVIOUS_RELEASE, RELEASE_NAMESPACE, check_out_previous_release, upgrade
@@ -31,7 +31,7 @@ def previous_chart(cluster, images, tmp_path_factory):
     """The chart of the previous release, whose images are loaded into the node."""
     sources = tmp_path_factory.mktemp("previous-release")
     check_out_previous_release(sources)
-    images_of_the_project(cluster, sources, PREVIOUS_RELEASE)
+    build_project_images(cluster, sources, PREVIOUS_RELEASE)
     return sources / "charts/rollbook"
 
 

@@ -133,7 +133,7 @@ async def registry(tmp_path_factory):
     flags = ("--check-interval", "1s", "--self-preservation-share", "1")
     async with Registry(tmp_path_factory.mktemp("registry"), *flags) as registry:
         yield registry
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
@@ -167,7 +167,7 @@ async def start_registry(tmp_path, request):
             return registry, client_pool
 
         yield start
-    assert [registry.complaints() for registry in started] == [[] for _ in started]
+    assert [registry.logged_errors() for registry in started] == [[] for _ in started]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -48,5 +48,5 @@ async def test_a_client_catches_up_after_it_reconnects(start_registry):
     await registry.start()
     await remove(registry, "removed")
     await register(registry, "added")
-    client.go_on()
+    client.resume_process()
     await client.sees_services("kept", "added")

@@ -25,7 +25,7 @@ async def test_instances_of_a_suspended_client_expire_and_return_on_resume(start
         client.stop()
     await listener.sees_ports(service)
     for client in clients:
-        client.go_on()
+        client.resume_process()
     await listener.sees_ports(service, *all_ports)
     seen = await listener.sees(service, lambda seen: all(h["healthy"] for h in seen.hosts))
     assert len(seen.hosts) == len(KINDS)
@@ -45,7 +45,7 @@ async def test_briefly_suspended_clients_keep_their_instances(registry, client_p
         client.stop()
     await asyncio.sleep(5)
     for client in clients:
-        client.go_on()
+        client.resume_process()
     await asyncio.gather(*(client.status() for client in clients))
     assert all(i["healthy"] for i in await registry.native_instances(service))
     assert len(listener.seen(service)) == received
@@ -67,7 +67,7 @@ async def test_a_client_registers_everything_again_after_its_connection_breaks(
     cut = time.monotonic()
     proxy.cut()
     await listener.sees_ports(service)
-    proxy.mend()
+    proxy.restore_link()
     back = await listener.sees_ports(service, 1)
     await registry.wait_for_native_instances(
         f"{service}-b", lambda seen: sorted(i["port"] for i in seen) == [2, 3]

@@ -241,7 +241,7 @@ async def test_replicas_share_changes_and_report_each_other(replicas, service):
     await watcher.do("watch_services", service="*", group=GROUP)
     instance = {"ip": "10.0.0.1", "port": 1, "metadata": {"preserved.ip.delete.timeout": "300000"}}
     await naming.registerInstance(named(service, ephemeral=True), instance)
-    await cluster.see(service, lambda instances: len(instances) == 1)
+    await cluster.wait_for_instances_on_all(service, lambda instances: len(instances) == 1)
     await watcher.sees_services(service)
     assert [node["state"] for node in await naming.listClusterNodes("", "")] == ["UP"] * 3
     await third.stop()

@@ -25,12 +25,12 @@ async def test_discovery_works_across_replicas_and_survives_a_replica_crash(repl
     def all_healthy(seen):
         return sorted(i["port"] for i in seen if i["healthy"]) == all_ports
 
-    await three.see(service, all_healthy)
+    await three.wait_for_instances_on_all(service, all_healthy)
     received = {kind: len(client.seen(service)) for kind, client in clients.items()}
 
     await three.all[0].stop(kill=True)
     await asyncio.sleep(20)
-    await three.see(service, all_healthy)
+    await three.wait_for_instances_on_all(service, all_healthy)
     for kind, client in clients.items():
         for seen in client.seen(service)[received[kind] :]:
             assert sorted(h["port"] for h in seen.hosts) == all_ports, f"{kind} missed an instance"
@@ -41,7 +41,7 @@ async def test_discovery_works_across_replicas_and_survives_a_replica_crash(repl
     later = await client_pool.start_client("go", server=three.all[1].server)
     await later.register(service, entry(100))
     await asyncio.gather(*(client.sees_ports(service, *all_ports, 100) for client in clients.values()))
-    await three.see(f"{service}-later", lambda seen: len(seen) == len(GRPC))
+    await three.wait_for_instances_on_all(f"{service}-later", lambda seen: len(seen) == len(GRPC))
 
 
 async def test_configurations_stay_consistent_while_replicas_are_killed_in_turn(etcd, replicas):

@@ -44,7 +44,7 @@ async def running_sidecar(registry, port, *flags):
         sys.executable, "-c", "from rollbook_sidecar.cli import main; main()", "--registry", registry.address,
         "--lookup-port", "0", "--hooks-port", "0", "--xds-port", str(port), *flags,
     ) as sidecar:  # fmt: skip
-        await sidecar.says("serving")
+        await sidecar.wait_for_log_event("serving")
         yield sidecar
     assert [entry for entry in sidecar.log if entry.get("level") in {"error", "critical"}] == []
 
@@ -59,7 +59,7 @@ async def client(library, registry, client_pool, tmp_path_factory):
         grpc_client(library, make_xds_bootstrap(port), tmp_path_factory.mktemp(library)) as client,
     ):
         yield client
-    assert sidecar.said("xds_update_rejected") == []
+    assert sidecar.find_log_events("xds_update_rejected") == []
 
 
 def instance(service, port, **fields):
@@ -256,7 +256,11 @@ async def test_sixteen_workers_call_33_services(registry, session, service, port
             )
             for name in names:
                 assert await worker.call(name, 1) == {ports[0]: 1}
-    assert sidecar.said("xds_connection_closed") == sidecar.said("xds_stream_refused") == []
+    assert (
+        sidecar.find_log_events("xds_connection_closed")
+        == sidecar.find_log_events("xds_stream_refused")
+        == []
+    )
 
 
 async def test_calls_continue_without_the_registry_and_the_sidecar(library, start_registry, ports, tmp_path):

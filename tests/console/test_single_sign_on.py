@@ -71,7 +71,7 @@ async def registry(tmp_path, provider):
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
     async with RegistryProcess(tmp_path, *flags) as registry:
         yield registry
-        assert registry.complaints() == []
+        assert registry.logged_errors() == []
         assert CLIENT_SECRET not in str(registry.log)
         assert "eyJ" not in str(registry.log)
 
@@ -146,7 +146,7 @@ async def test_provider_groups_determine_permissions(registry, provider, new_pag
     await expect(guest.locator("h1")).to_have_text("Log in")
 
     def find_logins():
-        events = [event for event in registry.said("audit") if event.get("method") == "oidc"]
+        events = [event for event in registry.find_log_events("audit") if event.get("method") == "oidc"]
         return [(event["identity"], event["object"], event["result"]) for event in events]
 
     await until(lambda: ("anonymous", "sso:guest", "denied") in find_logins())

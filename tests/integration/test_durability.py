@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from tests.support.storage.crash_recovery import killed_and_back
+from tests.support.storage.crash_recovery import run_crash_recovery_rounds
 
 ROUNDS = 20
 
@@ -12,5 +12,5 @@ ROUNDS = 20
 async def test_acknowledged_writes_survive_sigkill(tmp_path):
     seed = random.randrange(10**6)
     print(f"seed {seed}")
-    answered = await killed_and_back(tmp_path, rounds=ROUNDS, seed=seed)
+    answered = await run_crash_recovery_rounds(tmp_path, rounds=ROUNDS, seed=seed)
     assert answered >= 10 * ROUNDS

@@ -62,7 +62,7 @@ async def read_after_crash(registry, directory):
     (directory / "book").mkdir(parents=True)
     for name in ("rulings.db", "rulings.db-wal"):
         shutil.copy(volume_of(registry) / "book" / name, directory / "book")
-    registry.go_on()
+    registry.resume_process()
     async with RegistryProcess(directory) as restarted:
         return json.loads((await restarted.get("/configs/app"))[1])
 
@@ -71,7 +71,7 @@ async def read_after_crash(registry, directory):
 async def test_a_configuration_can_be_published_and_changed(registry, size):
     for _ in range(3):
         assert await publish(registry, size)
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 def fill_volume(registry):
@@ -104,7 +104,7 @@ async def test_the_store_recovers_with_its_disk_and_keeps_acknowledged_data(
     assert await read_after_crash(registry, tmp_path / "during") == acknowledged
 
     repair()
-    await registry.says("store_available")
+    await registry.wait_for_log_event("store_available")
     assert await registry.metric("rollbook_store_failing") == 0
     acknowledged = await publish(registry, 1_000_000)
     assert await read_after_crash(registry, tmp_path / "after") == acknowledged

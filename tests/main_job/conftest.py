@@ -34,7 +34,7 @@ def application():
 
 
 @pytest.fixture(autouse=True)
-def _loopback_only(monkeypatch):
+def _restrict_to_loopback(monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", loopback.connect)
     for name, value in loopback.environment().items():
         monkeypatch.setenv(name, value)

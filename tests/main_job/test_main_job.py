@@ -86,7 +86,9 @@ async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(world
         # Observe the instance for longer than the removal timeout.
         seen = [await caller.healthy("orders") for _ in range(80) if not await asyncio.sleep(0.1)]
         assert seen == [{application.port: True}] * len(seen)
-        await replicas.see("orders", lambda instances: [i["healthy"] for i in instances] == [True])
+        await replicas.wait_for_instances_on_all(
+            "orders", lambda instances: [i["healthy"] for i in instances] == [True]
+        )
 
 
 async def test_an_export_of_one_registry_can_be_imported_by_another(tmp_path):

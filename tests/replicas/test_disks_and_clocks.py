@@ -23,7 +23,7 @@ async def fleet(network, tmp_path):
     network.heal()
     async with Fleet(network, tmp_path / "fleet") as fleet:
         yield fleet
-    assert [replica.complaints() for replica in fleet] == [[], [], []]
+    assert [replica.logged_errors() for replica in fleet] == [[], [], []]
 
 
 @pytest.fixture

@@ -94,7 +94,7 @@ async def system(running):
             await running.etcd.start(member)
     for replica in running.fleet:
         if replica.running:
-            replica.go_on()
+            replica.resume_process()
         else:
             await running.fleet.start(replica)
     await until(lambda: _all_have_state(running, "current"))
@@ -172,7 +172,7 @@ async def _a_replica_stalls(system, writers, rng):
     replica = rng.choice(system.fleet.replicas)
     replica.stop()
     await writers.wait_for_acks(WRITES)
-    replica.go_on()
+    replica.resume_process()
 
 
 async def _replicas_lose_each_other(system, writers, rng):

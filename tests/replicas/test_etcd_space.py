@@ -108,7 +108,7 @@ async def test_republishing_one_large_file_never_raises_the_alarm(start_etcd, tm
                     f"{registry.url}/configs/large", data=b"%d" % number + content
                 ) as response:
                     assert response.status in {200, 201}, await response.text()
-        assert registry.complaints() == []
+        assert registry.logged_errors() == []
 
 
 async def test_three_replicas_recover_three_members_one_at_a_time(members):

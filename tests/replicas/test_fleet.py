@@ -27,7 +27,7 @@ async def test_replicas_find_each_other_after_address_changes(network, tmp_path)
                 return [len(await replica.list("orders")) for replica in fleet] == [1, 1, 1]
 
             await until(listed)
-        assert [replica.complaints() for replica in fleet] == [[], [], []]
+        assert [replica.logged_errors() for replica in fleet] == [[], [], []]
 
 
 def test_only_long_recent_stalls_excuse_missed_heartbeats():

@@ -34,12 +34,12 @@ async def test_memory_is_bounded_while_filling_catching_up_and_restarting(start_
         lagging.stop()
         await writer.fill(shape)
         assert writer.peak_mib() < limit
-        lagging.go_on()
+        lagging.resume_process()
         await lagging.wait_for_content(shape)
         assert lagging.peak_mib() < limit
     for name in ("a", "without-copy"):
         async with make_registry(tmp_path / name, etcd) as registry:
-            await registry.says("store_loaded")
+            await registry.wait_for_log_event("store_loaded")
             assert await registry.has_content(shape)
             assert registry.peak_mib() < limit
     await etcd.members[0].kill()
@@ -64,9 +64,9 @@ async def test_memory_and_disk_are_bounded_while_reloading_different_content(sta
             put = await etcd.ask("/v3/kv/put", {"key": "eA==", "value": "eA=="})
         await etcd.ask("/v3/kv/compaction", {"revision": put["header"]["revision"]})
         registry.log.clear()
-        registry.go_on()
+        registry.resume_process()
         async with asyncio.timeout(240):
-            while not registry.said("store_copy_rebuilt"):
+            while not registry.find_log_events("store_copy_rebuilt"):
                 assert measure_files(tmp_path / "a/book", "etcd-copy.db") < 1.4 * shape.mib + 32
                 await asyncio.sleep(0.1)
         assert await registry.has_content(shape, edition="second")

@@ -44,7 +44,7 @@ async def shared_load(network, tmp_path_factory):
         ]
         async with Load(fleet, official) as load:
             yield load
-        assert [replica.complaints() for replica in fleet] == [[], [], []]
+        assert [replica.logged_errors() for replica in fleet] == [[], [], []]
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -54,7 +54,7 @@ async def load(shared_load):
     fleet.network.heal()
     for replica in fleet:
         if replica.running:
-            replica.go_on()
+            replica.resume_process()
         else:
             await replica.start()
     await asyncio.gather(*(replica.ready() for replica in fleet))
@@ -141,7 +141,7 @@ async def test_stalled_replica_does_not_remove_instances(load):
     stalled.stop()
     # Keep the replica suspended for longer than the removal timeout.
     await asyncio.sleep(35)
-    stalled.go_on()
+    stalled.resume_process()
     assert await load.fleet.wait_converged() < 10
     await load.wait_all_healthy()
     assert load.unexplained_anomalies() == []

@@ -101,7 +101,7 @@ async def test_slow_loris_does_not_slow_other_clients(launch, connect):
     assert await registry.metric("rollbook_connections_closed_total") == 300
     assert await registry.metric("rollbook_refusals_total", code="too_slow") == 100
     assert await poll_until(lambda: _has_no_connections(registry))
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 async def _has_connections(registry, count):
@@ -133,7 +133,7 @@ async def test_a_thousand_reset_connections_leak_nothing(launch):
     assert await registry.metric("rollbook_leases") == 0
     # The first round may grow the heap, but later rounds must reuse that memory.
     assert rss[2] < rss[0] + 5
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 async def test_oversized_requests_are_rejected_with_bounded_memory(launch, connect):
@@ -165,7 +165,7 @@ async def test_oversized_requests_are_rejected_with_bounded_memory(launch, conne
     assert registry.rss() < before + 80
     assert (await registry.get("/healthz")) == (200, b"ok\n")
     assert await poll_until(lambda: _has_no_connections(registry))
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 async def open_idle_connections(registry, count):
@@ -216,7 +216,7 @@ async def test_10000_idle_connections_do_not_slow_lookups_or_leak_memory(launch,
     # The allocator returns some memory to the system and reuses the rest for the next connections.
     assert sizes[0][1] < empty + 0.8 * (sizes[0][0] - empty)
     assert sizes[1][0] < sizes[0][0] * 1.05
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 async def _has_one_connection(registry):

@@ -170,7 +170,7 @@ async def session_survives(speaker):
 async def logged_registry(registry):
     """A registry with some instances, and its log."""
     with structlog.testing.capture_logs() as logged:
-        honest = await registry.speaker()
+        honest = await registry.open_raw_session()
         await honest.attach("honest")
         await honest.register(an_entry(9000, service="honest"))
         yield registry, logged
@@ -191,7 +191,7 @@ def logged_errors(logged):
 @given(sent=frames_of_all_kinds)
 async def test_arbitrary_binary_frames_affect_only_their_own_session(logged_registry, sent):
     registry, logged = logged_registry
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     try:
         for data in sent:
             try:
@@ -203,7 +203,7 @@ async def test_arbitrary_binary_frames_affect_only_their_own_session(logged_regi
         speaker.ws._response.close()
     check_catalog(registry)
     assert logged_errors(logged) == []
-    again = await registry.speaker()
+    again = await registry.open_raw_session()
     assert isinstance(await again.ask(protocol.Ping(n=1)), protocol.Pong)
     again.ws._response.close()
 
@@ -234,13 +234,13 @@ def json_frames():
 
 async def test_arbitrary_text_frames_leave_the_session_open(logged_registry):
     registry, logged = logged_registry
-    speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
+    speaker = await registry.open_raw_session(protocol.JSON_SUBPROTOCOL)
     lost = 0
     for text in json_frames():
         await speaker.ws.send_str(text)
         if not await session_survives(speaker):
             lost += 1
-            speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
+            speaker = await registry.open_raw_session(protocol.JSON_SUBPROTOCOL)
     assert lost == 0, "an invalid text frame must be rejected without closing the session"
     check_catalog(registry)
     assert logged_errors(logged) == []
@@ -249,7 +249,7 @@ async def test_arbitrary_text_frames_leave_the_session_open(logged_registry):
 async def test_frame_type_that_does_not_match_the_subprotocol_is_rejected(logged_registry):
     registry, logged = logged_registry
     for subprotocol in protocol.SUBPROTOCOLS:
-        speaker = await registry.speaker(subprotocol)
+        speaker = await registry.open_raw_session(subprotocol)
         if speaker.codec.is_binary:
             await speaker.ws.send_str('{"type":"ping"}')
         else:

@@ -105,7 +105,7 @@ async def test_no_instance_expires_while_the_registry_is_suspended(launch):
     async def stall():
         registry.stop()
         await asyncio.sleep(STALL)
-        registry.go_on()
+        registry.resume_process()
 
     seen = await observe_during_stall(registry.url, registry.address, stall)
     assert len(seen) > 20
@@ -113,7 +113,7 @@ async def test_no_instance_expires_while_the_registry_is_suspended(launch):
     for stage in ("unhealthy", "removed"):
         assert await registry.metric("rollbook_expirations_total", stage=stage) == 0
     assert await registry.metric("rollbook_loop_lag_forgiven_seconds_total") > STALL - 3
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 class ThreadedRegistry:
@@ -175,7 +175,7 @@ async def test_instance_without_heartbeats_still_expires_after_a_stall(launch):
     assert status == 201
     registry.stop()
     await asyncio.sleep(3.0)
-    registry.go_on()
+    registry.resume_process()
     async with asyncio.timeout(30):
         while await registry.metric("rollbook_expirations_total", stage="removed") == 0:
             await asyncio.sleep(0.1)
@@ -190,7 +190,7 @@ async def test_a_stall_is_counted_and_logged(launch):
             await asyncio.sleep(0.01)
     registry.stop()
     await asyncio.sleep(1.0)
-    registry.go_on()
+    registry.resume_process()
     async with asyncio.timeout(30):
         while await registry.metric("rollbook_loop_held_total") == 0:
             await asyncio.sleep(0.1)

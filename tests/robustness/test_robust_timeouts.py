@@ -7,7 +7,7 @@ import contextlib
 import time
 
 import pytest
-from tests.support.network.raw_clients import GET, counted, fill
+from tests.support.network.raw_clients import GET, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.servers import until
 
@@ -26,7 +26,7 @@ async def test_a_connection_without_a_request_is_closed(start, connect):
         raw = await connect(port)
         assert await raw.closed() == b""
     # On the session port, aiohttp's own timer may close the connection first, which is not counted.
-    assert counted(registry, "rollbook_connections_closed_total", reason="never_asked") >= 1
+    assert read_metric_value(registry, "rollbook_connections_closed_total", reason="never_asked") >= 1
     await until(lambda: len(registry.server.connection_monitor.limiter) == 0)
 
 
@@ -101,7 +101,9 @@ async def test_a_client_that_does_not_read_responses_is_disconnected(start, conn
     raw = await connect(registry.server.http_port, limit=1)
     raw.writer.transport.pause_reading()
     await raw.say(GET * 20)
-    await until(lambda: counted(registry, "rollbook_connections_closed_total", reason="not_reading") == 1)
+    await until(
+        lambda: read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading") == 1
+    )
     await until(lambda: len(registry.server.connection_monitor.limiter) == 0)
 
 
@@ -113,7 +115,7 @@ async def test_a_client_that_reads_slowly_stays_connected(start, connect):
     for _ in range(10):
         await asyncio.sleep(0.05)
         assert (await raw.answer())[0] == 200
-    assert counted(registry, "rollbook_connections_closed_total", reason="not_reading") is None
+    assert read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading") is None
 
 
 async def test_idle_connection_over_the_limit_receives_an_error_and_is_closed(start, connect):
@@ -127,7 +129,7 @@ async def test_idle_connection_over_the_limit_receives_an_error_and_is_closed(st
 
 async def test_subscriber_that_never_acks_is_closed_and_does_not_block_barriers(start):
     registry = await start(ack_timeout=0.2)
-    unresponsive, provider = await registry.speaker(), await registry.speaker()
+    unresponsive, provider = await registry.open_raw_session(), await registry.open_raw_session()
     await unresponsive.attach("deaf")
     await unresponsive.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     await provider.attach("provider")
@@ -139,7 +141,7 @@ async def test_subscriber_that_never_acks_is_closed_and_does_not_block_barriers(
     message = await unresponsive.ws.receive(timeout=10)
     reason = "update to orders not acknowledged within 0.2 s (--ack-timeout)"
     assert (message.data, message.extra) == (4003, reason)
-    assert counted(registry, "rollbook_sessions_closed_total", reason="not_acknowledging") == 1
+    assert read_metric_value(registry, "rollbook_sessions_closed_total", reason="not_acknowledging") == 1
     await until(lambda: len(registry.server.sessions) == 1)
     assert registry.core.subscriptions.subscription_count == 0
     assert list(registry.core.subscriptions.overdue_acknowledgements(0.0)) == []
@@ -149,19 +151,19 @@ async def test_subscriber_that_resubscribes_without_acking_is_closed(start):
     # Each subscription restarts the acknowledgement timeout. Unread data soon fills all buffers.
     registry = await start(ack_timeout=0.3, write_timeout=0.3)
     fill(registry, 300)
-    unresponsive = await registry.speaker()
+    unresponsive = await registry.open_raw_session()
     with contextlib.suppress(ConnectionError):
         while not unresponsive.ws.closed:
             await unresponsive.say(protocol.Subscribe(id=1, service="orders"))
             await asyncio.sleep(0.02)
-            if counted(registry, "rollbook_sessions_closed_total", reason="not_acknowledging"):
+            if read_metric_value(registry, "rollbook_sessions_closed_total", reason="not_acknowledging"):
                 break
     await until(lambda: not registry.core.subscriptions.subscription_count)
 
 
 async def test_a_subscriber_that_acknowledges_stays_connected(start):
     registry = await start(ack_timeout=0.2)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     snapshot = await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     await speaker.say(protocol.Ack(service="orders", revision=snapshot.revision))
     fill(registry, 1)
@@ -178,7 +180,7 @@ async def test_a_subscriber_that_acknowledges_stays_connected(start):
 
 async def test_ack_received_during_a_stall_keeps_the_session_open(start):
     registry = await start(ack_timeout=0.4)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     snapshot = await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     await speaker.say(protocol.Ack(service="orders", revision=snapshot.revision))
     time.sleep(0.6)
@@ -188,7 +190,7 @@ async def test_ack_received_during_a_stall_keeps_the_session_open(start):
 
 async def test_a_frame_received_during_a_stall_keeps_its_session_open(start):
     registry = await start(idle_timeout=0.5)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(protocol.Ping())
     await speaker.say(protocol.Ping(n=7))
     time.sleep(0.7)
@@ -200,7 +202,7 @@ async def test_a_frame_received_during_a_stall_keeps_its_session_open(start):
 async def test_a_session_that_does_not_read_is_closed_and_its_memory_is_bounded(start):
     registry = await start(write_timeout=0.5, ack_timeout=30.0)
     fill(registry)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     speaker.ws._response.connection.transport.pause_reading()
@@ -215,7 +217,7 @@ async def test_a_session_that_does_not_read_is_closed_and_its_memory_is_bounded(
     (line,) = registry.server.sessions._connections
     transport = line._socket._transport
     most = 0
-    while not counted(registry, "rollbook_connections_closed_total", reason="not_reading"):
+    while not read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading"):
         most = max(most, transport.get_write_buffer_size())
         await asyncio.sleep(0.01)
     flooding.cancel()
@@ -240,7 +242,9 @@ async def test_client_that_keeps_sending_can_still_read_the_timeout_response(sta
     raw = await connect(registry.server.http_port)
     raw.writer.transport.pause_reading()
     await raw.say(GET[:10])
-    await until(lambda: counted(registry, "rollbook_connections_closed_total", reason="slow_head") == 1)
+    await until(
+        lambda: read_metric_value(registry, "rollbook_connections_closed_total", reason="slow_head") == 1
+    )
     # If the registry had closed its socket, the first write would cause a reset and the second would fail.
     for _ in range(3):
         await raw.say(b"a")

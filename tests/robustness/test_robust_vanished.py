@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 from tests.support.network.raw_clients import HEALTH
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
-from tests.support.registry.servers import Speaker
+from tests.support.registry.servers import RawSessionClient
 
 from rollbook import protocol
 from rollbook.client import Client
@@ -51,7 +51,7 @@ async def test_vanished_peers_are_detected_long_before_the_idle_timeout(launch):
     assert (await loop.sock_recv(idle, 1000)).startswith(b"HTTP/1.1 200")
     async with aiohttp.ClientSession() as http:
         ws = await http.ws_connect(f"{registry.url}/session", protocols=[protocol.MSGPACK_SUBPROTOCOL])
-        speaker = Speaker(ws, protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL))
+        speaker = RawSessionClient(ws, protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL))
         await speaker.attach()
         await speaker.register(an_entry())
         sock = ws._response.connection.transport.get_extra_info("socket")
@@ -72,7 +72,7 @@ async def test_vanished_peers_are_detected_long_before_the_idle_timeout(launch):
         assert await poll_until(noticed)
     # The lease outlives the session, because the client may reconnect.
     assert await registry.metric("rollbook_leases") == 1
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []
 
 
 async def test_subscribers_that_stop_reading_are_closed_without_delaying_others(launch):
@@ -126,4 +126,4 @@ async def test_subscribers_that_stop_reading_are_closed_without_delaying_others(
         assert sum(closings) >= 100
         assert provider.connected
         assert caller.connected
-    assert registry.complaints() == []
+    assert registry.logged_errors() == []

@@ -7,12 +7,12 @@ import random
 import pytest
 from tests.support.programs.killed_writers import (
     check_batches,
-    check_life,
-    lives,
+    check_recovered_snapshot,
+    run_and_kill_repeatedly,
     save_and_remove,
     write_batches,
 )
-from tests.support.sidecar.cache_files import check_copy, save_again_and_again
+from tests.support.sidecar.cache_files import check_copy, save_lists_continuously
 
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
@@ -20,7 +20,7 @@ from rollbook_registry.storage.sqlite.store import SqliteStore
 @pytest.mark.parametrize("seed", [random.randrange(10**6) for _ in range(2)])
 async def test_the_store_loses_no_acknowledged_write_in_200_kills(tmp_path, seed):
     reports: list[tuple[int, int, int]] = []
-    lives(tmp_path, write_batches, count=200, seed=seed, after=reports.extend)
+    run_and_kill_repeatedly(tmp_path, write_batches, count=200, seed=seed, after=reports.extend)
     records: dict[str, bytes | None] = {}
     store = SqliteStore(tmp_path / "rollbook.db")
     await store.open_store(records.update)
@@ -34,16 +34,16 @@ def test_a_snapshot_is_readable_and_has_no_removed_instance_after_100_kills(tmp_
 
     def after(new_reports):
         reports.extend(new_reports)
-        check_life(tmp_path, reports)
+        check_recovered_snapshot(tmp_path, reports)
 
-    lives(tmp_path, save_and_remove, count=100, seed=seed, after=after)
+    run_and_kill_repeatedly(tmp_path, save_and_remove, count=100, seed=seed, after=after)
 
 
 @pytest.mark.parametrize("seed", [random.randrange(10**6) for _ in range(2)])
 def test_a_sidecars_cache_file_is_complete_after_200_kills(tmp_path, seed):
-    lives(
+    run_and_kill_repeatedly(
         tmp_path,
-        save_again_and_again,
+        save_lists_continuously,
         count=200,
         seed=seed,
         after=lambda reports: check_copy(tmp_path, reports),

@@ -13,7 +13,7 @@ import pytest
 from simulation import simulate
 from simulation.mutations import MUTATIONS
 from simulation.plans import PLANS
-from simulation.run import many
+from simulation.run import simulate_seeds
 
 SEEDS = int(os.environ.get("ROLLBOOK_SEEDS", "2000"))
 FIRST = int(os.environ.get("ROLLBOOK_FIRST_SEED", "1"))
@@ -24,7 +24,7 @@ CAUGHT_WITHIN = 1500
 
 @pytest.mark.timeout(3000)
 def test_no_seed_breaks_an_invariant():
-    results = list(many(range(FIRST, FIRST + SEEDS)))
+    results = list(simulate_seeds(range(FIRST, FIRST + SEEDS)))
     broken = [str(r) for r in results if r.broken]
     assert not broken, f"{len(broken)} of {SEEDS} seeds:\n" + "\n".join(broken)
     assert {r.plan for r in results} == set(PLANS), "every plan was drawn"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from clusters.api import Cluster, ClusterError
 from clusters.choose import choose
-from clusters.session import DEFAULT_TAG, images_of_the_project, keep, session_lock
+from clusters.session import DEFAULT_TAG, build_project_images, keep, session_lock
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 
@@ -64,7 +64,7 @@ def _run(cluster: Cluster, arguments: argparse.Namespace) -> None:
         case "status":
             lines = cluster.status()
         case "images":
-            lines = list(images_of_the_project(cluster, arguments.context, arguments.tag).values())
+            lines = list(build_project_images(cluster, arguments.context, arguments.tag).values())
         case "logs":
             cluster.collect_logs(arguments.directory.absolute())
             lines = [str(arguments.directory)]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from clusters.api import ClusterError, UnavailableError
 from clusters.kind import Kind
-from clusters.kubeconfig import OwnCluster, current_kubeconfig
+from clusters.kubeconfig import KubeconfigCluster, current_kubeconfig
 from clusters.recipe import MICROMAMBA_ADVICE
 from clusters.testbed import Testbed
 from clusters.tools import run, which
@@ -28,7 +28,7 @@ class Probes(Protocol):
 
     def installed(self, program: str) -> bool: ...
 
-    def docker_answers(self) -> bool:
+    def docker_is_running(self) -> bool:
         """Whether a Docker engine is running, as opposed to only the client being installed."""
 
     def linux(self) -> bool: ...
@@ -48,7 +48,7 @@ class Machine:
     def installed(self, program: str) -> bool:
         return which(program) is not None
 
-    def docker_answers(self) -> bool:
+    def docker_is_running(self) -> bool:
         try:
             return bool(
                 run(["docker", "version", "--format", "{{.Server.Version}}"], timeout=10).stdout.strip()
@@ -93,19 +93,19 @@ def choose(environ: Mapping[str, str] = os.environ, probes: Probes | None = None
 
 def _automatic(probes: Probes) -> tuple[str, list[str]]:
     """Return the best provider for this machine and its missing requirements."""
-    if probes.docker_answers():
+    if probes.docker_is_running():
         # If a container engine is running, use the testbed only when explicitly requested.
-        return "kind", _missing_for_kind(probes, docker_answers=True)
+        return "kind", _missing_for_kind(probes, docker_is_running=True)
     missing = _missing_for_testbed(probes)
     if missing and not (probes.linux() and probes.debian_family()):
-        return "kind", _missing_for_kind(probes, docker_answers=False)
+        return "kind", _missing_for_kind(probes, docker_is_running=False)
     return "testbed", missing and [*missing, "or install Docker and kind instead"]
 
 
-def _missing_for_kind(probes: Probes, *, docker_answers: bool | None = None) -> list[str]:
-    if docker_answers is None:
-        docker_answers = probes.docker_answers()
-    missing = [] if docker_answers else ["a running Docker engine"]
+def _missing_for_kind(probes: Probes, *, docker_is_running: bool | None = None) -> list[str]:
+    if docker_is_running is None:
+        docker_is_running = probes.docker_is_running()
+    missing = [] if docker_is_running else ["a running Docker engine"]
     return missing + [
         f"the {name} command" for name in ("kind", "kubectl", "helm") if not probes.installed(name)
     ]
@@ -134,4 +134,4 @@ def _make(name: str) -> Cluster:
         return Kind()
     if name == "testbed":
         return Testbed()
-    return OwnCluster()
+    return KubeconfigCluster()

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
-INSIDE = Path("/var/cache/testbed")
+BUILD_MOUNT_POINT = Path("/var/cache/testbed")
 """The mount point for host files during a build. It exists in the base image."""
 
 # Only the pip settings that control package downloads are inherited from the host. The Dockerfile controls
@@ -83,16 +83,16 @@ def pip_files(environ: Mapping[str, str]) -> list[Path]:
     return paths + ([Path(configured)] if configured else [])
 
 
-def lend(settings: Mapping[str, str], cache: Path) -> tuple[str, list[tuple[Path, Path]]]:
+def pip_config_and_mounts(settings: Mapping[str, str], cache: Path) -> tuple[str, list[tuple[Path, Path]]]:
     """Return pip's configuration for a build, and the (host, build) paths to mount."""
-    mounts = [(cache, INSIDE)]
-    inside = {"cache-dir": str(INSIDE / "pip")}
+    mounts = [(cache, BUILD_MOUNT_POINT)]
+    inside = {"cache-dir": str(BUILD_MOUNT_POINT / "pip")}
     for name, value in settings.items():
         words = value.split()
         for number, word in enumerate(words):
             path = Path(word.removeprefix("file://")).expanduser()
             if path.is_absolute() and path.exists():
-                there = INSIDE / f"{name}-{number}"
+                there = BUILD_MOUNT_POINT / f"{name}-{number}"
                 mounts.append((path, there))
                 words[number] = str(there)
         inside[name] = "\n ".join(words)
@@ -160,7 +160,7 @@ class Buildah:
         """
         downloads = self.cache / "downloads"
         (downloads / "pip").mkdir(parents=True, exist_ok=True)
-        text, mounts = lend(pip_settings(os.environ, pip_files(os.environ)), downloads)
+        text, mounts = pip_config_and_mounts(pip_settings(os.environ, pip_files(os.environ)), downloads)
         if CA_BUNDLE.exists():
             mounts.append((CA_BUNDLE, CA_BUNDLE))
         env = self.env
@@ -169,7 +169,10 @@ class Buildah:
             configuration.write(text)
             configuration.flush()
             mounts.append((Path(configuration.name), Path("/etc/pip.conf")))
-            volumes = [f"--volume={host}:{there}{'' if there == INSIDE else ':ro'}" for host, there in mounts]
+            volumes = [
+                f"--volume={host}:{there}{'' if there == BUILD_MOUNT_POINT else ':ro'}"
+                for host, there in mounts
+            ]
             command = self.build_command(context, reference, *volumes, "--target", target)
             try:
                 run(command, env=env, timeout=timeout)

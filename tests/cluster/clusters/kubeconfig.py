@@ -24,7 +24,7 @@ def current_kubeconfig() -> Path | None:
     return next((path for text in candidates if (path := Path(text).expanduser()).is_file()), None)
 
 
-class OwnCluster:
+class KubeconfigCluster:
     """The user's cluster; see `clusters.api.Cluster`.
 
     It is neither started nor stopped, and its nodes are not accessible.

@@ -43,7 +43,7 @@ def kept(cluster: Cluster) -> bool:
     return not continuous and (cluster.state_dir / "kept").exists()
 
 
-def images_of_the_project(cluster: Cluster, context: Path, version: str) -> dict[str, str]:
+def build_project_images(cluster: Cluster, context: Path, version: str) -> dict[str, str]:
     """Build the project's images and load them into the node. Returns their references by component."""
     tags = {component: f"rollbook/{component}:{version}" for component in COMPONENTS}
     references = cluster.build_images(context, {tags[component]: component for component in COMPONENTS})

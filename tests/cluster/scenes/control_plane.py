@@ -63,7 +63,7 @@ class OperatorProcess(LoggedProcess):
 
     async def wait_until_reconciled(self) -> None:
         """Wait for the first full reconciliation."""
-        await self.says("reconciled")
+        await self.wait_for_log_event("reconciled")
 
 
 class NodeLease:

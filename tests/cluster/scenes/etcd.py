@@ -22,7 +22,7 @@ def image(registry: str = "") -> str:
     return f"{registry or named['registry']}/{named['repository']}:{named['tag']}"
 
 
-def lend_image(cluster: Cluster, registry: str = "") -> None:
+def load_etcd_image(cluster: Cluster, registry: str = "") -> None:
     """Build the etcd version that the chart uses, and load it under the official image's name."""
     if not isinstance(cluster, Testbed):
         return

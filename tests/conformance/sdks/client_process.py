@@ -198,7 +198,7 @@ class Sdk:
         """Suspend the client with SIGSTOP, leaving its connections open."""
         os.kill(self._process.pid, signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume_process(self) -> None:
         os.kill(self._process.pid, signal.SIGCONT)
 
     # --- commands ---

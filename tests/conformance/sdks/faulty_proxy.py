@@ -73,7 +73,7 @@ class FaultyProxy:
         for writer in self._writers:
             writer.transport.abort()
 
-    def mend(self) -> None:
+    def restore_link(self) -> None:
         self._cut = False
 
     def pause_forwarding(self) -> None:

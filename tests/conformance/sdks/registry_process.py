@@ -81,15 +81,15 @@ class Registry:
         if kill:
             process.kill()
         await process.__aexit__(None, None, None)
-        self._complaints += process.complaints()
+        self._complaints += process.logged_errors()
 
     @property
     def alive(self) -> bool:
         return self._process is not None
 
-    def complaints(self) -> list[dict[str, Any]]:
+    def logged_errors(self) -> list[dict[str, Any]]:
         """Return the errors logged across all runs of this registry."""
-        return self._complaints + (self._process.complaints() if self._process else [])
+        return self._complaints + (self._process.logged_errors() if self._process else [])
 
     # --- HTTP requests ---
 
@@ -162,7 +162,9 @@ class Replicas:
 
         await until(status, lambda answer: answer == 200)
 
-    async def see(self, service: str, condition: Callable[[list[dict[str, Any]]], object]) -> None:
+    async def wait_for_instances_on_all(
+        self, service: str, condition: Callable[[list[dict[str, Any]]], object]
+    ) -> None:
         """Wait until the service's instances satisfy the condition on every running replica."""
         await asyncio.gather(
             *(replica.wait_for_native_instances(service, condition) for replica in self.all if replica.alive)

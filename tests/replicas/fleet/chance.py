@@ -47,7 +47,7 @@ class Faults:
             self._kinds[what](replica)
             await asyncio.sleep(seconds)
             self._network.heal()
-            replica.go_on()
+            replica.resume_process()
             return description
         await (replica.end() if what == "is restarted" else replica.kill())
         if what.endswith("moves"):

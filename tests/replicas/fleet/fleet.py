@@ -145,7 +145,7 @@ class Replica:
         """Send SIGSTOP. All connections stay open."""
         self.signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume_process(self) -> None:
         self.signal(signal.SIGCONT)
 
     def signal(self, number: int) -> None:
@@ -171,7 +171,7 @@ class Replica:
                 found.append({"event": line, "level": "error"})
         return found
 
-    def complaints(self) -> list[dict[str, Any]]:
+    def logged_errors(self) -> list[dict[str, Any]]:
         """Return the logged errors."""
         return [e for e in self.log() if e.get("level") in {"error", "critical"}]
 
@@ -218,7 +218,7 @@ class Replica:
 
     async def close(self) -> None:
         if self._process is not None and self.running:
-            self.go_on()
+            self.resume_process()
         await self.kill()
         if self._http is not None:
             await self._http.close()

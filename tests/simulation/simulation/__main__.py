@@ -6,7 +6,7 @@ import argparse
 import sys
 import time
 
-from simulation.run import many, simulate
+from simulation.run import simulate, simulate_seeds
 
 
 def main() -> int:
@@ -26,7 +26,9 @@ def main() -> int:
     started = time.monotonic()
     failed = 0
     plans: dict[str, int] = {}
-    for result in many(range(args.seed, args.seed + args.count), plan=args.plan, processes=args.processes):
+    for result in simulate_seeds(
+        range(args.seed, args.seed + args.count), plan=args.plan, processes=args.processes
+    ):
         plans[result.plan] = plans.get(result.plan, 0) + 1
         if result.broken:
             failed += 1

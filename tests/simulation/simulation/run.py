@@ -157,7 +157,9 @@ def _simulate_seed(args) -> Result:
     return simulate(seed, plan=plan)
 
 
-def many(seeds: Iterable[int], *, plan: str | None = None, processes: int | None = None) -> Iterator[Result]:
+def simulate_seeds(
+    seeds: Iterable[int], *, plan: str | None = None, processes: int | None = None
+) -> Iterator[Result]:
     """Run many seeds on all cores."""
     work = [(seed, plan) for seed in seeds]
     processes = processes or os.cpu_count() or 1

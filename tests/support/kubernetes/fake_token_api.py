@@ -95,7 +95,7 @@ class ApiServer:
         return web.json_response({**body, "status": status})
 
 
-def vouched(*, uid="u", account="shop:default", audiences=("rollbook",)) -> dict:
+def make_token_review_status(*, uid="u", account="shop:default", audiences=("rollbook",)) -> dict:
     """Return a successful TokenReview's status."""
     return {
         "authenticated": True,

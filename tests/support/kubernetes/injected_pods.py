@@ -30,7 +30,7 @@ def apply(pod, patch):
     return pod
 
 
-def fresh(pod, **more):
+def make_unscheduled_pod(pod, **more):
     """Return a pod as the webhook receives it, without a UID, status, node, or Rollbook label."""
     made = pod("orders-1", labels={"app": "x"}, **more)
     del made["status"], made["metadata"]["uid"], made["spec"]["nodeName"]

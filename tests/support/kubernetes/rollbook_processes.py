@@ -117,7 +117,7 @@ class World:
 
     async def operator(self, registry, *flags):
         operator = await self._part("rollbook_operator.cli", "--registry", registry.address, *flags)
-        await operator.says("reconciled")
+        await operator.wait_for_log_event("reconciled")
         return operator
 
     async def _part(self, module, *flags):
@@ -139,7 +139,7 @@ class World:
             "rollbook_operator.webhook.cli",
             *("--sidecar-image", "sidecar", "--sidecar-registry", registry.address, "--https-port", "0"),
         )
-        port = (await webhook.says("started"))["port"]
+        port = (await webhook.wait_for_log_event("started"))["port"]
 
         async def trusted():
             return self.kube.objects[CONFIGURATION]["webhooks"][0]["clientConfig"].get("caBundle")

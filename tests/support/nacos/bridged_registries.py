@@ -42,7 +42,7 @@ class BridgeProcess(LoggedProcess):
         return 0, ""
 
     async def wait_ready(self) -> None:
-        await self.says("ready", 60)
+        await self.wait_for_log_event("ready", 60)
 
     async def status(self) -> dict:
         async with aiohttp.request("GET", f"{self.url}/status") as response:
@@ -113,7 +113,7 @@ class Sides:
     async def bridge(self, *flags: str, ready: bool = True) -> BridgeProcess:
         """Start a bridge, and wait until it is ready or, with ``ready=False``, until its port is open."""
         bridge = await self._stack.enter_async_context(BridgeProcess(*self.flags, *flags))
-        await (bridge.wait_ready() if ready else bridge.says("started"))
+        await (bridge.wait_ready() if ready else bridge.wait_for_log_event("started"))
         return bridge
 
 

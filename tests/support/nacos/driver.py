@@ -11,7 +11,7 @@ import secrets
 import aiohttp
 import grpc.aio
 import msgspec
-from tests.support.nacos.grpc_client import Raw, unwire
+from tests.support.nacos.grpc_client import RawGrpcClient, decode_nacos_message
 from tests.support.nacos.http_client import parse_body
 
 from rollbook.model.configs import ConfigKey
@@ -89,7 +89,7 @@ class NacosDriver:
     async def connect(self, module="naming"):
         """Open another application's gRPC connection."""
         host, _, port = self.address.rpartition(":")
-        application = Application(Raw(int(port) + 1000, host))
+        application = Application(RawGrpcClient(int(port) + 1000, host))
         self._stack.push_async_callback(application.close)
         await application.start(module)
         return application
@@ -206,7 +206,7 @@ class Application:
     async def _acknowledge_pushes(self):
         with contextlib.suppress(grpc.aio.AioRpcError):
             while (data := await self._raw.call.read()) is not grpc.aio.EOF:
-                kind, body = unwire(data)
+                kind, body = decode_nacos_message(data)
                 response = kind.removesuffix("Request") + "Response"
                 await self._raw.say(response, requestId=body.get("requestId"), resultCode=200)
 

@@ -15,12 +15,12 @@ from rollbook_common.nacos.payload import Payload
 TIMEOUT = 10.0
 
 
-def wire(kind, client_ip="", **body):
+def encode_nacos_message(kind, client_ip="", **body):
     """Encode a Nacos payload with a JSON body."""
     return payload.encode_payload(Payload(kind, json.dumps(body).encode(), client_ip=client_ip))
 
 
-def unwire(data):
+def decode_nacos_message(data):
     """Decode a Nacos payload into its type and body."""
     found = payload.decode_payload(data)
     return found.type, json.loads(found.body)
@@ -30,7 +30,7 @@ def an_instance(port=8080, **fields):
     return {"ip": "10.0.0.1", "port": port, "metadata": {}, **fields}
 
 
-class Raw:
+class RawGrpcClient:
     """One HTTP/2 connection, with at most one stream."""
 
     def __init__(self, port, host="127.0.0.1", authority=None):
@@ -47,10 +47,10 @@ class Raw:
 
     async def send(self, data):
         """Send raw bytes as a request, and return the response's type and body."""
-        return unwire(await self._request(data, timeout=TIMEOUT))
+        return decode_nacos_message(await self._request(data, timeout=TIMEOUT))
 
     async def ask(self, kind, **body):
-        return await self.send(wire(kind, **body))
+        return await self.send(encode_nacos_message(kind, **body))
 
     async def about(self, kind, service="orders", **body):
         """Send a request about a service."""
@@ -93,7 +93,7 @@ class Raw:
     async def set_up(self, **fields):
         """Open the stream, send the setup request, and return the server's reply."""
         self.call = await self.stream()
-        await self.call.write(wire("ConnectionSetupRequest", abilityTable={}, **fields))
+        await self.call.write(encode_nacos_message("ConnectionSetupRequest", abilityTable={}, **fields))
         return await self.hear()
 
     async def hear(self, kind=None):
@@ -101,12 +101,12 @@ class Raw:
         async with asyncio.timeout(TIMEOUT):
             data = await self.call.read()
         assert data is not grpc.aio.EOF, "the stream has ended"
-        found = unwire(data)
+        found = decode_nacos_message(data)
         assert kind is None or found[0] == kind, found
         return found
 
     async def say(self, kind, **body):
-        await self.call.write(wire(kind, **body))
+        await self.call.write(encode_nacos_message(kind, **body))
 
     async def pushed(self, *, acknowledge=True):
         """Return the ``serviceInfo`` of the next push, acknowledging the push by default."""
@@ -133,7 +133,7 @@ class Raw:
 @contextlib.asynccontextmanager
 async def connected(port, authority=None, **fields):
     """Yield a client that has completed connection setup. Passing a CA enables TLS."""
-    raw = Raw(port, authority=authority)
+    raw = RawGrpcClient(port, authority=authority)
     try:
         await raw.set_up(**fields)
         yield raw

@@ -57,7 +57,7 @@ class Nacos:
         return body
 
 
-class Counted(dict):
+class AccessCountingDict(dict):
     """A mapping that counts accesses to its values."""
 
     steps = 0

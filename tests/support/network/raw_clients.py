@@ -49,7 +49,7 @@ class Raw:
             return b""
 
 
-def counted(registry, name, **labels):
+def read_metric_value(registry, name, **labels):
     return registry.server.metrics.get_sample_value(name, labels)
 
 

@@ -11,7 +11,7 @@ UPGRADE = (
 )
 
 
-def said(opcode, payload, *, final=True, reserved=0):
+def encode_client_frame(opcode, payload, *, final=True, reserved=0):
     """Encode a client frame. The mask is all zeros, so the payload stays readable."""
     head = bytes([(0x80 if final else 0) | reserved | opcode])
     size = len(payload)

@@ -215,7 +215,9 @@ class Reader:
         process = LoggedProcess("env", "-C", str(self._directory), *words, **self._variables)
         self._running.append(await self._stack.enter_async_context(process))
         if ready := _READY[command.program]:
-            await process.says("application_up" if "--register" in words else ready.format(words=words), 60)
+            await process.wait_for_log_event(
+                "application_up" if "--register" in words else ready.format(words=words), 60
+            )
 
     async def _run_command(self, command: Command) -> None:
         """Run a command. It must succeed and eventually print the documented output."""

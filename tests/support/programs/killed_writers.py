@@ -38,7 +38,7 @@ CONTEXT.set_forkserver_preload(
 )
 
 
-def lives(directory, doing, *, count, seed, after=lambda told: None):
+def run_and_kill_repeatedly(directory, doing, *, count, seed, after=lambda told: None):
     """Repeatedly run a function in a subprocess and kill it at a random time.
 
     Args:
@@ -97,7 +97,7 @@ def write_batches(directory, life, tell):
     asyncio.run(main())
 
 
-def apart(doing, *arguments):
+def run_in_subprocess(doing, *arguments):
     """Run a function in a separate process, and return its result."""
     ours, theirs = CONTEXT.Pipe(duplex=False)
     process = CONTEXT.Process(target=_report, args=(doing, arguments, theirs), daemon=True)
@@ -225,7 +225,7 @@ def check_batches(records, told):
         assert n in found[f"{life}/{writer}"]["a"], f"lost {life}/{writer} {n}"
 
 
-def check_life(directory, told):
+def check_recovered_snapshot(directory, told):
     """Check that the saved state is readable and contains none of the removed instances."""
     found = SnapshotDirectory(directory).load_files(time.time())
     assert {note.event for note in found.problems} <= {SnapshotEvent.JOURNAL_TORN}

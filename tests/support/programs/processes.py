@@ -69,17 +69,17 @@ class LoggedProcess:
             except ValueError:
                 self.log.append({"event": line.decode(errors="replace"), "level": "error"})
 
-    def said(self, event: str) -> list[dict]:
+    def find_log_events(self, event: str) -> list[dict]:
         """Return the log entries with this event name."""
         return [entry for entry in self.log if entry.get("event") == event]
 
-    async def says(self, event: str, seconds: float = 120) -> dict:
+    async def wait_for_log_event(self, event: str, seconds: float = 120) -> dict:
         """Wait for a log entry with this event name, and return it."""
         async with asyncio.timeout(seconds):
-            while not (found := self.said(event)):
+            while not (found := self.find_log_events(event)):
                 if self.process.returncode is not None:
                     await self._reading  # its last output may not have been read yet
-                    assert self.said(event), self.log
+                    assert self.find_log_events(event), self.log
                 await asyncio.sleep(0.02)
         return found[0]
 
@@ -112,7 +112,7 @@ class RegistryProcess(LoggedProcess):
             timeout=aiohttp.ClientTimeout(total=30), connector=aiohttp.TCPConnector(ssl=tls or True)
         )
         try:
-            serving = await self.says("serving")
+            serving = await self.wait_for_log_event("serving")
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -133,7 +133,7 @@ class RegistryProcess(LoggedProcess):
     def alive(self) -> bool:
         return self.process.returncode is None
 
-    def complaints(self) -> list[dict]:
+    def logged_errors(self) -> list[dict]:
         """Return the log entries at error level or above."""
         return [e for e in self.log if e.get("level") in {"error", "critical"}]
 
@@ -144,7 +144,7 @@ class RegistryProcess(LoggedProcess):
     def kill(self) -> None:
         self.process.kill()
 
-    def go_on(self) -> None:
+    def resume_process(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
 
     def rss(self) -> float:

@@ -43,7 +43,7 @@ def a_ref(port: int = 8080, **fields) -> EntryRef:
     return EntryRef(**{"service": "orders", "ip": "10.0.0.1", "port": port, **fields})
 
 
-def tried(command):
+def result_or_error_code(command):
     """Return ``(result, None)`` if the command succeeds, or ``(None, error code)`` if it is rejected."""
     try:
         return command(), None
@@ -68,7 +68,7 @@ def a_write(*entries, lease="a", term=1, n=1, order=1, **fields):
     )
 
 
-class Patient(Subscriber):
+class BlockedSubscriber(Subscriber):
     """A blocked subscriber whose frames stay pending until the test takes them."""
 
     def __init__(self, subscriptions, codec, **limits):

@@ -605,7 +605,7 @@ def session(names, label, make_frames, expected="Done", *, kind="session", **opt
         released = msgspec.msgpack.encode(protocol.Done(id=98))
 
         async def send():
-            speaker = await filled.registry.speaker(token=filled.tokens["root"])
+            speaker = await filled.registry.open_raw_session(token=filled.tokens["root"])
             await speaker.attach(f"lease-{id(speaker)}", kind=kind)
             await speaker.say(*encoded, last)
             outcome = ""

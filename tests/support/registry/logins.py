@@ -22,7 +22,7 @@ HERE = "10.0.0.1"
 SECRET = "correct horse"
 
 
-class Rig:
+class LoginHarness:
     """A login service and its dependencies. Create another on the same directory to simulate a restart."""
 
     def __init__(self, directory: Path, **options) -> None:

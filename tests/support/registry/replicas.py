@@ -41,7 +41,7 @@ class Replica(Registry):
     async def stop(self):
         await self.life.aclose()
 
-    def fall_silent(self):
+    def halt_replication(self):
         """Stop replicating without notifying the peers, as if the process had crashed."""
         for task in asyncio.all_tasks():
             frame = task.get_coro().cr_frame

@@ -31,7 +31,7 @@ def make_api_context(registry):
     return ApiContext(registry=registry, settings=registry.settings, metrics=ApiMetrics(MetricsRegistry()))
 
 
-class Speaker:
+class RawSessionClient:
     """A client that sends frames over a real session and checks the responses."""
 
     def __init__(self, ws, codec):
@@ -110,7 +110,9 @@ class Registry:
         assert body["detail"]
         return body
 
-    async def speaker(self, subprotocol=protocol.MSGPACK_SUBPROTOCOL, *, token=None, port=None, origin=None):
+    async def open_raw_session(
+        self, subprotocol=protocol.MSGPACK_SUBPROTOCOL, *, token=None, port=None, origin=None
+    ):
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         port = port or self.server.session_port
         ws = await self._stack.enter_async_context(
@@ -121,7 +123,7 @@ class Registry:
                 origin=origin,
             )
         )
-        return Speaker(ws, protocol.FrameCodec(subprotocol))
+        return RawSessionClient(ws, protocol.FrameCodec(subprotocol))
 
     async def client(self, **options):
         return await self._stack.enter_async_context(Client(self.address, ssl=self.tls, **options))

@@ -42,7 +42,7 @@ def check_copy(directory, told) -> None:
     assert [each.service.name for each in kept.lists] in (names(life, n), names(life, n + 1))
 
 
-def save_again_and_again(directory, life, tell):
+def save_lists_continuously(directory, life, tell):
     """Save different lists as fast as possible, and report each completed save."""
 
     async def main():

@@ -61,7 +61,7 @@ class Record:
         return float(body["metadata"]["n"]) if self.kind == "settings" else body["override"]["weight"]
 
 
-async def killed_and_back(directory, *, rounds: int, seed: int) -> int:
+async def run_crash_recovery_rounds(directory, *, rounds: int, seed: int) -> int:
     """Repeatedly kill a registry right after a response, restart it, and verify its records.
 
     Returns:

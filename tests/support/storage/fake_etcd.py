@@ -16,7 +16,7 @@ from tests.support.network.ports import free_port
 WAIT = 10.0
 
 
-class Revised(NamedTuple):
+class KeyRevision(NamedTuple):
     revision: int
     key: bytes
     value: bytes | None
@@ -44,11 +44,11 @@ class ScriptedEtcd:
         self.cluster = "77"
         self.revision = 1
         self.compacted = 0
-        self.history: list[Revised] = []
+        self.history: list[KeyRevision] = []
         self.faults: dict[str, list] = {}
         self.asked: list[tuple[str, str]] = []
         self.watches: list[Watch] = []
-        self.deaf = False
+        self.watches_stalled = False
         """Whether watches stay open without events."""
         self.password = ""
         self.tokens: set[str] = set()
@@ -58,7 +58,7 @@ class ScriptedEtcd:
 
     # --- history ---
 
-    def at(self, revision: int = 0) -> dict[bytes, Revised]:
+    def at(self, revision: int = 0) -> dict[bytes, KeyRevision]:
         found = {}
         for one in self.history:
             if not revision or one.revision <= revision:
@@ -74,11 +74,11 @@ class ScriptedEtcd:
         changes = {key: value for key, value in changes.items() if value is not None or key in there}
         if changes:
             self.revision += 1
-            self.history += [Revised(self.revision, key, value) for key, value in changes.items()]
-            self.stir()
+            self.history += [KeyRevision(self.revision, key, value) for key, value in changes.items()]
+            self.wake_watches()
         return self.revision
 
-    def stir(self) -> None:
+    def wake_watches(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -162,7 +162,7 @@ class ScriptedEtcd:
         self.commit(changes)
         return {"header": self._header(), **answer}
 
-    def _transact(self, asked: dict, there: dict[bytes, Revised], changes: dict) -> dict:
+    def _transact(self, asked: dict, there: dict[bytes, KeyRevision], changes: dict) -> dict:
         """Add a transaction's writes to ``changes``, evaluating its conditions against the prior state."""
 
         def holds(compare: dict) -> bool:
@@ -261,14 +261,14 @@ class Watch:
                 return
             begin, end = self._range
             news = [one for one in etcd.history if one.revision >= self._next and begin <= one.key < end]
-            if news and not etcd.deaf:
+            if news and not etcd.watches_stalled:
                 self._next = news[-1].revision + 1
                 await self.say(events=events(news))
             else:
                 await etcd.changed()
 
 
-def events(news: list[Revised]) -> list[dict]:
+def events(news: list[KeyRevision]) -> list[dict]:
     return [
         {
             **({"type": "DELETE"} if one.value is None else {}),

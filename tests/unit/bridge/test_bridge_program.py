@@ -47,7 +47,7 @@ async def find_errors(bridge):
 async def test_readiness_waits_for_the_first_synchronization_and_survives_an_outage(local_only):
     await register(local_only, local_only.local, "orders")
     bridge = await local_only.bridge(ready=False)
-    await bridge.says("link_down")
+    await bridge.wait_for_log_event("link_down")
     assert [(await bridge.get(path))[0] for path in ("/healthz", "/readyz")] == [200, 503]
     assert "firewalls" in (await find_errors(bridge))[0]["advice"]
 
@@ -114,7 +114,7 @@ async def test_doctor_reports_a_wrong_password_until_the_file_is_corrected(local
     async with FakeNacos(password="right") as nacos:
         flags = (f"--remote={nacos.address}", f"--remote-grpc-port={nacos.grpc_port}")
         bridge = await local_only.bridge(*flags, f"--remote-credentials-file={file}", ready=False)
-        await bridge.says("link_down")
+        await bridge.wait_for_log_event("link_down")
         assert "--remote-credentials-file" in (await find_errors(bridge))[0]["advice"]
         file.write_text("nacos:right")
         await bridge.wait_ready()
@@ -132,7 +132,7 @@ async def test_a_remote_that_is_the_same_registry_is_rejected(local_only, monkey
     monkeypatch.setattr("tests.support.nacos.bridged_registries.COMMAND", (sys.executable, "-c", script))
     remote = f"--remote=localhost:{local_only.local.http_port}"
     bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
-    assert "the same one as --registry" in (await bridge.says("cannot_start"))["detail"]
+    assert "the same one as --registry" in (await bridge.wait_for_log_event("cannot_start"))["detail"]
     assert await bridge.process.wait() == 2
 
 
@@ -146,7 +146,7 @@ async def test_shutdown_does_not_hang_on_unresponsive_sides(sides):
     bridge.process.terminate()
     assert await asyncio.wait_for(bridge.process.wait(), 20) == 0
     for registry in (sides.local, sides.remote):
-        registry.go_on()
+        registry.resume_process()
 
 
 async def test_port_in_use_error_names_the_flag(tmp_path):

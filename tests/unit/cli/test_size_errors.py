@@ -112,7 +112,7 @@ async def test_oversized_metadata_error_states_the_metadata_limit(registry, pair
     form = urlencode(instance | {"serviceName": "s", "metadata": json.dumps(instance["metadata"])})
     with pytest.raises(Problem) as from_operator:
         parse_external_instance({"metadata": RESOURCE, "spec": instance | {"service": "s"}})
-    session = await registry.speaker()
+    session = await registry.open_raw_session()
     await session.attach()
     errors = {
         "apply": (

@@ -54,7 +54,7 @@ async def test_excluded_pod_stays_excluded_after_restarts(kube, kube_server, pod
     own = an_entry(ip="10.1.0.1", owner="uid-blue")
     async with starter(tmp_path / "registry") as start:
         registry = await start(auth="none")
-        speaker = await registry.speaker()
+        speaker = await registry.open_raw_session()
         await speaker.attach("sidecar")
         await speaker.register(own)
         set_register_annotation("true")
@@ -74,7 +74,7 @@ async def test_excluded_pod_stays_excluded_after_restarts(kube, kube_server, pod
             assert instance_health(registry) == []
         await registry.server.__aexit__(None, None, None)
         registry = await start(auth="none")
-        speaker = await registry.speaker()
+        speaker = await registry.open_raw_session()
         await speaker.attach("sidecar", term=1)
         await speaker.register(own)
         assert instance_health(registry) == []

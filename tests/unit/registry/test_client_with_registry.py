@@ -96,7 +96,7 @@ async def test_barrier_returns_when_subscribers_have_acknowledged(registry):
     assert await provider.barrier(ORDERS, timeout=TIMEOUT)
     assert len(orders.instances) == 1
     # A subscriber that never acknowledges makes the barrier time out.
-    unresponsive = await registry.speaker()
+    unresponsive = await registry.open_raw_session()
     await unresponsive.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     assert not await provider.barrier(ORDERS, timeout=0.05)
 

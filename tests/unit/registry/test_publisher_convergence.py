@@ -96,7 +96,7 @@ async def test_a_publisher_learns_that_one_of_its_pods_has_ended(registry):
 
 
 async def test_removals_that_the_publisher_requested_do_not_interrupt_its_lease(registry):
-    operator = await registry.speaker()
+    operator = await registry.open_raw_session()
     term = (await operator.attach(kind="operator")).term
     await operator.register(an_entry(owner="u"), an_entry(81), an_entry(82))
     await operator.ask(protocol.Close(id=2, uids=["u"]), protocol.Done)
@@ -106,12 +106,12 @@ async def test_removals_that_the_publisher_requested_do_not_interrupt_its_lease(
 
 
 async def test_a_lease_that_lost_an_instance_is_not_reported_as_resumed(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(), an_entry(81))
     await speaker.ws.close()
     await registry.request("DELETE", INSTANCE)
-    assert not (await (await registry.speaker()).attach()).resumed
+    assert not (await (await registry.open_raw_session()).attach()).resumed
 
 
 async def test_a_nacos_client_gets_a_removed_instance_back_without_duplicates(start):
@@ -186,7 +186,7 @@ async def test_repeated_removals_spare_instances_that_were_registered_since(regi
 
 
 async def test_a_drain_takes_effect_before_the_publisher_has_registered_again(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     term = (await speaker.attach()).term
     await speaker.register(an_entry(), an_entry(81))
     await registry.request("DELETE", INSTANCE)

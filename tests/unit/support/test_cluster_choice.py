@@ -16,9 +16,9 @@ import yaml
 
 from clusters import ClusterError, UnavailableError, choose, until
 from clusters.daemons import Record, Supervisor, boot_id, fingerprint, kill_all, start_time
-from clusters.images import INSIDE, canonical, lend, pip_settings
+from clusters.images import BUILD_MOUNT_POINT, canonical, pip_config_and_mounts, pip_settings
 from clusters.kind import Kind
-from clusters.kubeconfig import OwnCluster
+from clusters.kubeconfig import KubeconfigCluster
 from clusters.machine import Claims, Mount, require_port
 from clusters.recipe import SOURCES, Recipe
 from clusters.tools import CommandError, Kubectl, cache_root, locked, run, tool_env
@@ -48,7 +48,7 @@ class Machine:
     def installed(self, program):
         return program in self.programs
 
-    def docker_answers(self):
+    def docker_is_running(self):
         return self.docker
 
     def linux(self):
@@ -379,20 +379,20 @@ def test_image_builds_inherit_the_pip_index_settings_of_the_host(tmp_path):
         "retries": "9",
         "find-links": f"{links} https://links.invalid",
     }
-    text, mounts = lend(settings, tmp_path / "cache")
+    text, mounts = pip_config_and_mounts(settings, tmp_path / "cache")
     assert text.splitlines() == [
         "[global]",
-        f"cache-dir = {INSIDE}/pip",
-        f"cert = {INSIDE}/cert-0",
+        f"cache-dir = {BUILD_MOUNT_POINT}/pip",
+        f"cert = {BUILD_MOUNT_POINT}/cert-0",
         "index-url = https://name:100%25@preferred.invalid/simple",
         "retries = 9",
-        f"find-links = {INSIDE}/find-links-0",
+        f"find-links = {BUILD_MOUNT_POINT}/find-links-0",
         " https://links.invalid",
     ]
     assert mounts == [
-        (tmp_path / "cache", INSIDE),
-        (certificate, INSIDE / "cert-0"),
-        (links, INSIDE / "find-links-0"),
+        (tmp_path / "cache", BUILD_MOUNT_POINT),
+        (certificate, BUILD_MOUNT_POINT / "cert-0"),
+        (links, BUILD_MOUNT_POINT / "find-links-0"),
     ]
 
 
@@ -535,7 +535,7 @@ def test_kind_sends_signals_inside_the_node_container(fakes, tmp_path):
 
 def test_chosen_context_is_kept_when_the_user_switches_contexts(fakes, tmp_path):
     (tmp_path / "context").write_text("staging")
-    cluster = OwnCluster()
+    cluster = KubeconfigCluster()
     cluster.up("control")
     (tmp_path / "context").write_text("production")
     assert cluster.kubeconfig.read_text() == "context of staging\n"

@@ -140,7 +140,7 @@ async def test_an_export_that_does_not_converge_stops_until_the_source_changes(s
         await wait_for_skipped(bridge, app="not_converging")
         assert "/app (not_converging)" in await read_warnings(bridge)
     writes = fake_nacos.requests["ConfigPublishRequest"]
-    assert all(len(bridge.said("config_copied")) <= MAX_WRITES for bridge in bridges)
+    assert all(len(bridge.find_log_events("config_copied")) <= MAX_WRITES for bridge in bridges)
 
     reads = fake_nacos.requests["ConfigQueryRequest"]
     fake_nacos.disconnect()

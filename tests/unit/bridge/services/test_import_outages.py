@@ -119,7 +119,7 @@ async def test_an_address_moves_back_and_forth_while_a_replica_is_cut_off(sides,
 
         client.put(entry(2), entry(4))
         await wait_in_nacos(nacos, (1, "east", True), (2, "east", True), (3, "", False), (4, "east", True))
-        to_nacos.mend()
+        to_nacos.restore_link()
         await flaky.wait_for_metric("rollbook_bridge_copies", 3, direction="export")
 
         # The first instance moves back after a gap, the second crashes and restarts, and the fourth stops.
@@ -132,7 +132,7 @@ async def test_an_address_moves_back_and_forth_while_a_replica_is_cut_off(sides,
         await wait_in_rollbook(client, (1, "west", True), (2, "west", True))
         await wait_in_nacos(nacos, (1, "", True), (2, "", True))
 
-        to_rollbook.mend()
+        to_rollbook.restore_link()
         await flaky.wait_for_metric("rollbook_bridge_connected", 1, link="registry")
         await nacos.register(service, [])
         await wait_in_rollbook(client)

@@ -260,7 +260,7 @@ async def test_nothing_is_published_until_the_registry_has_settled(local_only, n
     await wait_listed(east, {1: ""}, seconds=5)
     assert not nacos.requests["BatchInstanceRequest"]
     assert (await bridge.get("/readyz"))[0] == 503
-    assert not bridge.said("link_down")
+    assert not bridge.find_log_events("link_down")
 
 
 @pytest.mark.thorough

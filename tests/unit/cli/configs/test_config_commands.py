@@ -264,7 +264,7 @@ def test_invisible_differences_are_visible_on_terminals(monkeypatch):
 async def test_clients_command_shows_which_clients_are_up_to_date(registry, run):
     await publish(registry, b"a: 1")
     assert (await run("clients", "app.yaml"))[:2] == (0, b"No clients are watching app.yaml.\n")
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
     status, output, _ = await run("clients", "app.yaml")
     assert (status, output.endswith(b"\n0 of 1 client is up to date.\n")) == (1, True)

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod, sidecar_of
 
 from rollbook_operator.webhook.admission_review import make_review_response, review_pod
 from rollbook_operator.webhook.core.injection import inject_sidecar
@@ -18,7 +18,7 @@ def with_configs(pod, spec=None, **annotations):
     """Return a pod that requests configurations but does not register a service."""
     given = {f"rollbook.io/{name.replace('_', '-')}": value for name, value in annotations.items()}
     more = {f"spec__{name}": value for name, value in (spec or {}).items()}
-    return fresh(
+    return make_unscheduled_pod(
         pod, annotations={"rollbook.io/configs": "app.yaml, prod/DB/main.yaml=db.yaml?"} | given, **more
     )
 

@@ -4,7 +4,7 @@ import dataclasses
 import json
 
 import pytest
-from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod, sidecar_of
 
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.core.pod_entries import sidecar_ports
@@ -13,7 +13,7 @@ from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
 
 def test_annotated_pod_gets_sidecar_token_hooks_and_label(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     result = inject_sidecar(made, SETTINGS, "s3cret")
     injected = apply(made, result.patch)
     assert (result.reason, result.warnings) == ("injected", [])
@@ -55,12 +55,12 @@ def test_annotated_pod_gets_sidecar_token_hooks_and_label(pod):
 
 
 def test_cache_is_disabled_with_host_ipc(pod):
-    made = fresh(pod, spec__hostIPC=True)
+    made = make_unscheduled_pod(pod, spec__hostIPC=True)
     assert "ROLLBOOK_CACHE_DIR" not in env_of(apply(made, inject_sidecar(made, SETTINGS, "s").patch))
 
 
 def test_sidecar_meets_the_restricted_pod_security_standard(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     context = sidecar_of(apply(made, inject_sidecar(made, SETTINGS, "s").patch))["securityContext"]
     assert context["runAsNonRoot"] is True
     assert context["runAsUser"] == 65532
@@ -71,14 +71,14 @@ def test_sidecar_meets_the_restricted_pod_security_standard(pod):
 
 
 def test_second_injection_changes_nothing(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     once = apply(made, inject_sidecar(made, SETTINGS, "first").patch)
     again = inject_sidecar(once, SETTINGS, "second")
     assert (again.patch, again.reason) == ([], "present")
 
 
 def test_container_added_later_gets_a_hook_with_the_same_secret(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     once = apply(made, inject_sidecar(made, SETTINGS, "first").patch)
     once["spec"]["containers"].append({"name": "proxy"})
     twice = apply(once, inject_sidecar(once, SETTINGS, "second").patch)
@@ -89,7 +89,9 @@ def test_container_added_later_gets_a_hook_with_the_same_secret(pod):
 
 
 def test_sidecar_is_the_first_init_container(pod):
-    made = fresh(pod, spec__initContainers=[{"name": "migrate"}], spec__volumes=[{"name": "data"}])
+    made = make_unscheduled_pod(
+        pod, spec__initContainers=[{"name": "migrate"}], spec__volumes=[{"name": "data"}]
+    )
     injected = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
     assert [c["name"] for c in injected["spec"]["initContainers"]] == ["rollbook-sidecar", "migrate"]
     assert [v["name"] for v in injected["spec"]["volumes"]] == ["data", "rollbook-token"]
@@ -102,7 +104,7 @@ def test_existing_lifecycle_hooks_are_kept(pod):
         {"name": "b", "lifecycle": {"postStart": {"exec": {"command": ["hi"]}}}},
         {"name": "c"},
     ]
-    made = fresh(pod, spec__containers=containers)
+    made = make_unscheduled_pod(pod, spec__containers=containers)
     a, b, c = apply(made, inject_sidecar(made, SETTINGS, "s").patch)["spec"]["containers"]
     assert a["lifecycle"] == own
     assert b["lifecycle"].keys() == {"postStart", "preStop"}
@@ -122,7 +124,7 @@ def test_existing_lifecycle_hooks_are_kept(pod):
 def test_sidecar_is_not_injected_unless_requested(pod, annotations, reason, labelled):
     if annotations.get("rollbook.io/register") == "true":
         annotations = {**annotations, "rollbook.io/service": "orders", "rollbook.io/port": "80"}
-    made = fresh(pod, annotations=annotations)
+    made = make_unscheduled_pod(pod, annotations=annotations)
     result = inject_sidecar(made, SETTINGS, "s")
     after = apply(made, result.patch)
     assert result.reason == reason
@@ -131,7 +133,7 @@ def test_sidecar_is_not_injected_unless_requested(pod, annotations, reason, labe
 
 
 def test_host_network_pod_gets_a_label_and_a_warning(pod):
-    made = fresh(pod, spec__hostNetwork=True)
+    made = make_unscheduled_pod(pod, spec__hostNetwork=True)
     result = inject_sidecar(made, SETTINGS, "s")
     after = apply(made, result.patch)
     assert result.reason == "host_network"
@@ -141,7 +143,9 @@ def test_host_network_pod_gets_a_label_and_a_warning(pod):
 
 
 def test_injected_pod_without_registration_gets_a_lookup_sidecar(pod):
-    made = fresh(pod, annotations={"rollbook.io/inject": "true", "rollbook.io/subscribe": "orders, g@@stock"})
+    made = make_unscheduled_pod(
+        pod, annotations={"rollbook.io/inject": "true", "rollbook.io/subscribe": "orders, g@@stock"}
+    )
     after = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
     env = env_of(after)
     assert env["ROLLBOOK_SUBSCRIBE"] == "orders,g@@stock"
@@ -157,7 +161,7 @@ def test_each_invalid_annotation_creates_a_warning(pod):
         "rollbook.io/port": "eighty",
         "rollbook.io/wieght": "2",
     }
-    result = inject_sidecar(fresh(pod, annotations=annotations), SETTINGS, "s")
+    result = inject_sidecar(make_unscheduled_pod(pod, annotations=annotations), SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
     port, unknown = result.warnings
     assert "rollbook.io/port 'eighty': must be a port number between 1 and 65535" in port
@@ -172,7 +176,7 @@ def test_annotations_that_the_sidecar_would_reject_prevent_injection(pod):
         "rollbook.io/port": "http=8080",
         "metadata.rollbook.io/big": "x" * 32_765,
     }
-    result = inject_sidecar(fresh(pod, annotations=annotations), SETTINGS, "s")
+    result = inject_sidecar(make_unscheduled_pod(pod, annotations=annotations), SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
     assert "at most 32768 bytes" in result.warnings[0]
 
@@ -187,7 +191,9 @@ def test_annotations_that_the_sidecar_would_reject_prevent_injection(pod):
     ],
 )
 def test_hook_timeouts_depend_on_the_grace_period(pod, grace, drain, linger):
-    made = fresh(pod, **({} if grace is None else {"spec__terminationGracePeriodSeconds": grace}))
+    made = make_unscheduled_pod(
+        pod, **({} if grace is None else {"spec__terminationGracePeriodSeconds": grace})
+    )
     result = inject_sidecar(made, SETTINGS, "s")
     env = env_of(apply(made, result.patch))
     assert (env["ROLLBOOK_DRAIN_TIMEOUT"], env["ROLLBOOK_LINGER"]) == (drain, linger)
@@ -197,7 +203,7 @@ def test_hook_timeouts_depend_on_the_grace_period(pod, grace, drain, linger):
 
 
 def test_annotated_hook_timeouts_beyond_the_grace_period_create_a_warning(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"] |= {"rollbook.io/drain-timeout": "29s", "rollbook.io/linger": "1500ms"}
     result = inject_sidecar(made, SETTINGS, "s")
     env = env_of(apply(made, result.patch))
@@ -223,7 +229,7 @@ def test_every_annotation_reaches_the_sidecar(pod):
         "metadata.rollbook.io/price": "$$1",
     }
 
-    made = fresh(pod, annotations=annotations)
+    made = make_unscheduled_pod(pod, annotations=annotations)
     env = env_of(apply(made, inject_sidecar(made, SETTINGS, "s").patch))
     assert env["ROLLBOOK_PORTS"] == "http=8080,grpc=9090"
     assert (env["ROLLBOOK_NAMESPACE"], env["ROLLBOOK_GROUP"], env["ROLLBOOK_CLUSTER"]) == ("prod", "G", "c1")
@@ -239,7 +245,7 @@ def test_every_annotation_reaches_the_sidecar(pod):
 
 
 def test_conflict_with_a_sidecar_port_creates_a_warning(pod):
-    made = fresh(pod, spec__containers=[{"name": "app", "ports": [{"containerPort": 8849}]}])
+    made = make_unscheduled_pod(pod, spec__containers=[{"name": "app", "ports": [{"containerPort": 8849}]}])
     assert any(
         "port 8849, which is reserved for the sidecar" in w
         for w in inject_sidecar(made, SETTINGS, "s").warnings
@@ -249,7 +255,7 @@ def test_conflict_with_a_sidecar_port_creates_a_warning(pod):
 @pytest.mark.parametrize("kind", ["initContainers", "containers"])
 def test_existing_container_with_the_sidecar_name_is_kept(pod, kind):
     ports = [{"containerPort": 8080}]
-    made = fresh(pod, **{f"spec__{kind}": [{"name": "rollbook-sidecar", "ports": ports}]})
+    made = make_unscheduled_pod(pod, **{f"spec__{kind}": [{"name": "rollbook-sidecar", "ports": ports}]})
     result = inject_sidecar(made, SETTINGS, "s")
     after = apply(made, result.patch)
     assert after["spec"] == made["spec"]
@@ -257,7 +263,7 @@ def test_existing_container_with_the_sidecar_name_is_kept(pod, kind):
 
 
 def test_resources_annotation_overrides_the_defaults(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"]["rollbook.io/sidecar-resources"] = "requests.cpu=20m, limits.memory=1.5Gi"
     settings = dataclasses.replace(SETTINGS, resources={"requests": {"memory": "48Mi", "cpu": "1m"}})
     resources = sidecar_of(apply(made, inject_sidecar(made, settings, "s").patch))["resources"]
@@ -275,7 +281,7 @@ def test_resources_annotation_overrides_the_defaults(pod):
     ],
 )
 def test_requests_never_exceed_limits(pod, text, expected):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"]["rollbook.io/sidecar-resources"] = text
     common = {"requests": {"memory": "64Mi"}, "limits": {"memory": "256Mi"}}
     settings = dataclasses.replace(SETTINGS, resources=common)
@@ -294,7 +300,7 @@ def test_requests_never_exceed_limits(pod, text, expected):
     ],
 )
 def test_invalid_resources_do_not_stop_the_pod(pod, text):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"]["rollbook.io/sidecar-resources"] = text
     result = inject_sidecar(made, SETTINGS, "s")
     assert (result.patch, result.reason) == ([], "bad_annotation")
@@ -303,7 +309,7 @@ def test_invalid_resources_do_not_stop_the_pod(pod, text):
 
 @pytest.mark.parametrize("there", [[], [{"name": "mine"}], [{"name": "ours-1"}]])
 def test_image_pull_secrets_are_added(pod, there):
-    made = fresh(pod, spec__imagePullSecrets=there)
+    made = make_unscheduled_pod(pod, spec__imagePullSecrets=there)
     settings = dataclasses.replace(SETTINGS, pull_secrets=("ours-1", "ours-2"))
     after = apply(made, inject_sidecar(made, settings, "s").patch)
     names = [secret["name"] for secret in after["spec"]["imagePullSecrets"]]
@@ -315,7 +321,7 @@ def test_image_pull_secrets_are_added(pod, there):
 
 @pytest.mark.parametrize("more", [{}, {"rollbook.io/inject": "false"}])
 def test_readiness_gate_is_added_with_and_without_a_sidecar(pod, more):
-    made = fresh(pod, spec__readinessGates=[{"conditionType": "example.com/balanced"}])
+    made = make_unscheduled_pod(pod, spec__readinessGates=[{"conditionType": "example.com/balanced"}])
     assert "readinessGates" not in str(inject_sidecar(made, SETTINGS, "s").patch)
     made["metadata"]["annotations"] |= {"rollbook.io/readiness-gate": "true", **more}
     after = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
@@ -326,12 +332,12 @@ def test_readiness_gate_is_added_with_and_without_a_sidecar(pod, more):
 
 def test_readiness_gate_needs_registration(pod):
     annotations = {"rollbook.io/inject": "true", "rollbook.io/readiness-gate": "true"}
-    made = fresh(pod, annotations=annotations)
+    made = make_unscheduled_pod(pod, annotations=annotations)
     assert "readinessGates" not in apply(made, inject_sidecar(made, SETTINGS, "s").patch)["spec"]
 
 
 def test_sidecar_namespace_comes_from_the_rules(pod):
-    made, scopes = fresh(pod), NamespaceRules.parse_rules(["*=./*"], "x")
+    made, scopes = make_unscheduled_pod(pod), NamespaceRules.parse_rules(["*=./*"], "x")
     settings = dataclasses.replace(SETTINGS, namespace_rules=scopes)
 
     def env(pod):
@@ -344,14 +350,14 @@ def test_sidecar_namespace_comes_from_the_rules(pod):
 
 
 def test_sidecar_metrics_are_public_only_if_enabled(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     assert "ROLLBOOK_HOOKS_METRICS" not in env_of(apply(made, inject_sidecar(made, SETTINGS, "s").patch))
     shown = dataclasses.replace(SETTINGS, metrics=True)
     assert env_of(apply(made, inject_sidecar(made, shown, "s").patch))["ROLLBOOK_HOOKS_METRICS"] == "true"
 
 
 def test_static_pod_gets_no_token(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"]["kubernetes.io/config.mirror"] = "0f3a"
     result = inject_sidecar(made, SETTINGS, "s")
     after = apply(made, result.patch)
@@ -390,7 +396,7 @@ NO_SIDECAR = "status.rollbook.io/no-sidecar"
     ],
 )
 def test_skipped_injection_is_annotated_only_if_explicitly_requested(pod, spec, text):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["spec"] |= spec
     plain = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
     assert (plain["spec"], NO_SIDECAR in plain["metadata"]["annotations"]) == (made["spec"], False)
@@ -404,7 +410,7 @@ def test_skipped_injection_is_annotated_only_if_explicitly_requested(pod, spec, 
 
 
 def test_stale_no_sidecar_annotation_is_removed(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"][NO_SIDECAR] = "no sidecar: no room"
     after = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
     assert sidecar_of(after)
@@ -433,7 +439,7 @@ SMALL = {"cpu": "100m", "memory": "512Mi"}
 
 
 def test_guaranteed_pod_stays_guaranteed(pod):
-    made = fresh(pod, spec__containers=[container(SMALL, SMALL)])
+    made = make_unscheduled_pod(pod, spec__containers=[container(SMALL, SMALL)])
     both = {"cpu": "200m", "memory": "256Mi"}
     assert resources_of(made) == {"requests": {"memory": "256Mi"}, "limits": both}
 
@@ -441,7 +447,7 @@ def test_guaranteed_pod_stays_guaranteed(pod):
 @pytest.mark.parametrize("known", [True, False])
 def test_sidecar_gets_a_cpu_limit_if_a_quota_requires_it(pod, known):
     """If the quotas are unknown, the webhook infers the requirement from the other containers' limits."""
-    made = fresh(pod, spec__containers=[container({"cpu": "50m"}, {"cpu": "100m"})])
+    made = make_unscheduled_pod(pod, spec__containers=[container({"cpu": "50m"}, {"cpu": "100m"})])
     quota = {"metadata": {"name": "q"}, "status": {"hard": {"limits.cpu": "1"}, "used": {"limits.cpu": "0"}}}
     found = resources_of(made, policies=ResourcePolicies(quotas=(quota,) if known else (), is_complete=known))
     assert found["limits"]["cpu"] == "200m"
@@ -453,7 +459,7 @@ def test_sidecar_gets_a_cpu_limit_if_a_quota_requires_it(pod, known):
 
 
 def test_sidecar_gets_the_configured_resources_without_policies(pod):
-    made = fresh(pod, spec__containers=[container({"cpu": "50m"}, {"cpu": "100m"})])
+    made = make_unscheduled_pod(pod, spec__containers=[container({"cpu": "50m"}, {"cpu": "100m"})])
     assert resources_of(made, policies=ResourcePolicies()) == SETTINGS.resources
 
 
@@ -479,13 +485,13 @@ def limit_range_policies(**item):
     ],
 )
 def test_sidecar_respects_limit_ranges(pod, item, expected):
-    found = resources_of(fresh(pod), policies=limit_range_policies(**item))
+    found = resources_of(make_unscheduled_pod(pod), policies=limit_range_policies(**item))
     assert found == expected if isinstance(expected, dict) else expected in found
 
 
 def test_sidecar_shares_pod_level_resources(pod):
     whole = {"requests": {"cpu": "100m", "memory": "512Mi"}}
-    made = fresh(pod, spec__containers=[container(SMALL)], spec__resources=whole)
+    made = make_unscheduled_pod(pod, spec__containers=[container(SMALL)], spec__resources=whole)
     assert resources_of(made) == {"requests": {"cpu": "0m", "memory": "0"}}
 
 
@@ -501,7 +507,7 @@ def test_sidecar_shares_pod_level_resources(pod):
     ],
 )
 def test_sidecar_runs_as_the_pods_user_unless_root(pod, pods, containers, expected):
-    made = fresh(pod, spec__securityContext=pods)
+    made = make_unscheduled_pod(pod, spec__securityContext=pods)
     made["spec"]["containers"][0]["securityContext"] = containers
     context = sidecar_of(apply(made, inject_sidecar(made, SETTINGS, "s").patch))["securityContext"]
     assert (context.get("runAsUser"), context.get("runAsGroup")) == expected
@@ -509,7 +515,7 @@ def test_sidecar_runs_as_the_pods_user_unless_root(pod, pods, containers, expect
 
 
 def test_openshift_chooses_the_seccomp_profile(pod):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     made["metadata"]["annotations"]["openshift.io/scc"] = "anyuid"
     assert (
         "seccompProfile"
@@ -518,7 +524,7 @@ def test_openshift_chooses_the_seccomp_profile(pod):
 
 
 def test_existing_volume_of_the_same_name_is_kept(pod):
-    made = fresh(pod, spec__volumes=[{"name": "rollbook-token", "emptyDir": {}}])
+    made = make_unscheduled_pod(pod, spec__volumes=[{"name": "rollbook-token", "emptyDir": {}}])
     after = apply(made, inject_sidecar(made, SETTINGS, "s").patch)
     (mount,) = sidecar_of(after)["volumeMounts"]
     assert [volume["name"] for volume in after["spec"]["volumes"]] == ["rollbook-token", mount["name"]]

@@ -2,7 +2,7 @@
 
 import pytest
 from click.testing import CliRunner
-from tests.support.kubernetes.injected_pods import apply, env_of, fresh
+from tests.support.kubernetes.injected_pods import apply, env_of, make_unscheduled_pod
 
 from rollbook.errors import Problem
 from rollbook_common.settings.declarations import list_settings
@@ -14,7 +14,7 @@ from rollbook_sidecar.settings import SidecarSettings
 
 
 def inject(pod, text, defaults="", **annotations):
-    made = fresh(pod)
+    made = make_unscheduled_pod(pod)
     given = {"sidecar-settings": text, **annotations}
     made["metadata"]["annotations"] |= {f"rollbook.io/{name}": value for name, value in given.items()}
     webhook = WebhookSettings(sidecar_image="sidecar", sidecar_registry="registry", sidecar_settings=defaults)

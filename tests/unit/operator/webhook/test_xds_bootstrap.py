@@ -4,7 +4,7 @@ import dataclasses
 import json
 
 import pytest
-from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, fresh, sidecar_of
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod, sidecar_of
 
 from rollbook_operator.core.desired_state import compute_desired_state
 from rollbook_operator.webhook.core.injection import inject_sidecar
@@ -31,7 +31,9 @@ def xds_servers(container):
 
 def test_xds_client_gets_a_sidecar_that_registers_nothing(pod):
     containers = [{"name": "app", "env": [{"name": "A", "value": "1"}]}, {"name": "worker"}]
-    made = fresh(pod, annotations=XDS, spec__containers=containers, spec__initContainers=[{"name": "init"}])
+    made = make_unscheduled_pod(
+        pod, annotations=XDS, spec__containers=containers, spec__initContainers=[{"name": "init"}]
+    )
     injected, warnings = admit(made)
     assert warnings == []
     assert env_of(injected)["ROLLBOOK_XDS_PORT"] == "8851"
@@ -47,7 +49,7 @@ def test_xds_client_gets_a_sidecar_that_registers_nothing(pod):
 
 @pytest.mark.parametrize("more", [{}, {"rollbook.io/xds": "false"}, {"rollbook.io/grpc-port": "9090"}])
 def test_xds_is_off_by_default(pod, more):
-    injected, _ = admit(fresh(pod, annotations=REGISTERED | more))
+    injected, _ = admit(make_unscheduled_pod(pod, annotations=REGISTERED | more))
     assert "ROLLBOOK_XDS_PORT" not in env_of(injected)
     assert "env" not in injected["spec"]["containers"][0]
 
@@ -55,13 +57,15 @@ def test_xds_is_off_by_default(pod, more):
 def test_port_avoids_the_ports_that_the_pod_uses(pod):
     annotations = XDS | REGISTERED | {"rollbook.io/port": "8852", "rollbook.io/grpc-port": "8853"}
     containers = [{"name": "app", "ports": [{"containerPort": 8851}]}]
-    injected, warnings = admit(fresh(pod, annotations=annotations, spec__containers=containers))
+    injected, warnings = admit(
+        make_unscheduled_pod(pod, annotations=annotations, spec__containers=containers)
+    )
     assert (env_of(injected)["ROLLBOOK_XDS_PORT"], warnings) == ("8854", [])
     assert xds_servers(injected["spec"]["containers"][0]) == ["127.0.0.1:8854"]
 
 
 def test_reinvocation_keeps_the_port_and_covers_new_containers(pod):
-    once, _ = admit(fresh(pod, annotations=XDS))
+    once, _ = admit(make_unscheduled_pod(pod, annotations=XDS))
     assert admit(once) == (once, [])
     once["spec"]["containers"].append({"name": "late", "ports": [{"containerPort": 8851}]})
     twice, warnings = admit(once)
@@ -75,7 +79,9 @@ def test_container_keeps_its_own_bootstrap(pod, name):
         "name": "app",
         "env": [{"name": name, "valueFrom": {"configMapKeyRef": {"name": "a", "key": "b"}}}],
     }
-    injected, (warning,) = admit(fresh(pod, annotations=XDS, spec__containers=[own, {"name": "other"}]))
+    injected, (warning,) = admit(
+        make_unscheduled_pod(pod, annotations=XDS, spec__containers=[own, {"name": "other"}])
+    )
     assert injected["spec"]["containers"][0] == own
     assert xds_servers(injected["spec"]["containers"][1]) == ["127.0.0.1:8851"]
     assert f"container app sets {name}," in warning
@@ -92,16 +98,16 @@ def test_container_keeps_its_own_bootstrap(pod, name):
 )
 def test_memory_limit_covers_xds_unless_the_pod_sets_one(pod, more, limit, volume):
     settings = dataclasses.replace(SETTINGS, resources={"limits": {"memory": "256Mi"}})
-    injected, _ = admit(fresh(pod, annotations=XDS | more), settings)
+    injected, _ = admit(make_unscheduled_pod(pod, annotations=XDS | more), settings)
     assert sidecar_of(injected)["resources"]["limits"]["memory"] == limit
     sizes = {v["name"]: v.get("emptyDir", {}).get("sizeLimit") for v in injected["spec"]["volumes"]}
     assert sizes.get("rollbook-configs") == volume
 
 
 def test_pod_without_a_sidecar_gets_an_explanation_instead_of_a_bootstrap(pod):
-    declined, warnings = admit(fresh(pod, annotations=XDS | {"rollbook.io/inject": "false"}))
+    declined, warnings = admit(make_unscheduled_pod(pod, annotations=XDS | {"rollbook.io/inject": "false"}))
     assert warnings == ["rollbook.io/xds has no effect without a sidecar; see rollbook.io/inject"]
-    on_host, _ = admit(fresh(pod, annotations=XDS, spec__hostNetwork=True))
+    on_host, _ = admit(make_unscheduled_pod(pod, annotations=XDS, spec__hostNetwork=True))
     assert "host network" in on_host["metadata"]["annotations"]["status.rollbook.io/no-sidecar"]
     assert [xds_servers(each["spec"]["containers"][0]) for each in (declined, on_host)] == [[], []]
 
@@ -114,13 +120,18 @@ def test_sidecar_and_operator_register_the_same_grpc_port(pod, text):
     }
     (entry,) = compute_desired_state(pod(**fields), "").entries
     assert (entry.port, entry.metadata) == (8080, {"grpc-port": "9090"})
-    assert json.loads(env_of(admit(fresh(pod, **fields))[0])["ROLLBOOK_METADATA"]) == entry.metadata
+    assert (
+        json.loads(env_of(admit(make_unscheduled_pod(pod, **fields))[0])["ROLLBOOK_METADATA"])
+        == entry.metadata
+    )
 
 
 @pytest.mark.parametrize("text", ["", "0", "65536", "-1", "9" * 12, "dns", "GRPC", "grpc=9090", "٩٠"])
 def test_invalid_grpc_port_lists_the_declared_names(pod, text):
     annotations = REGISTERED | {"rollbook.io/grpc-port": text}
-    made = fresh(pod, annotations=annotations, spec__containers=[{"name": "app", "ports": PORTS}])
+    made = make_unscheduled_pod(
+        pod, annotations=annotations, spec__containers=[{"name": "app", "ports": PORTS}]
+    )
     admitted, (warning,) = admit(made)
     assert admitted == made
     assert warning.startswith("invalid annotation rollbook.io/grpc-port ")
@@ -128,7 +139,7 @@ def test_invalid_grpc_port_lists_the_declared_names(pod, text):
 
 
 def test_invalid_xds_value_is_reported(pod):
-    made = fresh(pod, annotations={"rollbook.io/xds": "8851"})
+    made = make_unscheduled_pod(pod, annotations={"rollbook.io/xds": "8851"})
     assert admit(made) == (
         made,
         ["""invalid annotation rollbook.io/xds '8851': must be "true" or "false\""""],

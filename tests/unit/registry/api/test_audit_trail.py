@@ -237,7 +237,7 @@ async def test_denied_session_messages_are_audited(start, trail):
     server = ApiServer(key)
     async with server.server:
         registry = await start(ApiServerClient(server.url, ssl_context=None, token="own"), auth="kubernetes")
-        session = await registry.speaker(token=key.token(account="shop/orders"))
+        session = await registry.open_raw_session(token=key.token(account="shop/orders"))
         await session.attach()
         await session.refused(protocol.Register(id=1, entries=[Entry(service="orders", **ADDRESS)]))
         await session.refused(protocol.Fence(id=2, pods=[protocol.GonePod(uid="other", ips=[])]))
@@ -290,7 +290,7 @@ async def test_the_log_level_does_not_hide_audit_events(tmp_path):
     flags = f"--auth none --log-level error --nacos-grpc false --session-port 0 --http-port {port}".split()
     async with LoggedProcess(command, *flags, "--data-dir", tmp_path) as registry, ClientSession() as http:
         async with asyncio.timeout(120):
-            while not registry.said("audit"):
+            while not registry.find_log_events("audit"):
                 with contextlib.suppress(ClientConnectionError):
                     (await http.put(f"http://127.0.0.1:{port}/namespaces/shop", json={})).close()
                 await asyncio.sleep(0.1)

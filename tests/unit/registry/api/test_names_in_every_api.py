@@ -132,7 +132,7 @@ async def test_sdk_and_sidecar_accept_unusual_names(registry):
 
 
 async def test_cli_accepts_unusual_names(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(*(an_entry(service=name) for name in make_unusual_names()))
     with structlog.testing.capture_logs():

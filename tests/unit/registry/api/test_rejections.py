@@ -14,9 +14,9 @@ import structlog.testing
 import yaml
 from click.testing import CliRunner
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
-from tests.support.nacos.grpc_client import Raw, connected
+from tests.support.nacos.grpc_client import RawGrpcClient, connected
 from tests.support.network.certificates import Authority
-from tests.support.network.raw_clients import counted
+from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
 
@@ -159,7 +159,7 @@ async def test_an_http_rejection_is_counted_once(start, settings, method, path, 
     registry = await start(**settings)
     assert (await registry.exchange(method, path))[0] >= 400
     assert count_rejections(registry) == {flag: 1}
-    assert counted(registry, "rollbook_setting_rejections_total", setting=flag) == 1
+    assert read_metric_value(registry, "rollbook_setting_rejections_total", setting=flag) == 1
 
 
 @pytest.mark.parametrize(
@@ -182,12 +182,12 @@ async def test_session_rejections_are_counted(start, key):
     registry = await start(
         **KUBERNETES, configs=False, kubernetes_namespaces=("shop=shop/*",), max_sessions=1
     )
-    session = await registry.speaker(token=key.token())
+    session = await registry.open_raw_session(token=key.token())
     await session.attach()
     await session.refused(protocol.Register(id=1, entries=[an_entry(owner="u")]))
     await session.refused(protocol.SubscribeConfig(id=2, data_id="a"))
     with pytest.raises(aiohttp.WSServerHandshakeError):
-        await registry.speaker(token=key.token())
+        await registry.open_raw_session(token=key.token())
     assert count_rejections(registry) == {"--kubernetes-namespaces": 1, "--configs": 1, "--max-sessions": 1}
 
 
@@ -196,7 +196,7 @@ async def test_plaintext_clients_are_counted_over_http_and_grpc(start, tmp_path)
     await run_doctor(registry)
     assert count_rejections(registry) == {}
     await registry.exchange("POST", REGISTER)
-    client = Raw(registry.server.grpc_port)
+    client = RawGrpcClient(registry.server.grpc_port)
     with pytest.raises(grpc.aio.AioRpcError, match="requires TLS"):
         await client.ask("ServerCheckRequest")
     await client.close()

@@ -63,14 +63,14 @@ async def test_services_and_instances_are_listed(registry):
 
 
 async def test_services_are_listed_across_pages(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(*(an_entry(service=f"s{n}") for n in range(1001)))
     assert len((await output_of(registry, "services")).splitlines()) == 1002
 
 
 async def test_service_names_with_url_special_characters_are_supported(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(service="a#b?c%20"))
     assert "10.0.0.1:8080" in await output_of(registry, "show", "a#b?c%20")
@@ -93,7 +93,7 @@ async def test_an_instance_is_taken_offline_and_brought_online(registry):
 
 
 async def test_a_mistyped_instance_is_neither_taken_offline_nor_brought_online(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(instance_id="orders:8080:orders-7c9d"), an_entry(ip="fd00::1"))
     for which, message in (
@@ -135,7 +135,7 @@ async def test_overrides_lists_all_namespaces_and_includes_absent_instances(regi
 
 
 async def test_a_pods_name_is_enough_to_take_all_its_ports_offline(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(
         an_entry(instance_id="orders:8080:orders-7c9d"),
@@ -156,7 +156,7 @@ async def test_a_pods_name_is_enough_to_take_all_its_ports_offline(registry):
 
 
 async def test_an_explanation_shows_each_publishers_data_and_the_result(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(alive=False))
     await registry.request("PUT", f"{INSTANCES}/{KEY}/override", json={"weight": 2.5})
@@ -317,7 +317,7 @@ async def test_cluster_command_reports_standalone_mode(registry):
 
 
 async def test_get_lists_services_and_instances_as_tables_and_json(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(), an_entry(service="stock"))
     assert await output_of(registry, "get") == await output_of(registry, "services")
@@ -331,7 +331,7 @@ async def test_get_lists_services_and_instances_as_tables_and_json(registry):
 
 
 async def test_explain_finds_an_instance_by_pod_address_key_or_id(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(
         an_entry(instance_id="orders:8080:orders-7c9d"),
@@ -399,7 +399,7 @@ async def test_diff_reports_drift_by_its_exit_status(start, kubernetes, tmp_path
     assert (status, "not_ready" in output) == (2, True)
     registry = await start(data_dir=tmp_path / "other")
     registry.core.complete_initial_sync()
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach(kind="operator", epoch=1)
     # The command covers every Rollbook namespace by default.
     entries = [
@@ -440,7 +440,7 @@ async def test_diff_explains_why_a_pod_is_missing(start, kubernetes):
     del pods[1]["metadata"]["annotations"]["rollbook.io/port"]
     registry = await start()
     registry.core.complete_initial_sync()
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach(kind="operator", epoch=1)
     reason = {"rollbook.io/not-listed": "the test says so"}
     await speaker.register(an_entry(ip="10.0.0.2", owner="uid-p-2", metadata=reason))

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.storage.crash_recovery import killed_and_back
+from tests.support.storage.crash_recovery import run_crash_recovery_rounds
 
 
 @pytest.mark.thorough
 async def test_acknowledged_writes_survive_a_kill(tmp_path):
-    assert await killed_and_back(tmp_path, rounds=2, seed=4) > 0
+    assert await run_crash_recovery_rounds(tmp_path, rounds=2, seed=4) > 0

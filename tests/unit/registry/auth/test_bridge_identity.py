@@ -42,7 +42,7 @@ async def registry(start, key, request):
 
 async def test_bridge_reads_services_and_registers_copies_in_unreserved_services(registry, token):
     assert (await registry.request("GET", "/services/pay-cards", token=token))[0] == 200
-    bridge = await registry.speaker(token=token)
+    bridge = await registry.open_raw_session(token=token)
     attached = await bridge.attach("b")
     await bridge.register(an_entry(), an_entry(service="pay-open"), an_entry(service="without-a-rule"))
     reserved = [an_entry(service="pay-cards")]
@@ -57,14 +57,14 @@ async def test_bridge_reads_services_and_registers_copies_in_unreserved_services
 
 
 async def test_bridge_cannot_change_instances_of_pods_or_other_clients(registry, key, token):
-    pod = await registry.speaker(token=key.token(uid="u", account="shop/default"))
+    pod = await registry.open_raw_session(token=key.token(uid="u", account="shop/default"))
     await pod.attach("a")
     await pod.register(an_entry(owner="u"))
     operator = key.token(uid="op", account="rollbook/operator")
     assert (await registry.request("POST", INSTANCES, json=ADDRESS | {"port": 81}, token=operator))[0] == 201
     before = dict(registry.catalog.get_service(ORDERS).instances)
 
-    bridge = await registry.speaker(token=token)
+    bridge = await registry.open_raw_session(token=token)
     assert (await bridge.refused(protocol.Attach(lease="a", term=1))).code == "forbidden"
     await bridge.attach("b")
     for frame in (

@@ -11,7 +11,7 @@ from tests.support.console.html_client import visitor
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.nacos.grpc_client import an_instance, connected
 from tests.support.registry.logins import CHEAP, SECRET
-from tests.support.registry.servers import Speaker
+from tests.support.registry.servers import RawSessionClient
 
 from rollbook import protocol
 from rollbook.model import Entry
@@ -150,7 +150,7 @@ async def test_each_credential_has_the_same_permissions_in_a_session(start_in_cl
             options = {"protocols": [protocol.MSGPACK_SUBPROTOCOL], "headers": {"Authorization": header}}
             try:
                 async with http.ws_connect(url, **options) as ws:
-                    speaker = Speaker(ws, codec)
+                    speaker = RawSessionClient(ws, codec)
                     await speaker.ask(protocol.Attach(lease=f"lease-{number}"))
                     reply = await speaker.ask(protocol.Register(id=1, entries=[entry]))
                     found = [True, isinstance(reply, protocol.Done)]

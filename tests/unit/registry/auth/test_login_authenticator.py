@@ -40,7 +40,7 @@ async def test_reads_and_writes_need_a_login(registry):
         assert (problem["status"], problem["code"]) == (401, "unauthenticated"), path
     assert (await registry.request("POST", INSTANCES, json=ADDRESS))[0] == 401
     with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
-        await registry.speaker()
+        await registry.open_raw_session()
     assert (await Nacos(registry).ask("GET", "/ns/instance/list", serviceName="orders")).status == 403
     # Health probes and metrics do not require a login.
     for path in ("/healthz", "/readyz", "/metrics"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 import pytest
-from tests.support.registry.catalog import tried
+from tests.support.registry.catalog import result_or_error_code
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.login_throttle import ADDRESS_LIMIT_FACTOR, FAILURE_WINDOW, LoginThrottle
@@ -20,7 +20,9 @@ def record_failures(throttle, times, *, peer=PEER, username="ann", now=0.0):
 
 
 def is_throttled(throttle, peer=PEER, username="ann", now=0.0):
-    return tried(lambda: throttle.check_login_allowed(peer, username, now))[1] == "limit_reached"
+    return (
+        result_or_error_code(lambda: throttle.check_login_allowed(peer, username, now))[1] == "limit_reached"
+    )
 
 
 def test_logins_are_rejected_after_the_limit_until_a_failure_expires():
@@ -109,7 +111,10 @@ def test_attempts_in_progress_count_as_failures():
         throttle.track_login_attempt(PEER, "ann", b"1", 0.0),
         throttle.track_login_attempt(PEER, "ann", b"2", 0.0),
     ):
-        assert tried(lambda: throttle.check_login_allowed(PEER, "ann", 0.0, b"3"))[1] == "limit_reached"
+        assert (
+            result_or_error_code(lambda: throttle.check_login_allowed(PEER, "ann", 0.0, b"3"))[1]
+            == "limit_reached"
+        )
         throttle.check_login_allowed(PEER, "ann", 0.0, b"1")
         throttle.check_login_allowed(PEER, "bob", 0.0, b"3")
         throttle.check_login_allowed("10.0.0.2", "ann", 0.0, b"3")
@@ -133,7 +138,10 @@ def test_attempts_in_progress_are_limited_by_address():
     with contextlib.ExitStack() as stack:
         for n in range(ADDRESS_LIMIT_FACTOR):
             stack.enter_context(throttle.track_login_attempt(PEER, f"u{n}", b"1", 0.0))
-        assert tried(lambda: throttle.check_login_allowed(PEER, "ann", 0.0, b"1"))[1] == "limit_reached"
+        assert (
+            result_or_error_code(lambda: throttle.check_login_allowed(PEER, "ann", 0.0, b"1"))[1]
+            == "limit_reached"
+        )
         throttle.check_login_allowed("10.0.0.2", "ann", 0.0, b"1")
 
 

@@ -14,7 +14,7 @@ import threading
 import jwt
 import pytest
 from structlog.testing import capture_logs
-from tests.support.registry.logins import CHEAP, HERE, SECRET, Rig
+from tests.support.registry.logins import CHEAP, HERE, SECRET, LoginHarness
 from tests.support.registry.servers import starter
 
 from rollbook.errors import Problem
@@ -46,7 +46,7 @@ async def start(tmp_path):
     async def start(password_file=None, **options):
         if opened:
             await opened[-1].close()
-        rig = Rig(tmp_path, **options)
+        rig = LoginHarness(tmp_path, **options)
         opened.append(rig)
         await rig.open(password_file)
         return rig
@@ -546,7 +546,7 @@ async def test_invalidated_tokens_stay_invalid_after_a_restart(rig, start):
 
 async def test_each_registry_has_its_own_key(start, tmp_path_factory, rig):
     token = (await rig.login()).access_token
-    other = Rig(tmp_path_factory.mktemp("other"))
+    other = LoginHarness(tmp_path_factory.mktemp("other"))
     await other.open()
     try:
         await other.enroll("ann")

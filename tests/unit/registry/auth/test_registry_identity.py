@@ -60,7 +60,7 @@ async def test_reads_are_anonymous_but_writes_require_a_valid_token(registry):
 async def test_a_session_needs_an_identity(registry, key):
     for token in (None, "garbage", key.token(expires=-60.0)):
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-            await registry.speaker(token=token)
+            await registry.open_raw_session(token=token)
         assert refused.value.status == 401
 
 
@@ -122,7 +122,7 @@ async def test_namespace_rules_apply_to_pod_tokens_over_http_and_in_sessions(reg
     assert (problem["status"], problem["accepted"]) == (403, "shop/*")
     assert (await registry.request("POST", f"{INSTANCES}?namespace=shop", json=BODY, token=token))[0] == 201
 
-    sidecar = await registry.speaker(token=token)
+    sidecar = await registry.open_raw_session(token=token)
     await sidecar.attach()
     for namespace, answer in (
         ("public", protocol.Refused),
@@ -142,10 +142,10 @@ async def test_another_pods_registration_at_the_same_address_does_not_affect_hea
 
 
 async def test_another_pods_token_can_neither_attach_to_a_lease_nor_register_for_the_pod(registry, tokens):
-    mine = await registry.speaker(token=tokens["mine"])
+    mine = await registry.open_raw_session(token=tokens["mine"])
     await mine.attach("a")
     await mine.register(an_entry(owner="u"))
-    theirs = await registry.speaker(token=tokens["another pod's"])
+    theirs = await registry.open_raw_session(token=tokens["another pod's"])
     problem = await theirs.refused(protocol.Attach(lease="a", term=1))
     assert (problem.code, problem.field) == ("forbidden", "owner")
     attached = await theirs.attach("b")
@@ -169,36 +169,36 @@ async def test_another_pods_token_can_neither_attach_to_a_lease_nor_register_for
 
 
 async def test_account_without_a_pod_can_only_subscribe(registry, tokens):
-    speaker = await registry.speaker(token=tokens["unbound"])
+    speaker = await registry.open_raw_session(token=tokens["unbound"])
     await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     for frame in (protocol.Attach(lease="x"), protocol.Barrier(id=1, services=[])):
         assert (await speaker.refused(frame)).code == "forbidden"
 
 
 async def test_the_operators_account_may_register_for_any_pod(registry, tokens):
-    speaker = await registry.speaker(token=tokens["operator's"])
+    speaker = await registry.open_raw_session(token=tokens["operator's"])
     await speaker.attach("op", kind="operator")
     await speaker.register(an_entry(owner="u", ready=True, beats_required=True), an_entry(81))
     await speaker.ask(protocol.Close(id=1, uids=["u"]), protocol.Done)
     # A terminating pod is rejected as soon as it tries to attach.
-    pod = await registry.speaker(token=tokens["mine"])
+    pod = await registry.open_raw_session(token=tokens["mine"])
     assert (await pod.refused(protocol.Attach(lease="a"))).code == "pod_terminating"
 
 
 async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key):
-    speaker = await registry.speaker(token=key.token(uid="u", expires=2.0))
+    speaker = await registry.open_raw_session(token=key.token(uid="u", expires=2.0))
     await speaker.attach("a")
     await speaker.register(an_entry(owner="u"))
     message = await speaker.ws.receive(timeout=10)
     assert (message.type, message.data, message.extra) == (aiohttp.WSMsgType.CLOSE, 4001, "token expired")
     await until(lambda: registry.catalog.get_lease("a").holder is None)
     assert registry.catalog.get_service(ORDERS).healthy == 1
-    fresh = await registry.speaker(token=key.token(uid="u", expires=601.0))
+    fresh = await registry.open_raw_session(token=key.token(uid="u", expires=601.0))
     assert (await fresh.attach("a", term=1)).resumed
 
 
 async def test_token_expiry_closes_an_idle_session(registry, key):
     # Token verification tolerates ten seconds of clock skew, but the session closes without that leeway.
-    speaker = await registry.speaker(token=key.token(uid="u", expires=1.0))
+    speaker = await registry.open_raw_session(token=key.token(uid="u", expires=1.0))
     message = await speaker.ws.receive(timeout=10)
     assert (message.data, message.extra) == (4001, "token expired")

@@ -100,7 +100,7 @@ class Connections:
     async def open(self):
         registry, enter, token = self.registry, self.stack.enter_async_context, self.token
         http = await enter(aiohttp.ClientSession(registry.url, headers=self.headers))
-        self.session = await registry.speaker(token=token)
+        self.session = await registry.open_raw_session(token=token)
         self.grpc = await enter(connected(registry.server.grpc_port))
         await ask_grpc(self.grpc, token, "SubscribeServiceRequest", subscribe=True)
         await register_over_grpc(self.grpc, token)
@@ -171,7 +171,7 @@ async def test_changes_to_other_users_and_a_promotion_end_no_connections(registr
         "all", lambda _: RoleRecord(users=("ann",), grants=(Grant(access="read", namespace="*"),)), by=ROOT
     )
     ann = await Connections(registry, stack, await issue_token(registry, "ann")).open()
-    root = await registry.speaker(token=await issue_token(registry, "root"))
+    root = await registry.open_raw_session(token=await issue_token(registry, "root"))
     await until(lambda: server.long_polls.count == 4)
     await server.logins.users.update_user("ann", by=ROOT, admin=True)
     await server.logins.end_session("ann", server.logins.make_session_id())
@@ -191,7 +191,7 @@ async def test_a_session_with_a_password_survives_a_new_key_but_not_a_change_to_
         aiohttp.ClientSession(headers=basic) as http,
         http.ws_connect(f"{registry.url}/session", protocols=[protocol.MSGPACK_SUBPROTOCOL]) as session,
     ):
-        bearer = await registry.speaker(token=await issue_token(registry, "root"))
+        bearer = await registry.open_raw_session(token=await issue_token(registry, "root"))
         await revoke(registry, "key", "")
         assert (await bearer.ws.receive(timeout=10)).data == 4005
         assert len(registry.server.sessions) == 1

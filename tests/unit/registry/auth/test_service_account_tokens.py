@@ -11,7 +11,7 @@ import time
 
 import jwt
 import pytest
-from tests.support.kubernetes.fake_token_api import ApiServer, Key, vouched
+from tests.support.kubernetes.fake_token_api import ApiServer, Key, make_token_review_status
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import ReplaceableFile
@@ -186,7 +186,7 @@ async def test_unknown_key_refreshes_the_keys_then_reviews_the_token(verifier, s
     assert server.reads == 1
     # The API server signs with a new key, which it does not publish yet.
     token = other.token()
-    server.known[token] = vouched()
+    server.known[token] = make_token_review_status()
     wall.ahead = KEYS_REFRESH_INTERVAL + 1
     who = await verifier.authenticate_service_account(token)
     assert (who.role, who.pod_uid) == (Role.POD, "u")
@@ -211,7 +211,7 @@ async def test_new_key_is_used(verifier, server, key, other, wall):
 async def test_tokens_are_reviewed_without_readable_keys(verifier, server, key):
     server.keys_broken = True
     token = key.token()
-    server.known[token] = vouched(account="rollbook:operator")
+    server.known[token] = make_token_review_status(account="rollbook:operator")
     assert (await verifier.authenticate_service_account(token)).role is Role.OPERATOR
     assert (await expect_rejection(verifier, key.token(uid="v"))).code == "unauthenticated"
 
@@ -219,7 +219,7 @@ async def test_tokens_are_reviewed_without_readable_keys(verifier, server, key):
 async def test_review_for_another_audience_is_rejected(verifier, server, key):
     server.keys_broken = True
     token = key.token()
-    server.known[token] = vouched(audiences=["https://kubernetes.default.svc"])
+    server.known[token] = make_token_review_status(audiences=["https://kubernetes.default.svc"])
     assert (await expect_rejection(verifier, token)).code == "unauthenticated"
 
 
@@ -230,7 +230,7 @@ async def test_unreachable_api_server_gives_503(verifier, server, key):
     # The failure is not cached, so the next token is reviewed.
     server.reviews_broken = False
     token = key.token(uid="v")
-    server.known[token] = vouched(uid="v")
+    server.known[token] = make_token_review_status(uid="v")
     assert (await verifier.authenticate_service_account(token)).pod_uid == "v"
 
 
@@ -253,7 +253,7 @@ async def test_old_and_new_issuer_are_accepted(verifier, server, key, wall):
     # The API server no longer advertises the old issuer but still accepts it. One review confirms this.
     for uid in "uvw":
         token = key.token(uid=uid)
-        server.known[token] = vouched(uid=uid)
+        server.known[token] = make_token_review_status(uid=uid)
         assert (await verifier.authenticate_service_account(token)).pod_uid == uid
     assert len(server.reviewed) == 1
 
@@ -329,6 +329,6 @@ async def test_rejected_token_is_cached(verifier, server, other, wall):
     for _ in range(3):
         assert (await expect_rejection(verifier, token)).code == "unauthenticated"
     assert len(server.reviewed) == 1
-    server.known[token] = vouched()
+    server.known[token] = make_token_review_status()
     wall.ahead = REJECTION_TTL + 1
     assert (await verifier.authenticate_service_account(token)).pod_uid == "u"

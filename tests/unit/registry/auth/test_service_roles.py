@@ -239,7 +239,7 @@ async def test_console_pages_enforce_service_roles(world, user):
 @every_user
 async def test_sessions_enforce_service_roles(world, user):
     for key, allowed in ALLOWED[user].items():
-        session = await world.registry.speaker(token=world.tokens[user])
+        session = await world.registry.open_raw_session(token=world.tokens[user])
         await session.attach(key.name)
         reply = await session.ask(protocol.Register(id=1, entries=[make_entry(key, 81)]))
         assert isinstance(reply, protocol.Done if "w" in allowed else protocol.Refused)
@@ -329,7 +329,7 @@ async def test_an_export_warns_if_it_omits_unreadable_services(world, tmp_path):
 @pytest.mark.parametrize("by_pattern", [False, True])
 async def test_a_session_subscription_pauses_while_access_is_lost(world, by_pattern):
     await world.let_ann_read("dev")
-    session = await world.registry.speaker(token=world.tokens["ann"])
+    session = await world.registry.open_raw_session(token=world.tokens["ann"])
     if by_pattern:
         await session.ask(protocol.Follow(id=1, namespace="dev", pattern="*"), protocol.Followed)
     else:
@@ -352,14 +352,14 @@ async def test_a_session_subscription_pauses_while_access_is_lost(world, by_patt
 
 
 async def test_a_rejected_subscription_starts_when_access_is_granted(world):
-    session = await world.registry.speaker(token=world.tokens["ann"])
+    session = await world.registry.open_raw_session(token=world.tokens["ann"])
     assert (await session.refused(protocol.Subscribe(id=1, **make_scope(ORDERS)))).code == "forbidden"
     await world.let_ann_read("dev")
     await session.hear(protocol.Snapshot)
 
 
 async def test_a_reconnecting_client_cannot_claim_lists_that_it_cannot_read(world):
-    session = await world.registry.speaker(token=world.tokens["ann"])
+    session = await world.registry.open_raw_session(token=world.tokens["ann"])
     held = [protocol.HeldList(group=ORDERS.group, service="orders", revision="", digest="")]
     await session.ask(protocol.Follow(id=1, namespace="dev", pattern="*", held=held), protocol.Followed)
     await session.hear(protocol.Omitted)
@@ -410,7 +410,7 @@ async def test_live_updates_of_an_unreadable_service_are_denied(world):
 
 
 async def test_a_session_loses_its_instances_with_its_write_access(world):
-    session = await world.registry.speaker(token=world.tokens["orders-writer"])
+    session = await world.registry.open_raw_session(token=world.tokens["orders-writer"])
     await session.attach()
     await session.register(make_entry(ORDERS, 81))
     instances = world.registry.catalog.get_service(ORDERS).instances
@@ -446,7 +446,7 @@ async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
         await set_role("pods", kubernetes_namespaces=("*",), service_grants=(ServiceGrant(access="read"),))
         assert [await get("/services/a", pod), await get("/services/a?namespace=prod", pod)] == [200, 403]
         assert await get("/services/a?namespace=prod", operator) == 200
-        session = await registry.speaker(token=pod)
+        session = await registry.open_raw_session(token=pod)
         await session.attach()
         await session.register(msgspec.structs.replace(make_entry(PAYMENTS), owner="u1"))
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 import structlog
-from tests.support.network.raw_clients import counted
+from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
@@ -33,7 +33,7 @@ async def clients(registry, query=""):
 
 
 async def subscribe(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach(f"lease-{id(speaker)}")
     await speaker.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
     return speaker
@@ -63,12 +63,14 @@ async def test_client_is_current_after_acknowledging_the_content(registry):
     assert (await clients(registry, "?size=0"))["clients"] == []
     await publish(registry, b"3")
     await poll
-    assert counted(registry, "rollbook_config_listeners", protocol="session") == 1
-    assert counted(registry, "rollbook_config_pushes_total", protocol="http") == 2
-    assert counted(registry, "rollbook_config_changes_total", change="published") == 3
-    assert counted(registry, "rollbook_config_rollout_seconds_count") == 0, "the session hasn't confirmed it"
+    assert read_metric_value(registry, "rollbook_config_listeners", protocol="session") == 1
+    assert read_metric_value(registry, "rollbook_config_pushes_total", protocol="http") == 2
+    assert read_metric_value(registry, "rollbook_config_changes_total", change="published") == 3
+    assert read_metric_value(registry, "rollbook_config_rollout_seconds_count") == 0, (
+        "the session hasn't confirmed it"
+    )
     await speaker.say(protocol.AckConfig(data_id="app.yaml", md5=compute_md5(b"3")))
-    await until(lambda: counted(registry, "rollbook_config_rollout_seconds_count") == 1)
+    await until(lambda: read_metric_value(registry, "rollbook_config_rollout_seconds_count") == 1)
 
 
 async def test_anonymous_client_is_named_after_its_instance(registry):

@@ -145,7 +145,7 @@ async def test_listener_that_switches_replicas_never_receives_older_content(etcd
     one, other = replicas
     await one.writer.publish(KEY, b"old", author=ALICE)
     assert (await other.read_config(KEY)).content == b"old"
-    emulated.deaf = True
+    emulated.watches_stalled = True
     await one.writer.publish(KEY, b"new", author=ALICE)
     listener, missing = RecordingListener(), KEY._replace(data_id="other")
     emulated.faults["/v3/kv/range"] = ["hang"] * 20
@@ -153,9 +153,9 @@ async def test_listener_that_switches_replicas_never_receives_older_content(etcd
     other.subscriptions.subscribe(listener, KEY, compute_md5(b"new"))
     with pytest.raises(Problem, match="cannot confirm the current version"):
         await other.read_config(missing)
-    emulated.deaf = False
+    emulated.watches_stalled = False
     emulated.faults.clear()
-    emulated.stir()
+    emulated.wake_watches()
     for replica in replicas:
         await until_current(replica)
     last = await one.writer.publish(KEY, b"newest", author=ALICE)
@@ -202,7 +202,7 @@ async def test_a_replica_that_knows_it_is_behind_does_not_serve_old_content(etcd
     one, other = replicas
     await one.writer.publish(KEY, b"old", author=ALICE)
     await until_current(other)
-    etcd[0].deaf = True
+    etcd[0].watches_stalled = True
     await one.writer.publish(KEY, b"new", author=ALICE)
     monkeypatch.setattr(store, "MAX_CONFIRMATION_TIME", 0.5)
     with pytest.raises(Problem, match="cannot confirm the current version"):

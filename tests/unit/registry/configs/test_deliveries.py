@@ -189,7 +189,7 @@ async def test_an_unchanged_status_is_not_sent_again(registry, application, star
 async def test_another_replica_reports_the_status(tmp_path):
     async with replicas(tmp_path, 2) as cluster:
         first, second = await cluster.ready()
-        speaker = await first.speaker()
+        speaker = await first.open_raw_session()
         await speaker.say(make_status(reason="status 500", owner="pod-1"))
         await speaker.say(protocol.SubscribeConfig(id=1, data_id="app.yaml"))
         found = await wait_for_states(second, "reload_failed")
@@ -201,7 +201,7 @@ async def test_another_replica_reports_the_status(tmp_path):
 
 
 async def test_a_reason_is_shortened_and_made_printable(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.say(make_status(md5=compute_md5(b"a: 1"), reason="\x1b[2J\n" + "x" * 100_000))
     await speaker.say(protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 1")))
     reason = (await wait_for_states(registry, "reload_failed"))["clients"][0]["reason"]
@@ -218,7 +218,7 @@ async def test_a_reason_is_shortened_and_made_printable(registry):
     ],
 )
 async def test_an_invalid_status_is_rejected(registry, frame, field):
-    refused = await (await registry.speaker()).ask(frame, protocol.Refused)
+    refused = await (await registry.open_raw_session()).ask(frame, protocol.Refused)
     assert (refused.id, refused.problem.field) == (7, field)
     assert not registry.server.configs.deliveries.count_problems()
 

@@ -7,7 +7,7 @@ import json
 import random
 
 import pytest
-from tests.support.nacos.grpc_client import Raw
+from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.registry.logins import CHEAP
 from tests.support.registry.servers import until
 
@@ -54,7 +54,7 @@ async def connect(registry):
         await client.close()
 
 
-class ConfigsClient(Raw):
+class ConfigsClient(RawGrpcClient):
     async def config_request(self, kind, data_id="demo.yaml", tenant="", **body):
         return await self.ask(kind, dataId=data_id, group="G", tenant=tenant, **body)
 

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from tests.support.configs.config_center import ALICE, open_config_center
 from tests.support.console.html_client import visitor
-from tests.support.nacos.grpc_client import Raw
+from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.servers import until
 from yarl import URL
@@ -93,7 +93,7 @@ async def test_nacos_apis_support_unicode_names(start):
     _, headers, _ = await send(f"{url}/listener", "POST", data=poll)
     assert headers["Probe-Modify-Response"].isascii()
     assert unquote(headers["Probe-Modify-Response"]) == f"{DATA_ID}:{GROUP};"
-    client = Raw(registry.server.grpc_port)
+    client = RawGrpcClient(registry.server.grpc_port)
     try:
         await client.set_up()
         await client.ask("ConfigPublishRequest", **names, content="a: 2")

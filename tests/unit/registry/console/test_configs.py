@@ -172,7 +172,7 @@ async def test_gray_release_can_be_started_edited_and_promoted(registry, ann):
 
 async def test_gray_release_can_target_currently_subscribed_clients(registry, ann):
     await publish(registry, "a: 1\n")
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach("lease")
     await speaker.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
     page = await ann.open(f"{APP}/edit?to=beta")

@@ -87,7 +87,7 @@ async def test_a_service_shows_the_subscribers_of_all_replicas(tmp_path):
     async with replicas(tmp_path, 3) as cluster:
         first, second = await cluster.ready(0, 1)
         for replica, lease in ((first, "a"), (second, "b")):
-            speaker = await replica.speaker()
+            speaker = await replica.open_raw_session()
             await speaker.attach(lease)
             await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
         _, text, _ = await fetch(first, "/console/services/public/DEFAULT_GROUP/orders")
@@ -125,7 +125,7 @@ async def test_node_page_shows_its_instances(registry):
 async def test_client_page_shows_subscriptions_and_service_page_shows_callers(tmp_path):
     async with replicas(tmp_path, 2) as cluster:
         first, second = await cluster.ready(0, 1)
-        speaker = await second.speaker()
+        speaker = await second.open_raw_session()
         await speaker.attach("a")
         await speaker.register(an_entry(service="web", ip="127.0.0.1"))
         await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
@@ -193,7 +193,7 @@ async def test_any_two_configurations_are_compared(registry):
 
 
 async def test_service_page_shows_the_node_reported_by_the_operator(registry):
-    operator = await registry.speaker()
+    operator = await registry.open_raw_session()
     attached = await operator.attach(kind="operator", epoch=1)
     assert attached.accepts_nodes
     await operator.register(

@@ -89,7 +89,7 @@ async def test_a_pod_that_ends_between_steps_is_not_registered(start):
 )
 async def test_a_large_registration_that_is_rejected_changes_nothing(start, last, detail):
     registry = await start(max_instances=1200)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     problem = await speaker.refused(protocol.Register(id=1, entries=[*make_entries(1200), last]))
     assert detail in problem.detail
@@ -98,7 +98,7 @@ async def test_a_large_registration_that_is_rejected_changes_nothing(start, last
 
 async def test_later_messages_wait_for_a_large_registration(start):
     registry = await start()
-    speaker, entries = await registry.speaker(), make_entries(2000)
+    speaker, entries = await registry.open_raw_session(), make_entries(2000)
     await speaker.attach()
     await speaker.say(
         protocol.Register(id=1, entries=entries),
@@ -113,7 +113,7 @@ async def test_later_messages_wait_for_a_large_registration(start):
 
 async def test_a_registration_is_completed_even_if_its_session_ends(start):
     registry = await start()
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     detached = watch_lease_event(registry, "detached")
     (connection,) = registry.server.sessions._connections
@@ -129,7 +129,7 @@ async def test_large_pattern_response_precedes_its_lists(start):
     for name in names:
         (entry,) = make_entries(1, name)
         registry.core.register_http_instance(http_lease_id(entry.ref), entry)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     followed = await speaker.ask(protocol.Follow(id=1, pattern="s*"), protocol.Followed)
     assert {name for _, name in followed.services} == names
     assert {(await speaker.hear(protocol.Snapshot)).service for _ in names} == names

@@ -79,7 +79,7 @@ def expire(registry, entry, *, remove=True):
 
 
 async def subscribe(registry, service="orders"):
-    session = await registry.speaker()
+    session = await registry.open_raw_session()
     await session.ask(protocol.Subscribe(id=1, service=service), protocol.Snapshot)
     return session
 
@@ -135,7 +135,7 @@ async def test_scaling_to_zero_is_an_outage_only_while_there_are_subscribers(reg
 
 
 async def test_a_pod_that_ends_without_being_drained_is_an_outage(registry):
-    operator, sidecar = await registry.speaker(), await registry.speaker()
+    operator, sidecar = await registry.open_raw_session(), await registry.open_raw_session()
     await operator.attach("operator", kind="operator", epoch=1)
     await operator.register(
         *(an_entry(service=name, owner=name, ready=True) for name in ("drained", "evicted")),
@@ -183,7 +183,7 @@ async def test_an_unhealthy_replacement_is_not_a_recovery(registry):
 
 
 async def test_observers_and_unknown_names_are_not_outages(registry):
-    entry, observer = register(registry), await registry.speaker()
+    entry, observer = register(registry), await registry.open_raw_session()
     await observer.ask(protocol.Follow(id=1, pattern="*"), protocol.Followed)
     await subscribe(registry, "typo")
     deregister(registry, entry)
@@ -348,7 +348,7 @@ async def test_explanation_attributes_imported_instance_health_to_its_origin(reg
 
 async def test_drift_is_ruled_out_only_while_an_operator_is_connected(registry):
     assert "Drift cannot be detected" in (await run_command("--at", registry.url, "drift"))[1]
-    operator = await registry.speaker()
+    operator = await registry.open_raw_session()
     await operator.attach("operator", kind="operator")
     await operator.register(an_entry(owner="pod", ready=True))
     assert "No drift detected" in (await run_command("--at", registry.url, "drift"))[1]

@@ -17,7 +17,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from tests.support.registry import catalog_oracle
-from tests.support.registry.catalog import SimulatedCatalog, an_entry, key_of, tried
+from tests.support.registry.catalog import SimulatedCatalog, an_entry, key_of, result_or_error_code
 from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Oracle
 
 from rollbook.model.records import PersistentInstance, ServiceSettings
@@ -154,7 +154,7 @@ class CatalogMachine(RuleBasedStateMachine):
             # A restarted registry can forget the epoch of an operator that registered nothing. The Kubernetes
             # Lease still records that epoch, so skip this case.
             return
-        attachment, code = tried(lambda: self.state.attach(name, operator=True, epoch=epoch))
+        attachment, code = result_or_error_code(lambda: self.state.attach(name, operator=True, epoch=epoch))
         assert code == ("epoch_superseded" if ahead < 0 else None)
         if code:
             return
@@ -187,7 +187,7 @@ class CatalogMachine(RuleBasedStateMachine):
             expected = {"epoch_superseded"}
         else:
             expected = self.expected_codes(name, entries)
-        _, code = tried(lambda: self.state.register(name, *entries))
+        _, code = result_or_error_code(lambda: self.state.register(name, *entries))
         assert code in expected
         if not code:
             self.oracle.register(name, entries)
@@ -196,7 +196,7 @@ class CatalogMachine(RuleBasedStateMachine):
     def register_http(self, entry):
         name = http_lease_id(entry.ref)
         expected = self.expected_codes(name, [entry])
-        term, code = tried(lambda: self.state.register_http(entry))
+        term, code = result_or_error_code(lambda: self.state.register_http(entry))
         assert code in expected
         if not code:
             assert term > self.terms[name]
@@ -207,7 +207,7 @@ class CatalogMachine(RuleBasedStateMachine):
     def send_http_heartbeat(self, entry):
         name = http_lease_id(entry.ref)
         known = (name, entry.ref) in self.oracle.said
-        _, code = tried(lambda: self.state.send_http_heartbeat(entry.ref))
+        _, code = result_or_error_code(lambda: self.state.send_http_heartbeat(entry.ref))
         if known:
             assert code is None
             self.oracle.beat_http(name, entry.ref)
@@ -221,7 +221,9 @@ class CatalogMachine(RuleBasedStateMachine):
         held = [s.entry.ref for s in self.oracle.of(name)]
         down = data.draw(st.sets(st.sampled_from(held))) if held else set()
         owner = self.lease(name).owner if self.lease(name) else ""
-        _, code = tried(lambda: self.state.send_heartbeat(name, term=self.terms[name] - behind, down=down))
+        _, code = result_or_error_code(
+            lambda: self.state.send_heartbeat(name, term=self.terms[name] - behind, down=down)
+        )
         if code:
             assert code in {"lease_ended", "pod_gone", "pod_terminating"}
             is_current = name in self.oracle.kinds and name not in self.oracle.misinformed
@@ -258,7 +260,7 @@ class CatalogMachine(RuleBasedStateMachine):
     def synced(self, name):
         known = name in self.oracle.kinds
         current = known and self.oracle.kinds[name][1] == self.epoch
-        _, code = tried(lambda: self.state.synced(name))
+        _, code = result_or_error_code(lambda: self.state.synced(name))
         assert code == (None if current else "epoch_superseded" if known else "lease_ended")
         if current:
             self.oracle.synced(name)

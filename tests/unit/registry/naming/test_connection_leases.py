@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.registry.catalog import ORDERS, TICK, SimulatedCatalog, a_ref, an_entry, key_of, tried
+from tests.support.registry.catalog import (
+    ORDERS,
+    TICK,
+    SimulatedCatalog,
+    a_ref,
+    an_entry,
+    key_of,
+    result_or_error_code,
+)
 
 from rollbook_registry.naming.leases import (
     CONNECTION_LEASE_PREFIX,
@@ -82,7 +90,7 @@ def test_rejected_publish_keeps_the_previous_instances(state):
     connect(state, ONE)
     publish(state, ONE, an_entry(1))
     state.close("gone")
-    _, code = tried(lambda: publish(state, ONE, an_entry(2, owner="gone")))
+    _, code = result_or_error_code(lambda: publish(state, ONE, an_entry(2, owner="gone")))
     assert code == "pod_terminating"
     assert state.keys() == ["10.0.0.1:1:DEFAULT"]
 

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, tried
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
 
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.events import PodsEnded
@@ -126,7 +126,7 @@ class Replicas(RuleBasedStateMachine):
 
     def run_for_client(self, name, command):
         """Run a client's command. The client disconnects if its lease has ended."""
-        _, code = tried(lambda: command(self.replicas[self.connected_to[name]]))
+        _, code = result_or_error_code(lambda: command(self.replicas[self.connected_to[name]]))
         assert code in {*ACCEPTABLE_CODES, "lease_ended"}
         if code == "lease_ended":
             del self.connected_to[name]
@@ -144,12 +144,12 @@ class Replicas(RuleBasedStateMachine):
 
     @rule(n=replicas, entry=entries)
     def register_http(self, n, entry):
-        _, code = tried(lambda: self.replicas[n].register_http(entry))
+        _, code = result_or_error_code(lambda: self.replicas[n].register_http(entry))
         assert code in ACCEPTABLE_CODES
 
     @rule(n=replicas, port=st.sampled_from([1, 2]), owner=st.sampled_from(["", *PODS]))
     def send_http_heartbeat(self, n, port, owner):
-        _, code = tried(lambda: self.replicas[n].send_http_heartbeat(a_ref(port, owner=owner)))
+        _, code = result_or_error_code(lambda: self.replicas[n].send_http_heartbeat(a_ref(port, owner=owner)))
         assert code in {*ACCEPTABLE_CODES, "unknown_instance", "lease_ended"}
 
     @rule(n=replicas, port=st.sampled_from([1, 2]), owner=st.sampled_from(["", *PODS]))
@@ -169,7 +169,7 @@ class Replicas(RuleBasedStateMachine):
     def operator_moves(self, which, n):
         """Reconnect an operator, and repeat its initial sync if it had completed one."""
         name, epoch = self.operator(which)
-        _, code = tried(lambda: self.attach(name, n, operator=True, epoch=epoch))
+        _, code = result_or_error_code(lambda: self.attach(name, n, operator=True, epoch=epoch))
         assert code in {None, "epoch_superseded"}
         if not code and name in self.complete:
             self.replicas[n].synced(name)
@@ -180,7 +180,7 @@ class Replicas(RuleBasedStateMachine):
         name, _ = self.operator(which)
         if name in self.connected_to:
             replica = self.replicas[self.connected_to[name]]
-            _, code = tried(lambda: replica.register(name, *registered))
+            _, code = result_or_error_code(lambda: replica.register(name, *registered))
             assert code in {*ACCEPTABLE_CODES, "epoch_superseded", "lease_ended"}
             if not code and complete:
                 replica.synced(name)

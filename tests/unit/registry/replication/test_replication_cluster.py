@@ -61,12 +61,12 @@ async def test_a_registration_is_pushed_to_subscribers_of_all_replicas(nodes):
 
 
 async def test_a_session_continues_at_another_replica(cluster, nodes):
-    speaker = await nodes[0].speaker()
+    speaker = await nodes[0].open_raw_session()
     await speaker.attach("a")
     await speaker.register(an_entry(8080), an_entry(8081))
     await until(lambda: all(r.ports() == [8080, 8081] for r in nodes))
     await speaker.ws.close()
-    speaker = await nodes[1].speaker()
+    speaker = await nodes[1].open_raw_session()
     attached = await speaker.attach("a", term=1)
     assert attached.resumed
     await speaker.ask(protocol.Deregister(id=1, entries=[a_ref(8081)]), protocol.Done)
@@ -141,7 +141,7 @@ async def test_replica_without_a_catalog_reports_that_it_is_not_ready(cluster):
     assert await alone.text("/healthz") == "ok\n"
     assert "rollbook_cluster_ready 0.0" in await alone.text("/metrics")
     with pytest.raises(aiohttp.WSServerHandshakeError):
-        await alone.speaker()
+        await alone.open_raw_session()
     await until(lambda: alone.replication.readiness().reason.value == "no_majority")
     two = await cluster.ready(1)
     await alone.replication.ready.wait()
@@ -203,7 +203,7 @@ async def test_a_starting_replica_copies_the_catalog(cluster):
 async def test_instances_are_replicated_when_scaling_up_from_one_replica(cluster):
     """The first replica does not have the new peers in its configuration until it restarts."""
     (first,) = await cluster.ready(0, peers=f"0=127.0.0.1:{cluster.session_ports[0]}")
-    speaker = await first.speaker()
+    speaker = await first.open_raw_session()
     await speaker.attach("a")
     await speaker.register(an_entry(8080), an_entry(8081))
     others = await cluster.ready(1, 2)
@@ -275,11 +275,11 @@ async def test_sessions_of_a_stopping_replica_continue_at_another(nodes):
 async def test_instances_of_a_dead_replica_stay_until_the_orphan_ttl_expires(tmp_path):
     async with replicas(tmp_path, orphan_ttl=2.5) as cluster:
         nodes = await cluster.ready()
-        speaker = await nodes[0].speaker()
+        speaker = await nodes[0].open_raw_session()
         await speaker.attach("a")
         await speaker.register(an_entry(8080))
         await until(lambda: all(r.ports() == [8080] for r in nodes))
-        nodes[0].fall_silent()
+        nodes[0].halt_replication()
         await until(
             lambda: all(r.replication.describe_cluster().streams[0].orphaned is not None for r in nodes[1:])
         )
@@ -416,11 +416,11 @@ async def test_a_peer_that_reads_nothing_is_disconnected_and_catches_up(tmp_path
 
 
 async def test_a_barrier_waits_for_subscribers_of_all_replicas(nodes):
-    provider = await nodes[0].speaker()
+    provider = await nodes[0].open_raw_session()
     await provider.attach("a")
     await provider.register(an_entry(8080))
     await until(lambda: nodes[2].ports() == [8080])
-    reader = await nodes[2].speaker()
+    reader = await nodes[2].open_raw_session()
     await reader.say(protocol.Subscribe(id=1, service="orders"))
     first = await reader.hear(protocol.Snapshot)
     await reader.say(protocol.Ack(service="orders", revision=first.revision))
@@ -438,9 +438,9 @@ async def test_a_barrier_waits_for_subscribers_of_all_replicas(nodes):
 
 
 async def test_a_barrier_does_not_wait_for_a_lost_replica(nodes):
-    provider = await nodes[0].speaker()
+    provider = await nodes[0].open_raw_session()
     await provider.attach("a")
-    nodes[2].fall_silent()
+    nodes[2].halt_replication()
     await provider.say(protocol.Barrier(id=1, services=[ORDERS], timeout=20.0))
     done = await provider.hear(protocol.Done)
     assert (done.id, done.complete) == (1, True)

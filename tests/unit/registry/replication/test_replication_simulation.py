@@ -11,12 +11,12 @@ import pytest
 
 from simulation import simulate
 from simulation.mutations import MUTATIONS
-from simulation.run import many
+from simulation.run import simulate_seeds
 
 
 @pytest.mark.thorough
 def test_invariants_hold_for_sixty_seeds():
-    broken = [str(r) for r in many(range(1, 61)) if r.broken]
+    broken = [str(r) for r in simulate_seeds(range(1, 61)) if r.broken]
     assert not broken, "\n".join(broken)
 
 

@@ -99,9 +99,9 @@ async def test_process_exits_when_a_task_fails(tmp_path, task):
             "--data-dir", str(tmp_path), "--etcd-endpoints", url,
         ) as registry,
     ):  # fmt: skip
-        await registry.says("serving")
+        await registry.wait_for_log_event("serving")
         registry.process.send_signal(signal.SIGUSR1)
-        assert (await registry.says("registry_stopped", 30))["task"] == task
+        assert (await registry.wait_for_log_event("registry_stopped", 30))["task"] == task
         assert await registry.process.wait() == 1
 
 
@@ -128,5 +128,5 @@ async def test_replica_exits_if_its_grpc_port_is_taken(tmp_path):
             "--session-port", str(session_port), "--peers", f"0=127.0.0.1:{session_port}", "--ordinal", "0",
             "--peer-secret-file", str(tmp_path / "secret"),
         ) as registry:  # fmt: skip
-            assert "--grpc-port" in (await registry.says("registry_stopped", 60))["error"]
+            assert "--grpc-port" in (await registry.wait_for_log_event("registry_stopped", 60))["error"]
             assert await registry.process.wait() == 1

@@ -8,10 +8,10 @@ import gc
 
 import pytest
 from benchmarks.clients.grpc_client import GrpcClient
-from tests.support.nacos.grpc_client import an_instance, wire
+from tests.support.nacos.grpc_client import an_instance, encode_nacos_message
 from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.registry.catalog import an_entry, key_of
-from tests.support.registry.logins import SECRET, Rig
+from tests.support.registry.logins import SECRET, LoginHarness
 from tests.support.registry.servers import until
 
 from rollbook import protocol
@@ -73,7 +73,7 @@ async def find_cycles(registry):
 
 
 async def exercise_sessions(registry, run, *, end):
-    one, two = await registry.speaker(), await registry.speaker()
+    one, two = await registry.open_raw_session(), await registry.open_raw_session()
     await one.attach(f"a{run}")
     await one.register(*(an_entry(port=8080 + n) for n in range(20)))
     await one.say(protocol.Beat(term=1), protocol.Beat(term=1, down=[an_entry(port=8080).ref]))
@@ -151,13 +151,17 @@ async def test_grpc_connections_leave_no_cycles(registry, find_cycles):
     async def connections(run):
         for end in ("closed", "cancelled", "broken"):
             client = await GrpcClient.connect(registry.server.grpc_port)
-            client.write(wire("ConnectionSetupRequest", abilityTable={}))
+            client.write(encode_nacos_message("ConnectionSetupRequest", abilityTable={}))
             await client.read()
             instance = an_instance(run + 1)
             await client.request(
-                wire("InstanceRequest", serviceName="a", type="registerInstance", instance=instance)
+                encode_nacos_message(
+                    "InstanceRequest", serviceName="a", type="registerInstance", instance=instance
+                )
             )
-            await client.request(wire("SubscribeServiceRequest", serviceName="a", subscribe=True))
+            await client.request(
+                encode_nacos_message("SubscribeServiceRequest", serviceName="a", subscribe=True)
+            )
             await client.read()
             if end == "cancelled":
                 client._transport.write(CANCEL)
@@ -222,7 +226,7 @@ async def exercise_logins(rig, run):
 
 
 async def test_logins_leave_no_cycles(tmp_path):
-    rig = Rig(tmp_path)
+    rig = LoginHarness(tmp_path)
     await rig.open()
     gc.disable()
     try:

@@ -82,7 +82,7 @@ async def test_nacos_update_preserves_a_concurrent_write_by_another_replica(etcd
     await etcd.serve()
     registry = await replica("a", etcd_timeout=2.0, etcd_look_interval=5.0)
     assert (await registry.request("PUT", "/services/orders/settings", json={}))[0] == 200
-    etcd.deaf = True
+    etcd.watches_stalled = True
     settings = ServiceSettings(balancing=Balancing(strategy="random"))
     change = RECORD_CODEC.encode_record(ServiceSettingsChange(ORDERS, settings))
     etcd.commit({b"/rollbook/" + change.key.encode(): change.value})
@@ -91,8 +91,8 @@ async def test_nacos_update_preserves_a_concurrent_write_by_another_replica(etcd
     )
     request_count = len(etcd.asked)
     await until(lambda: len(etcd.asked) > request_count)
-    etcd.deaf = False
-    etcd.stir()
+    etcd.watches_stalled = False
+    etcd.wake_watches()
     assert (await changing)[0] == 200
     written = registry.catalog.durable_records.service_settings[ORDERS]
     assert (written.protect_threshold, written.balancing) == (0.5, settings.balancing)

@@ -11,7 +11,7 @@ from aiohttp import web
 from structlog.testing import capture_logs
 from tests.support.network.ports import free_port
 from tests.support.registry.servers import until
-from tests.support.storage.fake_etcd import Revised, ScriptedEtcd, events, text
+from tests.support.storage.fake_etcd import KeyRevision, ScriptedEtcd, events, text
 from tests.support.storage.record_sink import RecordSink
 
 from rollbook.errors import Problem
@@ -152,7 +152,7 @@ async def test_confirming_a_read_reloads_records_after_an_etcd_restore(etcd, sto
     store, memory = store_and_sink
     etcd.commit(put(a=b"1", b=b"1"))
     await store.confirm_current()
-    etcd.history, etcd.revision = [Revised(2, b"/rollbook/a", b"old")], 2
+    etcd.history, etcd.revision = [KeyRevision(2, b"/rollbook/a", b"old")], 2
     etcd.commit(put(a=b"new"))
     etcd.cluster = "78"
     await store.confirm_current()
@@ -249,12 +249,12 @@ async def test_a_failed_expectation_changes_nothing_and_names_the_key(etcd, stor
 async def test_the_sink_has_every_value_that_was_read(etcd, store_and_sink, value):
     store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1"), KeyChange("b", b"1")])
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=value))
 
     def resume_watch() -> None:
-        etcd.deaf = False
-        etcd.stir()
+        etcd.watches_stalled = False
+        etcd.wake_watches()
 
     asyncio.get_running_loop().call_later(0.2, resume_watch)
     assert await store.read_value("a") == value
@@ -274,13 +274,13 @@ async def test_concurrent_deletion_reaches_the_sink_before_the_write_returns(etc
     etcd.commit(put(a=b"1"))
     url, _ = await serve()
     store, memory = await open_store(url)
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=None))
     writing = asyncio.create_task(store.write_batch([KeyChange("a", None)]))
     await asyncio.sleep(0.1)
     assert not writing.done()
-    etcd.deaf = False
-    etcd.stir()
+    etcd.watches_stalled = False
+    etcd.wake_watches()
     await writing
     assert memory == {}
 
@@ -288,10 +288,10 @@ async def test_concurrent_deletion_reaches_the_sink_before_the_write_returns(etc
 async def test_a_commit_reaches_the_sink_before_a_slow_watch_and_only_once(etcd, store_and_sink):
     store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1")])
-    etcd.deaf = True
+    etcd.watches_stalled = True
     await store.write_batch([KeyChange("a", b"2"), KeyChange("b", b"1")])
     assert memory == {"a": b"2", "b": b"1"}
-    etcd.deaf = False
+    etcd.watches_stalled = False
     etcd.commit(put(c=b"1"))
     await memory.until(lambda: "c" in memory)
     assert memory.calls == [{"a": b"1"}, {"a": b"2", "b": b"1"}, {"c": b"1"}]
@@ -300,13 +300,13 @@ async def test_a_commit_reaches_the_sink_before_a_slow_watch_and_only_once(etcd,
 async def test_earlier_commits_by_other_replicas_reach_the_sink_first(etcd, store_and_sink):
     store, memory = store_and_sink
     await store.write_batch([KeyChange("a", b"1")])
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=b"2"))
     writing = asyncio.create_task(store.write_batch([KeyChange("a", b"3")]))
     await asyncio.sleep(0.1)
     assert not writing.done()
-    etcd.deaf = False
-    etcd.stir()
+    etcd.watches_stalled = False
+    etcd.wake_watches()
     await writing
     assert memory.calls == [{"a": b"1"}, {"a": b"2"}, {"a": b"3"}]
 
@@ -460,7 +460,7 @@ async def test_stale_response_is_not_mistaken_for_an_etcd_reset(etcd, store_and_
 
 async def test_own_commit_fragmented_by_the_watch_is_delivered_once_in_full(etcd, store_and_sink):
     store, memory = store_and_sink
-    etcd.deaf = True
+    etcd.watches_stalled = True
     body = [KeyChange("a", b"1"), KeyChange("b", b"1")]
     begun = [{"kv": {"key": text(b"/rollbook/a"), "value": text(b"1"), "mod_revision": "2"}}]
     await etcd.watches[0].say(events=begun, fragment=True)
@@ -505,7 +505,7 @@ async def test_repeated_watch_events_are_ignored(etcd, store_and_sink):
 
 async def test_a_fragmented_commit_reaches_the_sink_when_it_is_complete(etcd, store_and_sink):
     _, memory = store_and_sink
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=b"1"))
     etcd.commit(put(b=b"1", c=b"1"))
     first, second, third = etcd.history
@@ -521,12 +521,12 @@ async def test_compaction_triggers_a_reload_that_delivers_only_differences(etcd,
     etcd.commit(put(a=b"1", b=b"1", c=b"1"))
     url, _ = await serve()
     store, memory = await open_store(url)
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=b"2"))
     etcd.commit(put(b=None, d=b"1"))
     etcd.compact()
     etcd.cut_watches()
-    etcd.deaf = False
+    etcd.watches_stalled = False
     await memory.until(lambda: memory == {"a": b"2", "c": b"1", "d": b"1"})
     assert memory.calls[1:] == [{"a": b"2", "d": b"1", "b": None}]
     await store.write_batch([KeyChange("e", b"1")])
@@ -538,7 +538,7 @@ async def test_a_write_is_not_acknowledged_in_the_middle_of_a_reload(etcd, serve
     etcd.commit(put(a=b"1"))
     url, _ = await serve()
     store, memory = await open_store(url)
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(b=b"1", c=b"1", d=b"1"))
     etcd.compact()
     revision, known = etcd.revision, []
@@ -549,7 +549,7 @@ async def test_a_write_is_not_acknowledged_in_the_middle_of_a_reload(etcd, serve
 
     waiting = asyncio.create_task(wait())
     etcd.cut_watches()
-    etcd.deaf = False
+    etcd.watches_stalled = False
     await memory.until(lambda: "b" in memory)
     late = asyncio.create_task(wait())
     await asyncio.gather(waiting, late)
@@ -559,13 +559,13 @@ async def test_a_write_is_not_acknowledged_in_the_middle_of_a_reload(etcd, serve
 async def test_a_watch_that_misses_changes_is_replaced(etcd, store_and_sink, monkeypatch):
     monkeypatch.setattr(watcher, "CATCH_UP_TIMEOUT", 0.05)
     store, memory = store_and_sink
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=b"1"))
     async with asyncio.timeout(5):
         while [path for _, path in etcd.asked].count(WATCH) < 2:
             await asyncio.sleep(0.01)
-    etcd.deaf = False
-    etcd.stir()
+    etcd.watches_stalled = False
+    etcd.wake_watches()
     await memory.until(lambda: memory == {"a": b"1"})
     assert store.state is StoreState.CURRENT
 
@@ -575,7 +575,7 @@ async def test_an_unreported_deletion_is_noticed_and_causes_a_reload(etcd, serve
     etcd.commit(put(a=b"1", b=b"1"))
     url, _ = await serve()
     _, memory = await open_store(url)
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.commit(put(a=None))
     await memory.until(lambda: memory == {"b": b"1"})
 
@@ -604,7 +604,7 @@ async def test_records_are_reloaded_when_etcd_is_replaced_or_rolled_back(etcd, s
     etcd.history = [one for one in etcd.history if one.key == b"/rollbook/b"]
     etcd.revision = 2 if how == "set_back" else etcd.revision
     etcd.commit(put(c=b"1")) if how == "another" else None
-    etcd.stir()
+    etcd.wake_watches()
     await memory.until(lambda: memory == ({"b": b"1", "c": b"1"} if how == "another" else {"b": b"1"}))
 
 
@@ -706,12 +706,12 @@ async def test_store_fails_over_when_a_member_stops(etcd, serve, open_store):
 async def test_watch_fails_over_when_a_member_hangs(etcd, serve, open_store):
     urls = [(await serve(name))[0] for name in ("m1", "m2")]
     _, memory = await open_store(*urls)
-    etcd.deaf = True
+    etcd.watches_stalled = True
     etcd.faults[RANGE] = ["hang"]
     async with asyncio.timeout(5):
         while len({name for name, path in etcd.asked if path == WATCH}) < 2:
             await asyncio.sleep(0.02)
-    etcd.deaf = False
+    etcd.watches_stalled = False
     etcd.commit(put(a=b"1"))
     await memory.until(lambda: memory == {"a": b"1"})
 
@@ -941,7 +941,7 @@ async def test_a_scan_for_changes_covers_all_records_in_sections(
     monkeypatch.setattr(synced_records, "SECTION_BYTES", 1000)
     store, _ = store_and_sink
     await store.write_batch([KeyChange(f"k{n:02}", b"v" * 100) for n in range(100)])
-    etcd.deaf = True
+    etcd.watches_stalled = True
     answer, counts = etcd._range, []
 
     def count_scanned_records(request):

@@ -56,8 +56,8 @@ async def test_the_copy_of_etcd_needs_no_temporary_directory(tmp_path, temporary
             async with RegistryProcess(
                 tmp_path, f"--etcd-endpoints=http://127.0.0.1:{server.port}"
             ) as registry:
-                await registry.says("store_loaded")
-            assert registry.complaints() == []
+                await registry.wait_for_log_event("store_loaded")
+            assert registry.logged_errors() == []
         etcd.release()
     assert temporary.stat().st_mtime == 0
 

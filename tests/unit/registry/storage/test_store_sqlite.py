@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 from tests.support.programs.killed_writers import (
-    apart,
     check_batches,
-    lives,
+    run_and_kill_repeatedly,
+    run_in_subprocess,
     write_batches,
     write_on_a_small_disk,
 )
@@ -284,7 +284,9 @@ async def test_every_commit_is_flushed(open_store):
 
 async def test_kill_loses_no_acknowledged_write_and_leaves_no_partial_batch(tmp_path, open_store):
     batches: list[tuple[int, int, int]] = []
-    lives(tmp_path, write_batches, count=30, seed=random.randrange(10**6), after=batches.extend)
+    run_and_kill_repeatedly(
+        tmp_path, write_batches, count=30, seed=random.randrange(10**6), after=batches.extend
+    )
     assert len(batches) > 300
     _, records = await open_store()
     check_batches(records, batches)
@@ -294,7 +296,7 @@ async def test_kill_loses_no_acknowledged_write_and_leaves_no_partial_batch(tmp_
 
 
 async def test_a_full_disk_rejects_whole_writes_until_there_is_room(tmp_path, open_store):
-    outcomes, memory = apart(write_on_a_small_disk, tmp_path)
+    outcomes, memory = run_in_subprocess(write_on_a_small_disk, tmp_path)
     assert outcomes[0] == "committed"
     assert outcomes[149] == "store_unavailable"
     assert set(outcomes[150:]) == {"committed"}

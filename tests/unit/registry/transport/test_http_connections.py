@@ -11,7 +11,7 @@ import socket
 
 import pytest
 from aiohttp import web
-from tests.support.network.raw_clients import GET, HEALTH, counted, fill
+from tests.support.network.raw_clients import GET, HEALTH, fill, read_metric_value
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
 from tests.support.registry.servers import until
 
@@ -38,7 +38,7 @@ async def test_incomplete_head_gets_408(start, connect, begun):
     assert (problem["code"], problem["status"], last) == ("too_slow", 408, True)
     assert "0.2 s (--request-timeout)" in problem["detail"]
     assert await raw.closed() == b""
-    assert counted(registry, "rollbook_connections_closed_total", reason="slow_head") == 1
+    assert read_metric_value(registry, "rollbook_connections_closed_total", reason="slow_head") == 1
 
 
 async def test_head_may_arrive_in_pieces(start, connect):
@@ -114,8 +114,8 @@ async def test_full_registry_serves_probes_and_accepts_sessions(start, connect):
     probe = await connect(registry.server.http_port)
     await probe.say(HEALTH)
     assert await probe.answer() == (200, b"ok\n", True)
-    assert counted(registry, "rollbook_connections_refused_total", reason="http_full") == 2
-    speakers = [await registry.speaker() for _ in range(3)]
+    assert read_metric_value(registry, "rollbook_connections_refused_total", reason="http_full") == 2
+    speakers = [await registry.open_raw_session() for _ in range(3)]
     for speaker in speakers:
         await speaker.ask(protocol.Ping(), protocol.Pong)
     late = await connect(registry.server.session_port)
@@ -131,7 +131,7 @@ async def test_full_registry_serves_probes_and_accepts_sessions(start, connect):
 
 async def test_sessions_have_their_own_limit(start):
     registry = await start(max_sessions=1)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     headers = {
         "Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Protocol": protocol.JSON_SUBPROTOCOL,
         "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
@@ -141,7 +141,7 @@ async def test_sessions_have_their_own_limit(start):
     assert "limit of 1 sessions (--max-sessions)" in problem["detail"]
     await speaker.ws.close()
     await until(lambda: len(registry.server.sessions) == 0)
-    await registry.speaker()
+    await registry.open_raw_session()
 
 
 async def test_connections_can_be_limited_by_address(start, connect):
@@ -163,18 +163,21 @@ async def test_connections_beyond_all_limits_are_reset(start, connect):
         with contextlib.suppress(ConnectionError):  # With TLS, the reset fails the handshake.
             await connect(registry.server.http_port)
     await until(
-        lambda: counted(registry, "rollbook_connections_refused_total", reason="http_full") == spare + 20
+        lambda: (
+            read_metric_value(registry, "rollbook_connections_refused_total", reason="http_full")
+            == spare + 20
+        )
     )
     assert len(registry.server.connection_monitor.limiter) <= spare + 1
-    await (await registry.speaker()).ask(protocol.Ping(), protocol.Pong)
+    await (await registry.open_raw_session()).ask(protocol.Ping(), protocol.Pong)
 
 
 async def test_session_on_the_http_port_counts_as_session(registry):
-    await (await registry.speaker(port=registry.server.http_port)).ask(protocol.Ping())
+    await (await registry.open_raw_session(port=registry.server.http_port)).ask(protocol.Ping())
     counts = registry.server.connection_monitor.limiter.counts
     assert (counts["http"], counts["session"]) == (0, 1)
-    assert counted(registry, "rollbook_connections", kind="session") == 1
-    assert counted(registry, "rollbook_sessions") == 1
+    assert read_metric_value(registry, "rollbook_connections", kind="session") == 1
+    assert read_metric_value(registry, "rollbook_sessions") == 1
 
 
 def test_descriptor_limit_is_raised_as_far_as_allowed(monkeypatch):
@@ -226,7 +229,7 @@ async def test_malformed_request_gets_a_problem_and_is_not_logged(
     assert (problem["status"], problem["code"], last) == (status, code, True)
     assert problem["field"] == "request"
     assert "8190 bytes per line" in problem["accepted"]
-    assert counted(registry, "rollbook_refusals_total", code=code) == 1
+    assert read_metric_value(registry, "rollbook_refusals_total", code=code) == 1
     assert "aaaa" not in problem["detail"]
     assert caplog.records == []
 
@@ -309,7 +312,7 @@ async def test_requests_outside_the_fast_path_are_handed_to_aiohttp(registry, co
     assert connection._is_idle
     assert not connection._writing_paused
     # Session frames pass through the same callback but must not be tracked as requests.
-    await (await registry.speaker()).ask(protocol.Ping())
+    await (await registry.open_raw_session()).ask(protocol.Ping())
     assert len(registry.server.connection_monitor.limiter) == 2
     assert not heads
 
@@ -319,7 +322,7 @@ async def test_requests_outside_the_fast_path_are_handed_to_aiohttp(registry, co
 
 async def test_barriers_are_limited_and_validated(start):
     registry = await start(max_barriers=2)
-    deaf, speaker = await registry.speaker(), await registry.speaker()
+    deaf, speaker = await registry.open_raw_session(), await registry.open_raw_session()
     fill(registry, 1)
     await deaf.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     await speaker.attach()
@@ -342,7 +345,7 @@ async def test_barriers_are_limited_and_validated(start):
 
 async def test_heartbeats_with_entries_respect_the_entry_limit(start):
     registry = await start(max_entries=2)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     attached = await speaker.attach()
     await speaker.register(an_entry(1), an_entry(2))
     for entries in ([an_entry(3)], [an_entry(n) for n in range(3, 9)]):
@@ -355,7 +358,7 @@ async def test_heartbeats_with_entries_respect_the_entry_limit(start):
 
 async def test_unknown_revisions_get_the_full_list(registry):
     fill(registry, 3)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     for made_up in (*range(1000, 1100), "9" * 5000, "\u0663", "-1", "1e3"):
         revision = f"{registry.core.boot}.{made_up}"
         snapshot = await speaker.ask(

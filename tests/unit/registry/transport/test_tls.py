@@ -13,7 +13,7 @@ import time
 
 import pytest
 from tests.support.network.certificates import Authority
-from tests.support.network.raw_clients import GET, counted
+from tests.support.network.raw_clients import GET, read_metric_value
 from tests.support.registry.servers import until
 
 from rollbook import protocol
@@ -112,7 +112,7 @@ def test_certificate_and_key_must_be_set_together(tmp_path, given):
 async def test_a_new_certificate_is_used_for_new_connections(start, connect, mounted):
     registry = await start(**mounted.settings)
     before = await connect(registry.server.http_port)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     mounted.renew()
     after = await connect(registry.server.http_port)
     assert peer_certificate(before) != peer_certificate(after)
@@ -173,7 +173,7 @@ async def test_accepted_protocol_versions(start, connect, tls):
 async def test_certificate_expiry_is_exported_as_a_metric(start, tls):
     registry = await start()
     ends = tls.certificate.not_valid_after_utc.timestamp() - 20 * 86400
-    assert abs(counted(registry, "rollbook_certificate_expiry_timestamp_seconds") - ends) < 60
+    assert abs(read_metric_value(registry, "rollbook_certificate_expiry_timestamp_seconds") - ends) < 60
 
 
 # --- Slow handshakes -----------------------------------------------------------------------------------
@@ -188,7 +188,7 @@ async def test_unfinished_handshake_counts_as_a_connection_and_times_out(start, 
         raw.writer.write(begun)
         await until(lambda kind=kind: limiter.counts[kind] == 1)
         assert await raw.closed() == b""
-    assert counted(registry, "rollbook_connections_closed_total", reason="never_asked") == 2
+    assert read_metric_value(registry, "rollbook_connections_closed_total", reason="never_asked") == 2
     assert len(limiter) == 0
 
 
@@ -200,10 +200,12 @@ async def test_rejected_connections_get_no_certificate(start, connect):
     spare = limiter.limits.max_refused
     held += [await connect(registry.server.http_port, ssl=None) for _ in range(spare + 5)]
     await until(
-        lambda: counted(registry, "rollbook_connections_refused_total", reason="http_full") == spare + 5
+        lambda: (
+            read_metric_value(registry, "rollbook_connections_refused_total", reason="http_full") == spare + 5
+        )
     )
     assert len(limiter) <= spare + 1
-    await (await registry.speaker()).ask(protocol.Ping(), protocol.Pong)
+    await (await registry.open_raw_session()).ask(protocol.Ping(), protocol.Pong)
 
 
 async def test_client_that_rejects_the_certificate_does_not_leak_a_connection(start, connect):
@@ -237,7 +239,7 @@ async def test_clients_without_tls_get_an_explanation(start, connect):
             assert (problem["code"], problem["status"], last) == ("tls_required", 400, True)
             assert "rollbooks://" in problem["accepted"]
             assert await raw.closed() == b""
-    assert counted(registry, "rollbook_refusals_total", code="tls_required") == 6
+    assert read_metric_value(registry, "rollbook_refusals_total", code="tls_required") == 6
 
 
 async def test_optional_tls_serves_and_counts_plaintext_connections(start, connect):
@@ -252,7 +254,7 @@ async def test_optional_tls_serves_and_counts_plaintext_connections(start, conne
     assert (await session.problem())[0]["code"] == "bad_value"
 
     def plaintext_count(port):
-        return counted(registry, "rollbook_connections_in_clear", port=port)
+        return read_metric_value(registry, "rollbook_connections_in_clear", port=port)
 
     assert (plaintext_count("http"), plaintext_count("session"), plaintext_count("grpc")) == (1, 1, 0)
     plain.writer.close()

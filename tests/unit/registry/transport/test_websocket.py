@@ -9,7 +9,7 @@ import pytest
 import structlog
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.network.websocket_frames import UPGRADE, Connection, Transport, said
+from tests.support.network.websocket_frames import UPGRADE, Connection, Transport, encode_client_frame
 from tests.support.registry.servers import until
 
 from rollbook import protocol
@@ -26,7 +26,7 @@ CLOSE, PING, PONG, CONTINUATION = 0x8, 0x9, 0xA, 0x0
 
 
 def ping(n):
-    return said(TEXT_OPCODE, b'{"type":"ping","n":%d}' % n)
+    return encode_client_frame(TEXT_OPCODE, b'{"type":"ping","n":%d}' % n)
 
 
 class Listener:
@@ -76,9 +76,9 @@ async def harness():
 
 async def test_messages_are_received_however_data_is_split(harness):
     data = (
-        said(BINARY_OPCODE, b"one")
-        + said(TEXT_OPCODE, "zw\u00f6lf".encode())
-        + said(BINARY_OPCODE, b"x" * 300)
+        encode_client_frame(BINARY_OPCODE, b"one")
+        + encode_client_frame(TEXT_OPCODE, "zw\u00f6lf".encode())
+        + encode_client_frame(BINARY_OPCODE, b"x" * 300)
     )
     harness.feed(*(data[n : n + 1] for n in range(len(data))))
     assert harness.listener.messages == [b"one", "zw\u00f6lf", b"x" * 300]
@@ -87,14 +87,20 @@ async def test_messages_are_received_however_data_is_split(harness):
 
 
 async def test_data_with_the_handshake_is_received():
-    assert WebSocketHarness(read_already=said(BINARY_OPCODE, b"early")).listener.messages == [b"early"]
+    assert WebSocketHarness(read_already=encode_client_frame(BINARY_OPCODE, b"early")).listener.messages == [
+        b"early"
+    ]
 
 
 async def test_fragments_are_joined_around_a_ping(harness):
-    harness.feed(said(TEXT_OPCODE, b"a", final=False), said(PING, b"?"), said(CONTINUATION, b"b"))
+    harness.feed(
+        encode_client_frame(TEXT_OPCODE, b"a", final=False),
+        encode_client_frame(PING, b"?"),
+        encode_client_frame(CONTINUATION, b"b"),
+    )
     assert harness.listener.messages == ["ab"]
     assert harness.transport.written == encode_websocket_frame(PONG, b"?")
-    harness.feed(said(PONG, b"unasked"))
+    harness.feed(encode_client_frame(PONG, b"unasked"))
     assert harness.listener.events == []
 
 
@@ -121,23 +127,27 @@ def test_frame_headers_at_the_length_limits(size):
 # --- Invalid frames ------------------------------------------------------------------------------------
 
 INVALID_FRAMES = [
-    (said(TEXT_OPCODE, b"\xff\xfe"), 1007),
-    (said(BINARY_OPCODE, b"x" * 1000), 1009),
-    (said(BINARY_OPCODE, b"x" * 999, final=False) + said(CONTINUATION, b"x"), 1009),
-    (said(BINARY_OPCODE, b"", reserved=0x40), 1002),
-    (said(0x3, b""), 1002),
-    (said(CONTINUATION, b"of nothing"), 1002),
-    (said(PING, b"", final=False), 1002),
-    (said(PING, b"x" * 126), 1002),
-    (said(CLOSE, b"\x00"), 1002),
-    (said(CLOSE, struct.pack("!H", 1005)), 1002),
+    (encode_client_frame(TEXT_OPCODE, b"\xff\xfe"), 1007),
+    (encode_client_frame(BINARY_OPCODE, b"x" * 1000), 1009),
+    (
+        encode_client_frame(BINARY_OPCODE, b"x" * 999, final=False) + encode_client_frame(CONTINUATION, b"x"),
+        1009,
+    ),
+    (encode_client_frame(BINARY_OPCODE, b"", reserved=0x40), 1002),
+    (encode_client_frame(0x3, b""), 1002),
+    (encode_client_frame(CONTINUATION, b"of nothing"), 1002),
+    (encode_client_frame(PING, b"", final=False), 1002),
+    (encode_client_frame(PING, b"x" * 126), 1002),
+    (encode_client_frame(CLOSE, b"\x00"), 1002),
+    (encode_client_frame(CLOSE, struct.pack("!H", 1005)), 1002),
 ]
 
 
 @pytest.mark.parametrize(("wrong", "code"), INVALID_FRAMES)
 async def test_invalid_frames_close_with_their_code(harness, wrong, code):
     harness.feed(
-        said(BINARY_OPCODE, b"before") + wrong + said(BINARY_OPCODE, b"behind"), said(BINARY_OPCODE, b"after")
+        encode_client_frame(BINARY_OPCODE, b"before") + wrong + encode_client_frame(BINARY_OPCODE, b"behind"),
+        encode_client_frame(BINARY_OPCODE, b"after"),
     )
     assert harness.listener.messages == [b"before"]
     assert harness.listener.events == ["ended"]
@@ -153,7 +163,7 @@ async def test_failing_listener_closes_its_connection(harness):
 
     harness.listener.on_message = fail
     with structlog.testing.capture_logs() as logged:
-        harness.feed(said(BINARY_OPCODE, b"one") + said(BINARY_OPCODE, b"two"))
+        harness.feed(encode_client_frame(BINARY_OPCODE, b"one") + encode_client_frame(BINARY_OPCODE, b"two"))
     assert harness.listener.messages == [b"one"]
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 1011))
     assert [(e["event"], str(e["exc_info"])) for e in logged] == [("session_failed", "a bug")]
@@ -164,7 +174,7 @@ async def test_failing_listener_closes_its_connection(harness):
 
 @pytest.mark.parametrize("payload", [b"", struct.pack("!H", 1000), struct.pack("!H", 4000) + b"bye"])
 async def test_close_frame_is_answered(harness, payload):
-    harness.feed(said(CLOSE, payload))
+    harness.feed(encode_client_frame(CLOSE, payload))
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 1000))
     assert harness.transport.closed
     assert harness.listener.events == ["ended"]
@@ -174,19 +184,19 @@ async def test_messages_after_close_are_dropped(harness):
     harness.socket.close(4002, "idle")
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 4002) + b"idle")
     assert harness.listener.events == ["ended"]
-    harness.feed(said(BINARY_OPCODE, b"late"), said(PING, b"late"))
+    harness.feed(encode_client_frame(BINARY_OPCODE, b"late"), encode_client_frame(PING, b"late"))
     harness.socket.write_frame(b"late")
     harness.socket.close(1001)
     assert not harness.transport.closed
     assert harness.listener.messages == []
-    harness.feed(said(CLOSE, struct.pack("!H", 4002)))
+    harness.feed(encode_client_frame(CLOSE, struct.pack("!H", 4002)))
     assert harness.transport.closed
     assert harness.transport.written == encode_websocket_frame(CLOSE, struct.pack("!H", 4002) + b"idle")
 
 
 async def test_closing_from_a_message_handler_drops_later_messages(harness):
     harness.listener.on_message = lambda _: harness.socket.close(1001)
-    harness.feed(said(BINARY_OPCODE, b"one") + said(BINARY_OPCODE, b"two"))
+    harness.feed(encode_client_frame(BINARY_OPCODE, b"one") + encode_client_frame(BINARY_OPCODE, b"two"))
     assert harness.listener.messages == [b"one"]
 
 
@@ -213,7 +223,7 @@ async def test_lost_connection_is_reported_once(harness):
     assert closed.done()
     harness.socket.write_frame(b"late")
     harness.socket.close(1000)
-    harness.socket.data_received(said(BINARY_OPCODE, b"late"))
+    harness.socket.data_received(encode_client_frame(BINARY_OPCODE, b"late"))
     assert (harness.transport.written, harness.listener.messages) == (b"", [])
 
 
@@ -233,7 +243,7 @@ async def test_listener_error_on_close_does_not_leak_the_connection(harness):
 
 
 async def test_large_data_is_parsed_in_slices(harness):
-    each = said(BINARY_OPCODE, b"x" * 10)
+    each = encode_client_frame(BINARY_OPCODE, b"x" * 10)
     count = 5 * PARSE_SLICE_BYTES // len(each)
     harness.feed(each * count)
     turns, seen = 0, 0
@@ -252,7 +262,7 @@ async def test_large_data_is_parsed_in_slices(harness):
 
 
 async def test_data_with_the_handshake_is_parsed_in_slices():
-    each = said(BINARY_OPCODE, b"x" * 10)
+    each = encode_client_frame(BINARY_OPCODE, b"x" * 10)
     count = 5 * PARSE_SLICE_BYTES // len(each)
     harness = WebSocketHarness(each * count)
     turns = 0
@@ -268,7 +278,7 @@ async def test_data_with_the_handshake_is_parsed_in_slices():
 
 async def test_reading_can_be_paused_during_the_handshake(harness):
     transport, listener = Transport(), Listener()
-    connection = Connection(said(BINARY_OPCODE, b"early"), transport)
+    connection = Connection(encode_client_frame(BINARY_OPCODE, b"early"), transport)
     socket = ServerWebSocket(connection, transport, "x")
     listener.on_message = lambda _: socket.pause_messages()
     socket.start(listener, 1000)
@@ -280,7 +290,7 @@ async def test_reading_can_be_paused_during_the_handshake(harness):
 
 async def test_paused_connection_is_not_read(harness):
     harness.listener.on_message = lambda _: harness.socket.pause_messages()
-    each = said(BINARY_OPCODE, b"x" * 10)
+    each = encode_client_frame(BINARY_OPCODE, b"x" * 10)
     harness.feed(each * (2 * PARSE_SLICE_BYTES // len(each)))
     received = len(harness.listener.messages)
     assert received <= PARSE_SLICE_BYTES // len(each)
@@ -297,13 +307,13 @@ async def test_paused_connection_is_not_read(harness):
 async def test_paused_connection_can_be_closed(harness):
     harness.socket.pause_messages()
     harness.socket.close(1001)
-    harness.feed(said(CLOSE, b""))
+    harness.feed(encode_client_frame(CLOSE, b""))
     assert harness.transport.closed
 
 
 async def test_blocked_client_gets_the_last_pong(harness):
     harness.socket.pause_writing()
-    harness.feed(said(PING, b"1"), said(PING, b"2"))
+    harness.feed(encode_client_frame(PING, b"1"), encode_client_frame(PING, b"2"))
     assert harness.transport.written == b""
     harness.socket.resume_writing()
     assert harness.transport.written == encode_websocket_frame(PONG, b"2")
@@ -314,7 +324,7 @@ async def test_blocked_client_gets_the_last_pong(harness):
 
 async def test_pong_that_blocks_again_does_not_resume_sending(harness):
     harness.socket.pause_writing()
-    harness.feed(said(PING, b"1"))
+    harness.feed(encode_client_frame(PING, b"1"))
     write = harness.transport.write
 
     def full(data):
@@ -352,7 +362,7 @@ async def test_frames_pipelined_with_the_handshake_are_handled_in_order(registry
     for n in (1, 2, 3):
         opcode, payload = await read_frame(raw)
         assert (opcode, codec.decode_registry_frame(payload).n) == (TEXT_OPCODE, n)
-    await raw.say(said(PING, b"!") + said(CLOSE, b""))
+    await raw.say(encode_client_frame(PING, b"!") + encode_client_frame(CLOSE, b""))
     assert await read_frame(raw) == (PONG, b"!")
     assert await read_frame(raw) == (CLOSE, struct.pack("!H", 1000))
     assert await raw.closed() == b""
@@ -400,4 +410,4 @@ async def test_burst_of_thousands_of_frames_is_handled_in_order(registry, connec
         _, payload = await read_frame(raw)
         assert codec.decode_registry_frame(payload).n == n
     await sending
-    assert await (await registry.speaker()).ask(protocol.Ping(n=1)) == protocol.Pong(n=1)
+    assert await (await registry.open_raw_session()).ask(protocol.Ping(n=1)) == protocol.Pong(n=1)

@@ -363,9 +363,10 @@ def test_power_of_two_choices_prefers_the_faster_instance():
 )
 def test_load_aware_strategies_spare_slow_instances(name):
     """Simulate ten instances, one of which is five times slower and cannot handle an equal share."""
-    scene = queues.SCENES["one takes 5 times as long"]
+    scene = queues.QUEUE_SCENARIOS["one takes 5 times as long"]
     even, ours, best = (
-        queues.waits(scene, strategy, seed=1, seconds=10.0) for strategy in ("round-robin", name, "")
+        queues.simulate_response_times(scene, strategy, seed=1, seconds=10.0)
+        for strategy in ("round-robin", name, "")
     )
     p99 = int(0.99 * len(ours))
     assert ours[p99] < even[p99] / 10

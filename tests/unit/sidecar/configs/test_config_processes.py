@@ -8,7 +8,7 @@ import contextlib
 import aiohttp
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
-from tests.support.kubernetes.injected_pods import SETTINGS, apply, fresh
+from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unscheduled_pod
 from tests.support.kubernetes.rollbook_processes import Sidecar, sidecar_variables, until
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
@@ -59,7 +59,7 @@ class World:
         if "LOOKUP_PORT" in variables:
             sidecar.port = int(variables["LOOKUP_PORT"])
         await self._stack.enter_async_context(sidecar)
-        await sidecar.says("serving")
+        await sidecar.wait_for_log_event("serving")
         return sidecar
 
     def read(self, name):
@@ -135,7 +135,7 @@ async def test_files_stay_in_sync_with_their_configurations(world):
     await world.publish("app.yaml", FIRST)
     await world.publish("main", "user: a", namespace="prod", group="DB")
     sidecar = await world.start_sidecar("app.yaml,prod/DB/main=db/main.yaml,extra.yaml?")
-    await sidecar.says("config_files_written")
+    await sidecar.wait_for_log_event("config_files_written")
     assert world.read("app.yaml") == FIRST
     assert (world.read("db/main.yaml"), world.read("extra.yaml")) == ("user: a", None)
     await world.publish("extra.yaml", "x")
@@ -147,7 +147,7 @@ async def test_files_stay_in_sync_with_their_configurations(world):
     await world.delete("extra.yaml")
     await world.wait_for_file("extra.yaml", None)
     assert world.read("app.yaml") == "2"
-    assert (await sidecar.says("config_files_kept"))["files"] == ["app.yaml"]
+    assert (await sidecar.wait_for_log_event("config_files_kept"))["files"] == ["app.yaml"]
 
 
 async def test_tagged_sidecar_receives_the_gray_release_until_it_ends(world):
@@ -165,7 +165,7 @@ async def test_externally_modified_files_are_restored(world):
     await world.start_registry()
     await world.publish("app.yaml", "1")
     sidecar = await world.start_sidecar("app.yaml", REREAD_INTERVAL="200ms")
-    await sidecar.says("config_files_written")
+    await sidecar.wait_for_log_event("config_files_written")
     (world.configs / "app.yaml").write_text("edited")
     await world.wait_for_file("app.yaml", "1")
     # Remove the directory atomically, because the sidecar may still be writing to it.
@@ -206,7 +206,10 @@ async def test_startup_probe_waits_for_the_files_and_reports_the_reason(world):
     await until(startup, lambda seen: seen[0] == 200, "the application may start")
     assert (world.read("app.yaml"), world.read("other.yaml")) == ("1", "2")
     await until(read_reason, lambda reason: reason == "", "the file is empty")
-    assert any("no registry is reachable" in entry["reason"] for entry in sidecar.said("application_waits"))
+    assert any(
+        "no registry is reachable" in entry["reason"]
+        for entry in sidecar.find_log_events("application_waits")
+    )
 
 
 async def test_files_are_kept_while_the_registry_is_down(world):
@@ -223,7 +226,7 @@ async def test_files_are_kept_while_the_registry_is_down(world):
 
     await until(state, lambda seen: not seen["waiting_for"], "the application may start")
     assert world.read("app.yaml") == "1"
-    assert not sidecar.said("config_files_written")
+    assert not sidecar.find_log_events("config_files_written")
     await world.start_registry()
     await world.publish("app.yaml", "2")
     await world.wait_for_file("app.yaml", "2")
@@ -246,7 +249,7 @@ async def test_files_are_recreated_from_the_disk_cache_without_a_registry(world)
 async def test_waiting_reason_includes_the_registry_error(world):
     await world.start_registry("--nacos-auth", "true")
     sidecar = await world.start_sidecar("app.yaml")
-    reason = (await sidecar.says("application_waits"))["reason"]
+    reason = (await sidecar.wait_for_log_event("application_waits"))["reason"]
     assert "authentication is required" in reason
     status, problem, _ = await world.get(sidecar, "/configs/app.yaml")
     assert (status, "unauthenticated" in problem) == (401, True)
@@ -317,7 +320,7 @@ async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(world)
         "rollbook.io/configs": "app.yaml, prod/DB/main.yaml=db.yaml?",
         "rollbook.io/configs-reload": "signal:HUP",
     }
-    created = fresh(make_pod, annotations=annotations)
+    created = make_unscheduled_pod(make_pod, annotations=annotations)
     injected = apply(created, inject_sidecar(created, SETTINGS, "secret").patch)
     injected |= {"status": {"podIP": "127.0.0.1"}}
     injected["metadata"]["uid"] = injected["spec"]["nodeName"] = "x"
@@ -325,7 +328,7 @@ async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(world)
     await world.start_registry()
     await world.publish("app.yaml", "1")
     sidecar = await world.start_sidecar(**variables)
-    await sidecar.says("config_files_written")
+    await sidecar.wait_for_log_event("config_files_written")
     assert world.read("app.yaml") == "1"
     assert (world.configs / "app.yaml").stat().st_mode & 0o777 == 0o644
 

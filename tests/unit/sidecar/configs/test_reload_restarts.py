@@ -55,7 +55,7 @@ async def test_the_application_follows_changes_across_restarts(tmp_path):
 
         registry, sidecar = await start_registry(), await start_sidecar()
         await publish(b"1")
-        await sidecar.says("config_files_written")
+        await sidecar.wait_for_log_event("config_files_written")
         pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
         application = await asyncio.create_subprocess_exec(sys.executable, "-c", APPLICATION, file, **pipes)
         stack.push_async_callback(application.communicate, b"\n")
@@ -67,7 +67,7 @@ async def test_the_application_follows_changes_across_restarts(tmp_path):
         await publish(b"2")
         await until(read_file, lambda content: content == b"2", "the file is written")
         await kill(sidecar)
-        assert not sidecar.said("application_reloaded")
+        assert not sidecar.find_log_events("application_reloaded")
         await kill(registry)
         application.stdin.write(b"\n")
         sidecar = await start_sidecar()

@@ -9,8 +9,8 @@ import os
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.programs.killed_writers import lives
-from tests.support.sidecar.cache_files import Lists, a_list, check_copy, save_again_and_again
+from tests.support.programs.killed_writers import run_and_kill_repeatedly
+from tests.support.sidecar.cache_files import Lists, a_list, check_copy, save_lists_continuously
 
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import CacheFile, CorruptCacheError
@@ -141,4 +141,6 @@ async def test_saves_respect_the_minimum_interval(harness, monkeypatch):
 
 
 def test_kill_at_any_time_leaves_a_complete_file(tmp_path):
-    lives(tmp_path, save_again_and_again, count=10, seed=os.getpid(), after=lambda t: check_copy(tmp_path, t))
+    run_and_kill_repeatedly(
+        tmp_path, save_lists_continuously, count=10, seed=os.getpid(), after=lambda t: check_copy(tmp_path, t)
+    )

@@ -28,7 +28,7 @@ async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry,
     async def measure(port):
         flags = ("--hooks-port", 0, "--subscribe", "orders", "--xds-port", port)
         async with make_sidecar(registry.address, *flags) as sidecar:
-            await sidecar.says("serving")
+            await sidecar.wait_for_log_event("serving")
             if port:
                 with AdsStream(port) as stream:
                     stream.request("orders")
@@ -37,7 +37,11 @@ async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry,
                 await eventually(lambda: registry.frames, TIMEOUT)
             status = Path(f"/proc/{sidecar.process.pid}/status").read_text()
         assert sidecar.process.returncode == 0
-        modules = [name for name in sidecar.said("modules")[0]["names"] if re.search("^h2$|grpc|xds", name)]
+        modules = [
+            name
+            for name in sidecar.find_log_events("modules")[0]["names"]
+            if re.search("^h2$|grpc|xds", name)
+        ]
         return int(re.search(r"RssAnon:\s+(\d+)", status)[1]) / 1024, modules
 
     memory_off, modules_off = await measure(0)
@@ -59,7 +63,7 @@ async def test_no_call_fails_when_a_provider_drains_and_stops(tmp_path, free_por
         make_sidecar(registry.address, "--hooks-port", 0, "--xds-port", xds_port) as caller,
         aiohttp.ClientSession() as http,
     ):
-        await caller.says("serving")
+        await caller.wait_for_log_event("serving")
         with AdsStream(xds_port) as stream:
             stream.request("orders")
             while len((await stream.receive_endpoints())[1]) < 2:
@@ -81,4 +85,4 @@ async def test_no_call_fails_when_a_provider_drains_and_stops(tmp_path, free_por
             leaving.stop()
             assert await channel.call(50) == {staying.port: 50}
         staying.stop()
-    assert not caller.said("xds_update_rejected")
+    assert not caller.find_log_events("xds_update_rejected")

@@ -67,7 +67,7 @@ async def read_drift_metric(registry, kind):
 
 
 async def register_as_sidecar(registry, lease="sidecar", **fields):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach(lease)
     await speaker.register(an_entry(**{"owner": "u", **fields}))
     return speaker
@@ -131,7 +131,7 @@ async def test_event_carries_the_revision_that_it_produced(registry):
 
 async def test_event_history_is_limited_per_service_and_in_total(start):
     registry = await start(max_events=250)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(service="quiet"))
     for n in range(1, 231):
@@ -263,7 +263,7 @@ async def test_an_operators_entry_is_explained(registry):
 
 async def test_instance_of_a_silent_operator_is_explained_as_unconfirmed(start):
     registry = await start(**SLOW_REMOVAL)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach("op", kind="operator", epoch=1)
     await speaker.register(an_entry(owner="u", ready=True))
     await until(lambda: registry.catalog.get_service(ORDERS).instances[POD].unconfirmed)
@@ -343,7 +343,7 @@ async def test_fenced_pod_is_reported_while_it_keeps_sending_requests(start):
     client.fence_pods(protocol.GonePod(uid="u", ips=["10.0.0.1"]))
     await until(lambda: registry.catalog.pods.fenced_count)
     assert await disagreements(registry) == []
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     assert (await speaker.refused(protocol.Register(id=1, entries=[an_entry(owner="u")]))).code == "pod_gone"
     (found,) = await wait_for_drift(registry, "zombie")

@@ -6,7 +6,7 @@ import asyncio
 
 import msgspec
 import pytest
-from tests.support.network.raw_clients import GET, HEALTH, counted, fill
+from tests.support.network.raw_clients import GET, HEALTH, fill, read_metric_value
 
 from rollbook.errors import Problem
 from rollbook_common.net.http_fast_path import HEAD_CACHE_SIZE, MAX_HEAD_BYTES, FastPathHead, FastPathParser
@@ -219,8 +219,8 @@ async def test_rejections_are_counted_once(registry, connect):
     raw = await connect(registry.server.http_port)
     await raw.say(b"PUT /services/orders/instances/10.0.0.1:80/beat HTTP/1.1\r\nHost: a\r\n\r\n")
     assert (await raw.problem())[0]["code"] == "unknown_instance"
-    assert counted(registry, "rollbook_refusals_total", code="unknown_instance") == 1
-    assert counted(registry, "rollbook_beats_total", transport="http", result="refused") == 1
+    assert read_metric_value(registry, "rollbook_refusals_total", code="unknown_instance") == 1
+    assert read_metric_value(registry, "rollbook_beats_total", transport="http", result="refused") == 1
 
 
 async def test_internal_error_is_returned_and_logged_without_the_query(

@@ -41,7 +41,7 @@ async def test_registration_returns_the_instance_and_its_term(registry):
 
 
 async def test_services_are_listed_in_pages_with_counts(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     entries = [an_entry(n, service=f"s{n}") for n in range(1, 6)]
     await speaker.register(*entries, an_entry(9, service="s1", alive=False), an_entry(service="x", group="g"))
@@ -56,7 +56,7 @@ async def test_services_are_listed_in_pages_with_counts(registry):
 
 
 async def test_list_can_be_filtered(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(
         an_entry(1, cluster="a", metadata={"version": "1"}),
@@ -208,7 +208,7 @@ async def test_patch_updates_only_the_given_fields(registry):
 
 
 async def test_instances_of_sessions_are_not_changed_over_http(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry())
     problem = await registry.problem("PATCH", f"{INSTANCES}/{KEY}", json={"weight": 5})
@@ -233,7 +233,7 @@ async def test_ipv6_instance_is_supported(registry):
 
 
 async def test_each_publisher_gets_its_own_instance(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry(weight=7.0))
     _, body, _ = await registry.request("POST", INSTANCES, json=BODY)
@@ -244,7 +244,7 @@ async def test_each_publisher_gets_its_own_instance(registry):
 
 
 async def test_pod_instance_unknown_to_the_operator_is_rejected(registry):
-    operator = await registry.speaker()
+    operator = await registry.open_raw_session()
     await operator.attach(kind="operator")
     await operator.register(an_entry(owner="u", cluster="eu-1"))
     for query in ("", "?dry_run=true"):
@@ -523,7 +523,7 @@ async def test_undecodable_header_gets_400(registry, connect, path, header):
 
 async def test_cross_origin_pages_cannot_open_sessions(registry):
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-        await registry.speaker(origin="https://evil.example")
+        await registry.open_raw_session(origin="https://evil.example")
     assert refused.value.status == 403
 
 

@@ -45,7 +45,7 @@ async def test_instance_without_a_port_is_not_a_target(settled):
 
 
 async def test_target_has_all_labels(settled):
-    operator = await settled.speaker()
+    operator = await settled.open_raw_session()
     await operator.attach("op", kind="operator", epoch=1)
     await operator.register(
         an_entry(
@@ -85,7 +85,7 @@ async def test_target_has_all_labels(settled):
 
 
 async def test_targets_can_be_filtered(settled):
-    speaker = await settled.speaker()
+    speaker = await settled.open_raw_session()
     await speaker.attach()
     await speaker.register(
         an_entry(1, service="orders-a", metadata={"v": "1"}),
@@ -142,7 +142,7 @@ async def test_targets_need_a_complete_initial_sync(registry):
 
 
 async def test_head_response_has_no_body(settled):
-    speaker = await settled.speaker()
+    speaker = await settled.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry())
     status, body, headers = await settled.request("HEAD", SD)
@@ -150,7 +150,7 @@ async def test_head_response_has_no_body(settled):
 
 
 async def test_many_targets_are_sent_in_chunks(settled):
-    speaker = await settled.speaker()
+    speaker = await settled.open_raw_session()
     await speaker.attach()
     await speaker.register(
         *(an_entry(1 + n % 7, ip=f"10.0.{n // 250}.{n % 250 + 1}", service=f"s{n % 3}") for n in range(1500))

@@ -613,7 +613,7 @@ async def test_a_full_registry_accepts_only_changes_of_existing_instances(start)
     registry = await start(max_instances=2, max_services=2)
     await write_instance(registry)
     await registry.request("POST", "/services/other/instances", json={"ip": "10.0.0.2", "port": 1})
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     for code, detail in (
         await _get_http_rejection(registry, "POST", INSTANCES, {**INSTANCE, "port": 81}),
@@ -643,7 +643,7 @@ async def test_namespace_quota_applies_only_to_its_namespace(registry):
     assert (status, body["services"], body["instances"]) == (200, 0, 0)
     inside = f"{INSTANCES}?namespace=test"
     await write_instance(registry, path=inside)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     for code, detail in (
         await _get_http_rejection(registry, "POST", "/services/second/instances?namespace=test", INSTANCE),
@@ -768,7 +768,7 @@ async def test_a_new_threshold_reaches_subscribers_in_a_delta_without_instances(
     client = await registry.client()
     client.put(an_entry(alive=False), an_entry(81))
     await client.confirmed(a_ref(), a_ref(81))
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     snapshot = await speaker.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
     assert snapshot.protect_threshold is None
     await speaker.say(protocol.Ack(service="orders", revision=snapshot.revision))
@@ -778,7 +778,7 @@ async def test_a_new_threshold_reaches_subscribers_in_a_delta_without_instances(
     assert (delta.base, delta.digest) == (snapshot.revision, snapshot.digest)
     assert delta.revision != snapshot.revision
     # A reconnecting subscriber receives the new threshold even though its digest still matches.
-    late = await registry.speaker()
+    late = await registry.open_raw_session()
     current = await late.ask(
         protocol.Subscribe(id=1, service="orders", revision="otherboot.1", digest=snapshot.digest),
         protocol.Current,

@@ -46,7 +46,7 @@ def test_invalid_msgpack_is_left_to_the_decoder(data):
 
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
 async def test_a_frame_with_too_many_values_is_rejected_in_order(start, subprotocol):
-    speaker = await (await start()).speaker(subprotocol)
+    speaker = await (await start()).open_raw_session(subprotocol)
     await speaker.say(protocol.Close(id=7, uids=[""] * 500_001), protocol.Ping(n=1))
     refusal = await speaker.hear(protocol.Refused)
     assert (refusal.id, refusal.problem.code) == (7, "too_large")

@@ -339,7 +339,7 @@ async def test_closed_session_leaves_no_subscriptions_or_reference_cycles(harnes
 
 
 async def test_pushes_to_a_slow_websocket_client_are_coalesced(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(SUBSCRIBE, protocol.Config)
     (connection,) = registry.server.sessions._connections
     published = 0

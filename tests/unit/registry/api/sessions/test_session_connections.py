@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 import structlog
-from tests.support.network.websocket_frames import Connection, Transport, said
+from tests.support.network.websocket_frames import Connection, Transport, encode_client_frame
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import make_api_context
 
@@ -45,7 +45,9 @@ class FakeClient:
         self.socket.start(harness.sessions._add_connection(self.socket, UNRESTRICTED_CLIENT), 1 << 20)
 
     def send(self, *frames_):
-        self.socket.data_received(b"".join(said(BINARY_OPCODE, CODEC.encode_frame(f)) for f in frames_))
+        self.socket.data_received(
+            b"".join(encode_client_frame(BINARY_OPCODE, CODEC.encode_frame(f)) for f in frames_)
+        )
 
     def received(self):
         """Return the frames written since the last call."""

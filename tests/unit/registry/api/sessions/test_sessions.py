@@ -31,7 +31,7 @@ SUBSCRIBE = protocol.Subscribe(id=9, service="orders")
 
 @pytest.fixture(params=protocol.SUBPROTOCOLS)
 async def speaker(request, registry):
-    return await registry.speaker(request.param)
+    return await registry.open_raw_session(request.param)
 
 
 # --- normal operation -----------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ async def test_session_lifecycle_from_attach_to_release(registry, speaker):
 
 async def test_both_ports_accept_sessions(registry):
     for port in (registry.server.http_port, registry.server.session_port):
-        speaker = await registry.speaker(port=port)
+        speaker = await registry.open_raw_session(port=port)
         assert isinstance(await speaker.ask(protocol.Ping()), protocol.Pong)
 
 
@@ -85,7 +85,7 @@ async def test_client_with_a_matching_digest_receives_no_snapshot(registry, spea
 
 async def test_clients_are_notified_when_the_initial_sync_completes(start):
     registry = await start(unhealthy_after=0.2, remove_after=1.0, heartbeat_interval=0.1, expiry_tick=0.02)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(protocol.Ping())
     await speaker.hear(protocol.Settled)
     assert (await speaker.ask(SUBSCRIBE, protocol.Snapshot)).settled
@@ -93,7 +93,7 @@ async def test_clients_are_notified_when_the_initial_sync_completes(start):
 
 async def test_broadcast_is_spread_over_several_loop_iterations(registry, monkeypatch):
     monkeypatch.setattr(connections, "ITEMS_PER_STEP", 2)
-    speakers = [await registry.speaker() for _ in range(5)]
+    speakers = [await registry.open_raw_session() for _ in range(5)]
     for speaker in speakers:
         await speaker.ask(protocol.Ping(), protocol.Pong)
     responses = []
@@ -129,7 +129,7 @@ async def test_ipv6_addresses_are_normalized(registry, speaker):
 
 async def test_a_barrier_waits_for_subscribers_and_reports_missing_acknowledgments(registry, speaker):
     await speaker.attach()
-    other = await registry.speaker()
+    other = await registry.open_raw_session()
     snapshot = await other.ask(SUBSCRIBE, protocol.Snapshot)
     services = [tuple(ORDERS)]
     done = await speaker.ask(protocol.Barrier(id=5, services=services, timeout=0.05), protocol.Done)
@@ -142,9 +142,9 @@ async def test_a_barrier_waits_for_subscribers_and_reports_missing_acknowledgmen
 
 
 async def test_a_barrier_ends_with_its_session(registry):
-    other = await registry.speaker()
+    other = await registry.open_raw_session()
     await other.ask(SUBSCRIBE, protocol.Snapshot)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.say(protocol.Barrier(id=6, services=[tuple(ORDERS)], timeout=10))
     await until(lambda: registry.core.subscriptions._barriers)
@@ -166,7 +166,7 @@ async def test_operator_can_sync_close_and_fence_pods(registry, speaker):
 
 
 async def test_fence_normalizes_and_validates_addresses(registry, speaker):
-    sdk = await registry.speaker()
+    sdk = await registry.open_raw_session()
     await sdk.attach("sdk")
     await sdk.register(an_entry(ip="2001:db8::1"))
     await speaker.attach("op", kind="operator")
@@ -179,7 +179,7 @@ async def test_fence_normalizes_and_validates_addresses(registry, speaker):
 
 
 async def test_an_operator_that_was_replaced_is_rejected(registry):
-    old, new = await registry.speaker(), await registry.speaker()
+    old, new = await registry.open_raw_session(), await registry.open_raw_session()
     await old.attach("old", kind="operator", epoch=1)
     await new.attach("new", kind="operator", epoch=2)
     for frame in (
@@ -241,7 +241,7 @@ async def test_a_bad_lease_is_rejected(registry, speaker, lease, kind):
 
 
 async def test_nan_timeout_is_rejected(registry):
-    speaker = await registry.speaker(protocol.MSGPACK_SUBPROTOCOL)
+    speaker = await registry.open_raw_session(protocol.MSGPACK_SUBPROTOCOL)
     await speaker.attach()
     problem = await speaker.refused(protocol.Barrier(id=1, services=[], timeout=float("nan")))
     assert problem.field == "timeout"
@@ -268,7 +268,7 @@ async def test_messages_that_need_a_lease_are_rejected_without_one(speaker, fram
 @pytest.mark.parametrize("what", ["bytes", "text"])
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
 async def test_malformed_messages_are_rejected_and_the_session_continues(registry, subprotocol, what):
-    speaker = await registry.speaker(subprotocol)
+    speaker = await registry.open_raw_session(subprotocol)
     for garbage in (b"", b"{}", b"[[", b"[" * 50_000, b'{"a":' * 5000, b'{"type":"nonsense"}'):
         if what == "bytes":
             await speaker.ws.send_bytes(garbage)
@@ -279,20 +279,20 @@ async def test_malformed_messages_are_rejected_and_the_session_continues(registr
 
 
 async def test_an_unknown_field_is_named(registry):
-    speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
+    speaker = await registry.open_raw_session(protocol.JSON_SUBPROTOCOL)
     await speaker.ws.send_str('{"type":"attach","lease":"a","trem":1}')
     problem = (await speaker.hear(protocol.Refused)).problem
     assert (problem.code, problem.field) == ("bad_frame", "trem")
 
 
 async def test_huge_integers_do_not_break_sessions(registry):
-    speaker = await registry.speaker(protocol.JSON_SUBPROTOCOL)
+    speaker = await registry.open_raw_session(protocol.JSON_SUBPROTOCOL)
     await speaker.ws.send_str('{"type":"ping","n":123456789012345678901234567890}')
     assert (await speaker.hear(protocol.Pong)).n == 123456789012345678901234567890
     await speaker.ws.send_str('{"type":"attach","lease":"a","term":123456789012345678901234567890}')
     assert (await speaker.hear(protocol.Refused)).problem.field == "term"
     # The oversized term was not stored, so a MessagePack client can still attach.
-    assert (await (await registry.speaker()).attach()).term == 1
+    assert (await (await registry.open_raw_session()).attach()).term == 1
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,7 @@ async def test_huge_integers_do_not_break_sessions(registry):
     ],
 )
 async def test_invalid_pattern_is_rejected_without_subscribing(registry, fields, field):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     problem = await speaker.refused(protocol.Follow(id=1, **fields))
     assert (problem.code, problem.field) == ("bad_value", field)
     assert registry.core.subscriptions.pattern_count == 0
@@ -319,7 +319,7 @@ async def test_invalid_pattern_is_rejected_without_subscribing(registry, fields,
 
 async def test_limit_errors_name_the_exceeded_limit(start):
     registry = await start(max_entries=2, max_subscriptions=1, max_patterns=1)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     attached = await speaker.attach()
     await speaker.register(an_entry(1), an_entry(2))
     await speaker.register(an_entry(1, weight=2.0))
@@ -351,7 +351,7 @@ async def test_a_frame_that_is_too_large_ends_the_session(registry, speaker):
             b" " * (MAX_FRAME_BYTES + 1) if speaker.codec.is_binary else " " * (MAX_FRAME_BYTES + 1)
         )
     await until(lambda: len(registry.server.sessions) == 0)
-    assert isinstance(await (await registry.speaker()).ask(protocol.Ping()), protocol.Pong)
+    assert isinstance(await (await registry.open_raw_session()).ask(protocol.Ping()), protocol.Pong)
 
 
 @pytest.mark.parametrize(
@@ -381,18 +381,18 @@ def abort(registry):
 
 
 async def test_a_lease_survives_a_broken_session(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     attached = await speaker.attach()
     await speaker.register(an_entry())
     abort(registry)
     await until(lambda: registry.catalog.get_lease("a").holder is None)
     assert registry.catalog.get_service(ORDERS).healthy == 1
-    again = await (await registry.speaker()).attach(term=attached.term)
+    again = await (await registry.open_raw_session()).attach(term=attached.term)
     assert (again.term, again.resumed) == (attached.term + 1, True)
 
 
 async def test_a_session_that_breaks_leaves_no_subscriptions_behind(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(SUBSCRIBE, protocol.Snapshot)
     abort(registry)
     await until(lambda: not registry.core.subscriptions.subscription_count)
@@ -400,7 +400,7 @@ async def test_a_session_that_breaks_leaves_no_subscriptions_behind(registry):
 
 
 async def test_messages_on_the_old_connection_are_rejected_after_a_reconnect(registry):
-    old, new = await registry.speaker(), await registry.speaker()
+    old, new = await registry.open_raw_session(), await registry.open_raw_session()
     await old.attach("a")
     await new.attach("a", term=1)
     await new.register(an_entry())
@@ -420,7 +420,7 @@ async def test_messages_on_the_old_connection_are_rejected_after_a_reconnect(reg
 
 async def test_session_that_disconnects_under_backpressure_is_cleaned_up(registry):
     """Unread responses fill the socket, so both reading and writing are paused when it disconnects."""
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(*[an_entry(n + 1, metadata={"x": "y" * 4000}) for n in range(500)])
     await speaker.ask(SUBSCRIBE, protocol.Snapshot)
@@ -461,7 +461,7 @@ async def test_an_ended_session_is_freed_without_garbage_collection(registry):
 
     gc.disable()
     try:
-        speaker = await registry.speaker()
+        speaker = await registry.open_raw_session()
         await speaker.attach()
         await speaker.register(an_entry())
         await speaker.ask(SUBSCRIBE, protocol.Snapshot)
@@ -476,7 +476,7 @@ async def test_an_ended_session_is_freed_without_garbage_collection(registry):
 
 
 async def test_instance_forbidden_by_new_rules_is_removed_on_reregistration(registry):
-    operator = await registry.speaker(protocol.SUBPROTOCOLS[0])
+    operator = await registry.open_raw_session(protocol.SUBPROTOCOLS[0])
     await operator.attach(kind="operator", epoch=1)
     there = an_entry(owner="uid-1", kubernetes="shop")
     elsewhere = an_entry(owner="uid-2", ip="10.0.0.2", kubernetes="pay")
@@ -491,7 +491,7 @@ async def test_instance_forbidden_by_new_rules_is_removed_on_reregistration(regi
 
 async def test_a_silent_session_is_closed_as_idle(start):
     registry = await start(idle_timeout=1.0)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.attach()
     await speaker.register(an_entry())
     message = await speaker.ws.receive(timeout=10)
@@ -502,7 +502,7 @@ async def test_a_silent_session_is_closed_as_idle(start):
 
 async def test_a_registry_that_stops_sends_goodbye(start, tmp_path):
     registry = await start()
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(protocol.Ping())
     stopping = asyncio.create_task(registry.server.__aexit__(None, None, None))
     goodbye = await speaker.hear(protocol.Goodbye)
@@ -516,7 +516,7 @@ async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
     slow = await connect(registry.server.session_port)
     await slow.say(UPGRADE)
     await asyncio.wait_for(slow.reader.readuntil(b"\r\n\r\n"), 10)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(protocol.Ping())
     # Shutdown waits for the slow client, which never responds to the close frame.
     stopping = asyncio.create_task(registry.server.__aexit__(None, None, None))
@@ -554,7 +554,7 @@ async def test_handshake_that_completes_after_shutdown_creates_no_session(start,
 
 
 async def test_open_sessions_are_closed_with_the_ports(registry):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.ask(protocol.Ping())
     await registry.server.sessions.close()
     assert len(registry.server.sessions) == 0

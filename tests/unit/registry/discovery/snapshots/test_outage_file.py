@@ -65,14 +65,14 @@ async def test_outages_and_dismissals_survive_a_kill_and_a_clean_restart(tmp_pat
     async with RegistryProcess(tmp_path) as process:
         for service in ("payments", "retired"):
             await process.request("POST", f"/services/{service}/instances", body | {"metadata": SHORT_LIVED})
-        await until(lambda: len(process.said("service_down")) == 2, timeout=60)
+        await until(lambda: len(process.find_log_events("service_down")) == 2, timeout=60)
         expected = [outage for outage in await fetch_outages() if outage["service"] == "payments"]
         assert (await process.request("DELETE", "/outages/retired"))[0] == 204
         process.kill()
     async with RegistryProcess(tmp_path) as process:
         assert await fetch_outages() == expected
         assert await process.metric("rollbook_services_down") == 1
-        assert len(process.said("service_down")) == 1
+        assert len(process.find_log_events("service_down")) == 1
     async with RegistryProcess(tmp_path) as process:
         assert await fetch_outages() == expected
         await process.request("POST", "/services/payments/instances", body)
@@ -115,7 +115,9 @@ async def test_retention_includes_the_time_before_the_restart(start, file):
 async def test_an_outage_based_on_subscribers_resumes_when_they_reconnect(start, dismissed):
     async def subscribe(registry):
         registry.core.complete_initial_sync()
-        await (await registry.speaker()).ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
+        await (await registry.open_raw_session()).ask(
+            protocol.Subscribe(id=1, service="orders"), protocol.Snapshot
+        )
         await until(lambda: registry.core.outages.export_state().subscribers)
 
     first, entry = await start(**FAST), an_entry()

@@ -32,7 +32,7 @@ def ports(registry):
 async def test_restarted_registry_has_its_data_before_clients_return(start):
     first = await start()
     await first.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 1})
-    speaker = await first.speaker()
+    speaker = await first.open_raw_session()
     await speaker.attach("a")
     await speaker.register(an_entry(2, alive=False), an_entry(3, owner="u"))
     before = first.catalog.get_service(ORDERS)
@@ -46,13 +46,13 @@ async def test_restarted_registry_has_its_data_before_clients_return(start):
     # The HTTP client keeps its term, and the session resumes its lease under the next term.
     heartbeat_path = "/services/orders/instances/10.0.0.1:1/beat?term=1"
     assert (await second.request("PUT", heartbeat_path))[0] == 202
-    attached = await (await second.speaker()).attach("a", term=1)
+    attached = await (await second.open_raw_session()).attach("a", term=1)
     assert (attached.term, attached.resumed) == (2, True)
 
 
 async def test_every_client_has_a_full_grace_period(start):
     first = await start()
-    speaker = await first.speaker()
+    speaker = await first.open_raw_session()
     await speaker.attach("a")
     await speaker.register(an_entry(1), an_entry(2))
     # Heartbeats that the client missed before the restart must not shorten its grace period.
@@ -68,7 +68,7 @@ async def test_every_client_has_a_full_grace_period(start):
 
 async def test_removed_instance_does_not_return(start):
     first = await start()
-    speaker = await first.speaker()
+    speaker = await first.open_raw_session()
     await speaker.attach("a")
     await speaker.register(an_entry(1), an_entry(2), an_entry(3, owner="p"), an_entry(4, owner="q"))
     await first.server.snapshots.save_snapshot()
@@ -140,7 +140,7 @@ def read_removed_leases(directory):
 
 async def test_damaged_snapshot_is_set_aside_and_the_registry_serves(start, tmp_path):
     first = await start()
-    speaker = await first.speaker()
+    speaker = await first.open_raw_session()
     await speaker.attach("a")
     await speaker.register(an_entry())
     await stop(first)

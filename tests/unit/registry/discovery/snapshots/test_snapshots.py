@@ -13,7 +13,12 @@ import threading
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.programs.killed_writers import check_life, lives, make_snapshot_manager, save_and_remove
+from tests.support.programs.killed_writers import (
+    check_recovered_snapshot,
+    make_snapshot_manager,
+    run_and_kill_repeatedly,
+    save_and_remove,
+)
 from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.model.identifiers import LeaseId
@@ -667,7 +672,7 @@ def test_after_a_kill_at_any_moment_removed_instances_stay_removed(tmp_path):
 
     def after(new_events):
         events.extend(new_events)
-        check_life(tmp_path, events)
+        check_recovered_snapshot(tmp_path, events)
 
-    lives(tmp_path, save_and_remove, count=25, seed=random.randrange(10**6), after=after)
+    run_and_kill_repeatedly(tmp_path, save_and_remove, count=25, seed=random.randrange(10**6), after=after)
     assert {what for what, _, _ in events} == {"saved", "entries", "lease", "pod"}

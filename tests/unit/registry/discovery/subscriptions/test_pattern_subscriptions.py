@@ -11,7 +11,7 @@ from collections import deque
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.registry.catalog import Patient, SimulatedCatalog, an_entry, key_of
+from tests.support.registry.catalog import BlockedSubscriber, SimulatedCatalog, an_entry, key_of
 
 from rollbook import protocol
 from rollbook._session.core import subscribe_requests as service_subscriptions
@@ -102,7 +102,7 @@ class SimulatedConnection:
 
     def connect(self):
         self.up, self.down, self.answers = deque(), deque(), []
-        self.subscriber = Patient(self.harness.subscriptions, self.codec, **self.harness.limits)
+        self.subscriber = BlockedSubscriber(self.harness.subscriptions, self.codec, **self.harness.limits)
         self.client.on_connected(0.0)
         self.send()
 
@@ -629,7 +629,7 @@ def test_service_is_matched_once_and_only_against_patterns_in_its_namespace(harn
             CountingPattern.match_count += 1
             return super().matches(key)
 
-    subscriber = Patient(harness.subscriptions, protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL))
+    subscriber = BlockedSubscriber(harness.subscriptions, protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL))
     for n in range(5):
         harness.subscriptions.subscribe_pattern(
             subscriber, CountingPattern("public", "DEFAULT_GROUP", f"x{n}*"), {}

@@ -37,7 +37,7 @@ async def hear_next(speaker, kind):
 
 async def test_subscription_requests_keep_their_order_but_pings_do_not_wait(registry):
     add_services(registry, NAMES)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.say(
         protocol.Follow(id=1, pattern="a*"),
         protocol.Unfollow(pattern="a*"),
@@ -56,7 +56,7 @@ async def test_subscription_requests_keep_their_order_but_pings_do_not_wait(regi
 async def test_reading_resumes_after_too_many_requests_were_waiting(registry, monkeypatch):
     monkeypatch.setattr(request_ordering, "MAX_FRAME_BYTES", 1000)
     add_services(registry, NAMES)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     subscribes = (protocol.Subscribe(id=n, service=f"b{n}") for n in range(1000))
     await speaker.say(protocol.Follow(id=1, pattern="none*"), *subscribes)
     await speaker.hear(protocol.Followed)
@@ -79,7 +79,7 @@ async def test_service_that_is_created_during_a_scan_is_included(registry):
 
 
 async def test_stored_patterns_do_not_slow_down_a_large_registration(registry, monkeypatch):
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     for pattern in ("x*", "y*", "z*", "a*"):
         await speaker.ask(protocol.Follow(id=1, pattern=pattern), protocol.Followed)
     comparisons, matches = [], Pattern.matches
@@ -92,7 +92,7 @@ async def test_stored_patterns_do_not_slow_down_a_large_registration(registry, m
 async def test_omitted_services_are_subscribed_once_there_is_room(start):
     registry = await start(max_subscriptions=10)
     add_services(registry, NAMES)
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.say(
         protocol.Follow(id=1, pattern="a0*"),
         protocol.Follow(id=2, pattern="a3*"),
@@ -103,7 +103,7 @@ async def test_omitted_services_are_subscribed_once_there_is_room(start):
 
 async def test_closing_a_session_cancels_its_matching(registry):
     add_services(registry, [f"a{n}" for n in range(2000)])
-    speaker = await registry.speaker()
+    speaker = await registry.open_raw_session()
     await speaker.say(protocol.Follow(id=1, pattern="a*"), protocol.Follow(id=2, pattern="*"))
     await speaker.ask(protocol.Ping(), protocol.Pong)
     subscriptions = registry.core.subscriptions

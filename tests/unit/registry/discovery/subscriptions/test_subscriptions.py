@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.registry.catalog import ORDERS, Patient, SimulatedCatalog, an_entry, key_of
+from tests.support.registry.catalog import ORDERS, BlockedSubscriber, SimulatedCatalog, an_entry, key_of
 
 from rollbook import protocol
 from rollbook.model.digest import format_digest
@@ -79,7 +79,7 @@ class Reader:
         self.harness = harness
         self.key = key
         self.codec = codec or CountingCodec()
-        self.subscriber = Patient(harness.subscriptions, self.codec)
+        self.subscriber = BlockedSubscriber(harness.subscriptions, self.codec)
         harness.subscriptions.subscribe_service(self.subscriber, key, revision=revision, digest=digest)
 
     def take(self):

@@ -7,7 +7,7 @@ import collections
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from tests.support.registry.catalog import key_of, tried
+from tests.support.registry.catalog import key_of, result_or_error_code
 
 from rollbook_registry.discovery.subscriptions.udp_push import (
     MAX_DATAGRAM_BYTES,
@@ -280,7 +280,7 @@ def test_encoded_bytes_are_sent_unchanged():
 )
 def test_invalid_ipv4_push_addresses_are_rejected(address):
     harness = UdpPushHarness()
-    _, code = tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))
+    _, code = result_or_error_code(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))
     assert code == "bad_value"
     assert len(harness.subscriptions) == 0
     assert not harness.subscriptions._feeds
@@ -289,7 +289,10 @@ def test_invalid_ipv4_push_addresses_are_rejected(address):
 @pytest.mark.parametrize("address", ["ff02::1", "::", "::1", "10.0.0.1", "::ffff:10.0.0.1"])
 def test_invalid_ipv6_push_addresses_are_rejected(address):
     harness = UdpPushHarness(ip_version=6)
-    assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))[1] == "bad_value"
+    assert (
+        result_or_error_code(lambda: harness.subscriptions.add_udp_subscription(ORDERS, address, 30000))[1]
+        == "bad_value"
+    )
 
 
 def test_push_address_is_normalized():
@@ -305,7 +308,10 @@ def test_push_address_is_normalized():
 @pytest.mark.parametrize("port", [-1, 0, 53, 123, 1023, 65536])
 def test_privileged_and_invalid_ports_are_rejected(port):
     harness = UdpPushHarness()
-    assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, A[0], port))[1] == "bad_value"
+    assert (
+        result_or_error_code(lambda: harness.subscriptions.add_udp_subscription(ORDERS, A[0], port))[1]
+        == "bad_value"
+    )
 
 
 def test_loopback_may_subscribe_if_allowed():
@@ -319,9 +325,15 @@ def test_subscriptions_are_limited_in_total_and_per_address():
     for service in (ORDERS, CARTS):
         harness.subscriptions.add_udp_subscription(service, *A)
     third = key_of("third")
-    assert tried(lambda: harness.subscriptions.add_udp_subscription(third, *A))[1] == "limit_reached"
+    assert (
+        result_or_error_code(lambda: harness.subscriptions.add_udp_subscription(third, *A))[1]
+        == "limit_reached"
+    )
     harness.subscriptions.add_udp_subscription(third, *B)
-    assert tried(lambda: harness.subscriptions.add_udp_subscription(ORDERS, *B))[1] == "limit_reached"
+    assert (
+        result_or_error_code(lambda: harness.subscriptions.add_udp_subscription(ORDERS, *B))[1]
+        == "limit_reached"
+    )
     for service in (ORDERS, CARTS):  # renewing is always possible
         harness.subscriptions.add_udp_subscription(service, *A)
     harness.now += 30.0

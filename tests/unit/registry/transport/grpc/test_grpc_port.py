@@ -10,8 +10,14 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import ResponseReceived
 from h2.settings import SettingCodes
-from tests.support.nacos.grpc_client import TIMEOUT, an_instance, connected, unwire, wire
-from tests.support.network.raw_clients import counted
+from tests.support.nacos.grpc_client import (
+    TIMEOUT,
+    an_instance,
+    connected,
+    decode_nacos_message,
+    encode_nacos_message,
+)
+from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.servers import until
 
 from rollbook_registry.transport.core import incomplete_grpc_messages
@@ -115,12 +121,17 @@ async def test_parallel_large_reads_and_writes_all_succeed(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     async with connected(registry.server.grpc_port) as raw:
         request = raw.channel.unary_unary("/Request/request")
-        writes = [request(wire("ConfigPublishRequest", **large_config(n))) for n in range(100)]
-        assert {unwire(await write)[1]["resultCode"] for write in writes} == {200}
+        writes = [
+            request(encode_nacos_message("ConfigPublishRequest", **large_config(n))) for n in range(100)
+        ]
+        assert {decode_nacos_message(await write)[1]["resultCode"] for write in writes} == {200}
         query = {"group": "DEFAULT_GROUP"}
-        reads = [request(wire("ConfigQueryRequest", dataId=f"large-{n}", **query)) for n in range(100)]
+        reads = [
+            request(encode_nacos_message("ConfigQueryRequest", dataId=f"large-{n}", **query))
+            for n in range(100)
+        ]
         for n, read in enumerate(reads):
-            assert unwire(await read)[1]["content"] == large_config(n)["content"]
+            assert decode_nacos_message(await read)[1]["content"] == large_config(n)["content"]
 
 
 @pytest.mark.parametrize("is_store_slow", [False, True])
@@ -139,8 +150,8 @@ async def test_responses_are_not_built_until_the_client_reads(start, connect, mo
         monkeypatch.setattr(center, "read_config", read_slowly)
     raw = await connect(registry.server.grpc_port)
     client = make_client(INITIAL_WINDOW_SIZE=0)
-    send_call(client, 1, "/BiRequestStream/requestBiStream", wire("ConnectionSetupRequest"))
-    query = wire("ConfigQueryRequest", dataId="large-0", group="DEFAULT_GROUP")
+    send_call(client, 1, "/BiRequestStream/requestBiStream", encode_nacos_message("ConnectionSetupRequest"))
+    query = encode_nacos_message("ConfigQueryRequest", dataId="large-0", group="DEFAULT_GROUP")
     for n in range(calls):
         send_call(client, 3 + 2 * n, "/Request/request", query, end=True)
     await raw.say(client.data_to_send())
@@ -167,7 +178,11 @@ def test_large_requests_are_admitted_in_order():
     assert queue.admit(fourth, limit // 2)
 
 
-MESSAGE = b"\0" + len(wire("ServerCheckRequest")).to_bytes(4) + wire("ServerCheckRequest")
+MESSAGE = (
+    b"\0"
+    + len(encode_nacos_message("ServerCheckRequest")).to_bytes(4)
+    + encode_nacos_message("ServerCheckRequest")
+)
 
 
 @pytest.mark.parametrize(
@@ -212,12 +227,12 @@ async def test_error_for_an_unknown_method_names_it(start):
 async def test_client_with_a_zero_flow_control_window_is_disconnected(start, connect):
     registry = await start(nacos_grpc=True, grpc_port=0, write_timeout=0.4)
     raw = await connect(registry.server.grpc_port)
-    setup = wire("ConnectionSetupRequest", abilityTable={})
+    setup = encode_nacos_message("ConnectionSetupRequest", abilityTable={})
     client = make_client(INITIAL_WINDOW_SIZE=0)
     send_call(client, 1, "/BiRequestStream/requestBiStream", setup)
     await raw.say(client.data_to_send())
     await raw.closed()
-    assert counted(registry, "rollbook_connections_closed_total", reason="not_reading") == 1
+    assert read_metric_value(registry, "rollbook_connections_closed_total", reason="not_reading") == 1
 
 
 async def test_connection_without_calls_is_closed(start, monkeypatch):

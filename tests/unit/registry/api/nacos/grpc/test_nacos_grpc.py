@@ -8,8 +8,8 @@ import grpc
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tests.support.nacos.grpc_client import Raw, connected, ports, wire
-from tests.support.nacos.http_client import Counted
+from tests.support.nacos.grpc_client import RawGrpcClient, connected, encode_nacos_message, ports
+from tests.support.nacos.http_client import AccessCountingDict
 from tests.support.registry.catalog import ORDERS
 from tests.support.registry.servers import until
 
@@ -31,7 +31,7 @@ async def connect(registry):
     made = []
 
     async def connect(*, set_up=True):
-        raw = Raw(registry.server.grpc_port)
+        raw = RawGrpcClient(registry.server.grpc_port)
         made.append(raw)
         if set_up:
             await raw.set_up()
@@ -115,7 +115,12 @@ async def test_request_waits_for_a_pending_setup(registry, connect):
 
 
 @pytest.mark.parametrize(
-    "first", [wire("HealthCheckRequest"), b"\xff\xff", wire("ConnectionSetupRequest", labels=5)]
+    "first",
+    [
+        encode_nacos_message("HealthCheckRequest"),
+        b"\xff\xff",
+        encode_nacos_message("ConnectionSetupRequest", labels=5),
+    ],
 )
 async def test_stream_without_setup_request_is_terminated(registry, connect, first):
     raw = await connect(set_up=False)
@@ -170,7 +175,7 @@ async def test_secondary_stream_ends_with_the_first(registry, connect):
 async def test_connection_limit_rejects_clients(start):
     registry = await start(nacos_grpc=True, grpc_port=0, max_nacos_connections=1)
     async with connected(registry.server.grpc_port) as raw:
-        other = Raw(registry.server.grpc_port)
+        other = RawGrpcClient(registry.server.grpc_port)
         with pytest.raises(grpc.aio.AioRpcError, match="--max-nacos-connections"):
             await other.ask("ServerCheckRequest")
         await other.close()
@@ -448,7 +453,7 @@ async def test_registration_cost_does_not_depend_on_other_services(registry, con
     for count in (2, 40):
         for number in range(count):
             await raw.register(1, service=f"s{number}")
-        connection.published_entries = Counted(connection.published_entries)
+        connection.published_entries = AccessCountingDict(connection.published_entries)
         await raw.register(1, service="s0")
         scan_counts.append(connection.published_entries.steps)
     assert scan_counts[0] == scan_counts[1]

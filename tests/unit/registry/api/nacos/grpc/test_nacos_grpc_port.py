@@ -14,7 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.support.nacos.grpc_client import TIMEOUT, Raw, connected
+from tests.support.nacos.grpc_client import TIMEOUT, RawGrpcClient, connected
 
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -65,7 +65,7 @@ async def test_listens_on_ipv6(start):
         registry = await start(nacos_grpc=True, grpc_port=0, host="::1")
     except OSError as error:
         pytest.skip(f"no IPv6 on loopback here: {error}")
-    raw = Raw(registry.server.grpc_port, "[::1]")
+    raw = RawGrpcClient(registry.server.grpc_port, "[::1]")
     await raw.set_up()
     (connection,) = registry.server.nacos_grpc
     assert connection.peer.ip == "::1"
@@ -119,7 +119,7 @@ def logged_events(lines):
 async def test_first_clients_are_all_served_while_libraries_load_on_demand(run):
     process, serving = await run("--grpc-port", "0")
     assert (serving["event"], is_protobuf_loaded(process)) == ("serving", False)
-    clients = [Raw(serving["grpc"]) for _ in range(20)]
+    clients = [RawGrpcClient(serving["grpc"]) for _ in range(20)]
     await asyncio.gather(*(raw.set_up() for raw in clients))
     assert is_protobuf_loaded(process)
     await asyncio.gather(*(raw.close() for raw in clients))

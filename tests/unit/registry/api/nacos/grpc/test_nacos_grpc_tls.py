@@ -6,9 +6,9 @@ import contextlib
 
 import grpc
 import pytest
-from tests.support.nacos.grpc_client import Raw, connected, ports
+from tests.support.nacos.grpc_client import RawGrpcClient, connected, ports
 from tests.support.network.certificates import Authority
-from tests.support.network.raw_clients import counted
+from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.servers import until
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
@@ -34,7 +34,7 @@ async def test_client_registers_and_gets_pushes_over_tls(start, tls):
         await subscriber.subscribe()
         await publisher.register(8080)
         assert ports(await subscriber.pushed()) == [8080]
-    assert await get_error_code(Raw(port)) is grpc.StatusCode.UNAVAILABLE
+    assert await get_error_code(RawGrpcClient(port)) is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_renewed_certificate_is_used_for_new_connections(start, tls, tmp_path):
@@ -47,7 +47,7 @@ async def test_renewed_certificate_is_used_for_new_connections(start, tls, tmp_p
     async with connected(port, tls) as before:
         other.issue(into=certificate_file.parent)
         async with connected(port, other):
-            assert await get_error_code(Raw(port, authority=tls)) is grpc.StatusCode.UNAVAILABLE
+            assert await get_error_code(RawGrpcClient(port, authority=tls)) is grpc.StatusCode.UNAVAILABLE
             assert (await before.register(8080))[0] == "InstanceResponse"
 
 
@@ -60,9 +60,9 @@ async def test_tls_and_plaintext_share_a_port(start, tls):
         await secure.subscribe()
         await plain.register(8080)
         assert ports(await secure.pushed()) == [8080]
-        assert counted(registry, "rollbook_connections_in_clear", port="grpc") == 1
+        assert read_metric_value(registry, "rollbook_connections_in_clear", port="grpc") == 1
     del secure, plain
-    await until(lambda: counted(registry, "rollbook_connections_in_clear", port="grpc") == 0)
+    await until(lambda: read_metric_value(registry, "rollbook_connections_in_clear", port="grpc") == 0)
 
 
 async def test_tls_can_be_required(start, tls):
@@ -70,4 +70,4 @@ async def test_tls_can_be_required(start, tls):
     async with connected(registry.server.grpc_port, tls):
         pass
     with pytest.raises(grpc.aio.AioRpcError, match="--tls-required"):
-        await Raw(registry.server.grpc_port).ask("ServerCheckRequest")
+        await RawGrpcClient(registry.server.grpc_port).ask("ServerCheckRequest")

@@ -6,7 +6,7 @@ import asyncio
 
 import grpc
 import pytest
-from tests.support.nacos.grpc_client import Raw, an_instance, connected, ports, wire
+from tests.support.nacos.grpc_client import RawGrpcClient, an_instance, connected, encode_nacos_message, ports
 
 from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
@@ -51,7 +51,7 @@ async def test_requests_from_another_host_are_rejected(registry):
     async with connected(registry.server.grpc_port, client_ip="10.0.0.1") as raw:
         await raw.register(1)
         with pytest.raises(grpc.aio.AioRpcError, match="needs TCP forwarding"):
-            await raw.send(wire("ServerCheckRequest", "10.0.0.2"))
+            await raw.send(encode_nacos_message("ServerCheckRequest", "10.0.0.2"))
         for action in ("registerInstance", "deregisterInstance"):
             kind, body = await raw.about(
                 "InstanceRequest", client_ip="10.0.0.2", type=action, instance=an_instance(2)
@@ -73,7 +73,7 @@ async def test_only_one_of_two_clients_that_start_together_is_admitted(registry,
         return await wait_is_over.wait()
 
     monkeypatch.setattr(asyncio, "sleep", sleep_under_control)
-    raw = Raw(registry.server.grpc_port)
+    raw = RawGrpcClient(registry.server.grpc_port)
     assert (await raw.ask("ServerCheckRequest"))[0] == "ServerCheckResponse"
     second = asyncio.create_task(raw.ask("ServerCheckRequest"))
     await asyncio.wait_for(is_waiting.wait(), 30)
@@ -90,7 +90,9 @@ async def test_python_clients_in_one_process_can_share_a_connection(registry, ve
     async with connected(registry.server.grpc_port, **client, labels={"module": "naming"}) as raw:
         streams = [raw.call]
         for module in ("config", "naming"):
-            assert (await raw.send(wire("ServerCheckRequest", "10.0.0.1")))[0] == "ServerCheckResponse"
+            assert (await raw.send(encode_nacos_message("ServerCheckRequest", "10.0.0.1")))[
+                0
+            ] == "ServerCheckResponse"
             assert (await raw.set_up(**client, labels={"module": module}))[0] == "SetupAckRequest"
             streams.append(raw.call)
     assert registry.server.api.metrics.rejections.list_rejections() == []

@@ -7,7 +7,7 @@ import json
 
 import aiohttp
 import pytest
-from tests.support.nacos.http_client import JAVA, TEXT, Counted, Nacos
+from tests.support.nacos.http_client import JAVA, TEXT, AccessCountingDict, Nacos
 from tests.support.network.raw_clients import HEALTH
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import until
@@ -487,7 +487,7 @@ async def test_heartbeat_cost_does_not_depend_on_the_services_size(start):
         for port in range(1, count + 1):
             await nacos.ok("PUT", "/ns/instance/beat", serviceName="orders", beat=full_heartbeat(port=port))
         service = registry.catalog.get_service(ORDERS)
-        service.instances = counted = Counted(service.instances)
+        service.instances = counted = AccessCountingDict(service.instances)
         await nacos.ok(
             "PUT", "/ns/instance/beat", serviceName="orders", beat=full_heartbeat(port=1000 + count)
         )
@@ -665,7 +665,7 @@ async def test_metadata_batch_cost_does_not_depend_on_the_services_size(registry
                 )
             )
         service = registry.catalog.get_service(ORDERS)
-        service.instances = counted = Counted(service.instances)
+        service.instances = counted = AccessCountingDict(service.instances)
         answer = await nacos.ok("PUT", BATCH, serviceName="orders", instances=named, metadata=f"n={count}")
         assert len(answer["updated"]) == 20
         scan_counts.append(counted.steps)
