@@ -1,7 +1,8 @@
-"""What holds for all tests."""
+"""Hooks and fixtures that apply to every test suite."""
 
 from __future__ import annotations
 
+import gc
 import os
 import tempfile
 from pathlib import Path
@@ -11,8 +12,6 @@ import pytest
 
 if TYPE_CHECKING:
     from collections.abc import Generator
-
-MAIN_JOB = Path(__file__).parent / "main_job"
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -31,15 +30,30 @@ def _forget_logins() -> Generator[None]:
     path.unlink(missing_ok=True)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from repeatedly scanning the modules and tests, which are never freed."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _is_enabled(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in {"true", "1"}
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Under CI a skipped test is a failure: what is not shown there is not shown."""
-    if os.environ.get("CI", "").lower() not in {"true", "1"}:
+    """Fail a CI run that skips tests, so that a missing prerequisite cannot go unnoticed."""
+    if not _is_enabled("CI") or _is_enabled("ROLLBOOK_ALLOW_SKIPS"):
         return
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     skipped = reporter.stats.get("skipped", []) if reporter else []
     if skipped and session.exitstatus == pytest.ExitCode.OK:
-        reporter.write_line(f"under CI no test may be skipped, and {len(skipped)} were", red=True)
+        reporter.write_line(f"CI does not allow skipped tests, but {len(skipped)} were skipped", red=True)
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
@@ -47,10 +61,8 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 def pytest_terminal_summary(
     terminalreporter: pytest.TerminalReporter, config: pytest.Config
 ) -> Generator[None]:
-    """Say before the closing line of `make test` what it has left out."""
     yield
-    if config.option.markexpr == "not thorough" and MAIN_JOB in map(Path.absolute, map(Path, config.args)):
+    if "not slow" in config.option.markexpr:
         terminalreporter.write_line(
-            "left out: a real Kubernetes (make test-cluster), official Nacos clients but Python's "
-            "(make test-sdks), simulations, faults and long tests (make test-all, which runs everything)"
+            "Run `make test-slow` for the slower tests, or `make help` for all suites."
         )

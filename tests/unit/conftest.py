@@ -8,6 +8,7 @@ import os
 import socket
 
 import hypothesis
+import jinja2
 import pytest
 import structlog
 from tests.support.network import loopback
@@ -57,3 +58,19 @@ def _restrict_to_loopback(monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", loopback.connect)
     for name, value in loopback.environment().items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _compile_each_template_once():
+    """Share compiled templates between registries, because compiling them dominates the console tests."""
+    compile_template, compiled = jinja2.Environment.compile, {}
+
+    def compile_once(environment, *arguments, **options):
+        key = (*arguments, *options.items())
+        if key not in compiled:
+            compiled[key] = compile_template(environment, *arguments, **options)
+        return compiled[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(jinja2.Environment, "compile", compile_once)
+        yield
