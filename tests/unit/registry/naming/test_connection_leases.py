@@ -199,7 +199,7 @@ def test_disconnect_detected_after_a_reconnect_leaves_no_stale_instances(state, 
     state.wait(16.0, TWO)
     # Port 2 remains because the new connection has not registered it yet.
     seen = sorted((i.port, i.healthy) for i in state.shown().values())
-    assert seen == [(1, False), (1, True), (2, False)] if returns else [(1, True), (2, False)]
+    assert seen == ([(1, False), (1, True), (2, False)] if returns else [(1, True), (2, False)])
     publish(state, TWO, an_entry(1), an_entry(2))
     assert [i.healthy for i in state.shown().values()] == [True, True]
 

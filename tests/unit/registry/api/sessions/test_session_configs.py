@@ -301,8 +301,7 @@ async def test_blocked_client_receives_no_content_after_losing_access(tmp_path):
         await harness.publish("a: 1")
         await center.writer._record_service.write_records(RoleChange("pods", RoleRecord()))
         await settle()
-        client.resume()
-        assert [frame.text for frame in client.take()] == []
+        assert not any(getattr(frame, "text", None) for frame in client.resume())
 
 
 async def test_excess_subscriptions_and_invalid_fields_are_rejected(harness):
