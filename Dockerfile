@@ -4,6 +4,9 @@
 # Each image contains Python and a virtual environment with one component, the SDK, the common code, the CLI,
 # and their hash-pinned dependencies. The images contain no build tools and no pip. Dependencies are installed
 # before the source is copied, so their layers stay cached when the source changes.
+#
+# pip's cache stays in the build stages, so it does not need to be disabled.
+# hadolint global ignore=DL3042
 ARG BASE=python:3.11-slim
 
 # This stage provides the build tools. Neither they nor pip's cache end up in the final images.
@@ -26,7 +29,8 @@ RUN printf '%s\n' \
 FROM ${BASE} AS base
 RUN rm -rf /usr/local/bin/pip* /usr/local/bin/wheel /usr/local/lib/python3.11/ensurepip \
       /usr/local/lib/python3.11/site-packages/*
-ARG VERSION=0.1.0
+# `make images` sets these arguments.
+ARG VERSION=unknown
 ARG REVISION=unknown
 LABEL org.opencontainers.image.vendor="Rollbook" \
       org.opencontainers.image.licenses="Apache-2.0" \
@@ -64,7 +68,7 @@ COPY --from=registry-build /opt/rollbook /opt/rollbook
 # Import every module to verify that no dependency is missing. This also compiles the standard library modules
 # that Rollbook uses, because the base image has no bytecode and a read-only filesystem cannot cache it. Skip
 # kubernetes_api and kubeconfig, which need the kubernetes package that only the operator image includes.
-RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
+RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_registry', 'rollbook_bridge') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
 # Use the C library's allocator, which returns more free memory to the operating system. A single live object
@@ -97,7 +101,7 @@ LABEL org.opencontainers.image.title="rollbook-sidecar" \
       org.opencontainers.image.description="Rollbook sidecar, which sends heartbeats and serves cached lookups"
 COPY --from=sidecar-build /opt/rollbook /opt/rollbook
 # Also skip the modules that need protobuf, which this image does not include.
-RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
+RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_sidecar') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
 if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) \
@@ -128,7 +132,7 @@ LABEL org.opencontainers.image.title="rollbook-operator" \
       org.opencontainers.image.description="Rollbook operator and admission webhook"
 COPY --from=operator-build /opt/rollbook /opt/rollbook
 # Skip the modules that need h2 or protobuf, which this image does not include.
-RUN PYTHONDONTWRITEBYTECODE= python -c "import importlib, pkgutil; \
+RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_operator') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith('__main__') \
 and not m.name.startswith(('rollbook_common.grpc', 'rollbook_common.nacos'))]"

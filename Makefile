@@ -6,13 +6,28 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Each worker runs its own registry and Nacos clients, and is idle most of the time.
 SDK_WORKERS ?= 4
-# Tests that start processes spend half of their time waiting, so use two workers per core.
-TEST_WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min(16, 2 * (os.cpu_count() or 1)))')
+# The quick tests are CPU-bound, and every worker has to collect all of them, so use one worker per core. The
+# slow tests spend half of their time waiting, so use two. TEST_WORKERS overrides both numbers.
+workers = $(or $(TEST_WORKERS),$(shell $(PYTHON) -c 'import os; print(min(16, $(1) * (os.cpu_count() or 1)))'))
+QUICK_WORKERS = $(call workers,1)
+SLOW_WORKERS = $(call workers,2)
 # How long `make test-faults` injects faults.
 FAULT_SECONDS ?= 240
-# Settings for `make images`. The tag defaults to the one that the chart expects.
+VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' sdk/rollbook/__init__.py)
+# Settings for `make images`. PLATFORM is a list such as linux/amd64,linux/arm64, and defaults to this machine's
+# platform. The default TAG is derived from the commit.
 CONTAINER_TOOL ?= docker
-TAG ?= $(shell sed -n 's/^appVersion: "*\([^"]*\)"*$$/\1/p' charts/rollbook/Chart.yaml)
+PLATFORM ?=
+TAG ?=
+RELEASE_PLATFORMS := linux/amd64,linux/arm64
+# Where the wheel and the packaged chart are written.
+DIST ?= dist
+ACTIONLINT := github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+# Compiling bytecode would take most of the installation time, largely for modules that are never imported.
+PIP_INSTALL := $(BIN)/python -m pip install -q --no-compile
+PIP_COMPILE := $(CURDIR)/$(BIN)/uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-header \
+  --no-emit-index-url --no-emit-find-links $(if $(UPGRADE),--upgrade)
+REQUIRE_REGISTRY = $(if $(REGISTRY),,$(error REGISTRY is required, for example: make $@ REGISTRY=registry.example.com))
 # The demo, the benchmarks and the test helpers are not installed, so they are imported from the checkout.
 export PYTHONPATH := $(CURDIR)/tests/cluster:$(CURDIR)/tests/conformance:$(CURDIR)
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
@@ -20,7 +35,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-console test-cluster test-sdks test-all test-faults sdks cluster cluster-down lint format bench docs reference image images requirements clean
+.PHONY: help demo test test-slow test-console test-cluster test-sdks test-all test-faults sdks cluster cluster-down
+.PHONY: lint format hooks bench docs reference image images chart wheel release publish requirements clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -28,8 +44,11 @@ help: ## Show this list
 demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_SECONDS=60 stops after a minute)
 	@$(BIN)/python -m demo
 
-test: $(VENV)/.dev ## Run the unit tests and a local end-to-end test; requires only Python
-	@$(BIN)/pytest tests/main_job tests/unit -n $(TEST_WORKERS) --dist worksteal -m "not thorough"
+test: $(VENV)/.dev ## Run the quick unit tests and a local end-to-end test; requires only Python
+	@$(BIN)/pytest tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m "not slow and not thorough"
+
+test-slow: $(VENV)/.dev ## Run the tests that `make test` omits because they start processes or wait for timeouts
+	@$(BIN)/pytest tests/main_job tests/unit -n $(SLOW_WORKERS) --dist worksteal -m "slow and not thorough"
 
 test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser (install one with tests/console/install-chromium.sh)
 	@$(BIN)/pytest tests/console
@@ -49,17 +68,24 @@ test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SEC
 sdks: $(VENV)/.dev ## Build the Nacos clients ahead of time
 	@$(BIN)/python -m sdks
 
-cluster: $(VENV)/.dev ## Start a Kubernetes cluster with Rollbook and a sample application
+cluster: | $(VENV)/bin/python ## Start a Kubernetes cluster with Rollbook and a sample application
 	@$(BIN)/python -m playground up
 
-cluster-down: $(VENV)/.dev ## Stop that cluster
+cluster-down: | $(VENV)/bin/python ## Stop that cluster
 	@$(BIN)/python -m playground down
 
-lint: $(VENV)/.docs ## Check formatting, lint rules, types and import boundaries
+lint: $(VENV)/.docs $(VENV)/.lint ## Check the Python code, the Dockerfile and the workflows; requires Go
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
+	@$(BIN)/hadolint Dockerfile
+	@go run $(ACTIONLINT)
+	@$(BIN)/zizmor --offline --quiet .github
+	@$(BIN)/pre-commit validate-config .pre-commit-config.yaml
+
+hooks: $(VENV)/.lint ## Install Git hooks that format before a commit and lint before a push
+	@$(BIN)/pre-commit install
 
 format: $(VENV)/.dev ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
@@ -74,27 +100,40 @@ docs: $(VENV)/.docs ## Build the manual as a searchable site in build/site
 reference: $(VENV)/.dev ## Regenerate the tables of settings, metrics, alerts, chart values and custom resources
 	@$(BIN)/python -m docs.tools.reference
 
-images: ## Build and push the images (REGISTRY=registry.example.com [TAG=...] [CONTAINER_TOOL=podman])
-	@test -n "$(REGISTRY)" || { echo "REGISTRY is required, for example: make images REGISTRY=registry.example.com" >&2; exit 2; }
-	@set -e; for component in registry sidecar operator; do \
-	  image="$(REGISTRY:/=)/rollbook/$$component:$(TAG)"; \
-	  $(CONTAINER_TOOL) build --target $$component --tag "$$image" .; \
-	  $(CONTAINER_TOOL) push "$$image"; \
-	done
+images: ## Build and push the images (REGISTRY=registry.example.com [PLATFORM=linux/amd64] [TAG=...] [CONTAINER_TOOL=podman])
+	@$(REQUIRE_REGISTRY)
+	@REGISTRY="$(REGISTRY)" VERSION="$(VERSION)" TAG="$(TAG)" PLATFORM="$(PLATFORM)" CONTAINER_TOOL="$(CONTAINER_TOOL)" scripts/images.sh
+
+chart: ## Package a chart that defaults to this version's images (REGISTRY=registry.example.com)
+	@$(REQUIRE_REGISTRY)
+	@REGISTRY="$(REGISTRY)" VERSION="$(VERSION)" DIST="$(DIST)" scripts/chart.sh
+
+wheel: $(VENV)/.dev ## Build the Python package
+	@$(BIN)/python -m hatchling build --target wheel --directory "$(DIST)"
+
+release: ## Commit, tag and push a release, which the release workflow then publishes (VERSION=1.2.3)
+	@$(if $(filter file,$(origin VERSION)),$(error VERSION is required, for example: make release VERSION=1.2.3))
+	@VERSION="$(VERSION)" scripts/release.sh
+
+publish: chart wheel ## Push the images and the chart of a tagged release, and write its notes (REGISTRY=...)
+	@git tag --points-at HEAD | grep -qxF "v$(VERSION)" || { echo "this commit is not tagged v$(VERSION); use make release" >&2; exit 2; }
+	@$(MAKE) images TAG=$(VERSION) PLATFORM=$(or $(PLATFORM),$(RELEASE_PLATFORMS))
+	@helm push $(HELM_PUSH_FLAGS) "$(DIST)/rollbook-$(VERSION).tgz" "oci://$(REGISTRY:/=)/charts"
+	@{ echo "    helm upgrade --install rollbook oci://$(REGISTRY:/=)/charts/rollbook --version $(VERSION) -n rollbook --create-namespace"; \
+	  awk '/^## / { current = $$2 == "$(VERSION)"; next } current' CHANGELOG.md; } >"$(DIST)/notes.md"
 
 image: $(VENV)/.dev ## Build the images and load them into the test cluster
 	@$(BIN)/python -m clusters images
 
-requirements: $(VENV)/.dev ## Regenerate the pinned requirements from pyproject.toml
-	@$(BIN)/python -m pip install -q uv
-	@for part in registry sidecar operator demo dev; do \
-	  $(BIN)/uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-header \
-	    --no-emit-index-url --no-emit-find-links --extra $$part pyproject.toml -o requirements/$$part.txt || exit 1; \
+requirements: | $(VENV)/bin/python ## Regenerate the pinned requirements from pyproject.toml (UPGRADE=1 also updates them)
+	@$(PIP_INSTALL) uv
+	@set -e; for part in registry sidecar operator demo dev; do \
+	  $(PIP_COMPILE) --extra $$part pyproject.toml -o requirements/$$part.txt; \
 	done
-	@$(BIN)/uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-header --no-emit-index-url \
-	  --no-emit-find-links --extra docs --constraint requirements/dev.txt pyproject.toml -o requirements/docs.txt
-	@cd tests/conformance/clients/python && $(CURDIR)/$(BIN)/uv pip compile -q --universal --python-version 3.11 \
-	  --generate-hashes --no-header --no-emit-index-url --no-emit-find-links requirements.in -o requirements.txt
+	@set -e; for part in docs lint; do \
+	  $(PIP_COMPILE) --extra $$part --constraint requirements/dev.txt pyproject.toml -o requirements/$$part.txt; \
+	done
+	@cd tests/conformance/clients/python && $(PIP_COMPILE) requirements.in -o requirements.txt
 
 clean: ## Remove .venv and all build output
 	rm -rf $(VENV) build dist
@@ -105,18 +144,18 @@ $(VENV)/bin/python:
 
 $(VENV)/.demo: requirements/demo.txt pyproject.toml | $(VENV)/bin/python
 	@echo "Installing the demo dependencies into $(VENV) ..."
-	@test -e $(VENV)/.dev || $(BIN)/python -m pip install -q --require-hashes -r requirements/demo.txt
-	@$(BIN)/python -m pip install -q --no-deps -e .
+	@test -e $(VENV)/.dev || $(PIP_INSTALL) --require-hashes -r requirements/demo.txt
+	@$(PIP_INSTALL) --no-deps -e .
 	@touch $@
 
 $(VENV)/.dev: requirements/dev.txt pyproject.toml | $(VENV)/bin/python
-	@echo "Installing the development dependencies into $(VENV) ..."
-	@$(BIN)/python -m pip install -q --require-hashes -r requirements/dev.txt
-	@$(BIN)/python -m pip install -q --no-deps -e .
+	@echo "Installing the development dependencies into $(VENV), which takes about a minute ..."
+	@$(PIP_INSTALL) --require-hashes -r requirements/dev.txt
+	@$(PIP_INSTALL) --no-deps -e .
 	@touch $@
 
 # The reference pages are generated from the code, so the build imports every program.
-$(VENV)/.docs: requirements/docs.txt $(VENV)/.dev
-	@echo "Installing MkDocs into $(VENV) ..."
-	@$(BIN)/python -m pip install -q --require-hashes -r requirements/docs.txt
+$(VENV)/.docs $(VENV)/.lint: $(VENV)/.%: requirements/%.txt $(VENV)/.dev
+	@echo "Installing the $* tools into $(VENV) ..."
+	@$(PIP_INSTALL) --require-hashes -r $<
 	@touch $@

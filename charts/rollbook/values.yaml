@@ -21,9 +21,9 @@ global:
   imagePullSecrets: []
 
 image:
-  # -- Image registry for all images, including etcd, such as `registry.example.com:5000`. If empty, the Rollbook images are pulled from the container runtime's default registry.
+  # -- Image registry for all images, including etcd, such as `registry.example.com:5000`. If empty, each image uses its own `registry` value.
   registry: ""
-  # -- Tag of the Rollbook images. Defaults to the chart's `appVersion`.
+  # -- Tag of the Rollbook images. Defaults to the tag that `make images` last pushed from this checkout, or else to the chart's `appVersion`.
   tag: ""
   # -- Pull policy for all images, including the sidecar image.
   pullPolicy: IfNotPresent
@@ -103,6 +103,8 @@ registry:
   # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/change-topology.md`.
   scaleDown: false
   image:
+    # -- Image registry of the registry image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
+    registry: ""
     # -- Repository of the registry image.
     repository: rollbook/registry
     # -- Tag of the registry image. Defaults to `image.tag`.
@@ -362,6 +364,8 @@ operator:
     # -- Maximum number of operator pods that can be evicted at the same time.
     maxUnavailable: 1
   image:
+    # -- Image registry of the operator image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
+    registry: ""
     # -- Repository of the operator image, which the webhook also uses.
     repository: rollbook/operator
     # -- Tag of the operator image. Defaults to `image.tag`.
@@ -495,6 +499,8 @@ webhook:
 
 sidecar:
   image:
+    # -- Image registry of the sidecar image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
+    registry: ""
     # -- Repository of the sidecar image. Every node that runs a pod with a sidecar must be able to pull it.
     repository: rollbook/sidecar
     # -- Tag of the sidecar image. Defaults to `image.tag`.

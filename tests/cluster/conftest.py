@@ -52,6 +52,7 @@ ORDER = {
     "test_resources.py": 1,
     "test_release.py": 1,
     "test_manual.py": 2,
+    "test_publishing.py": 2,
     "test_upgrade.py": 2,
     "test_configs.py": 2,
     "test_config_reload.py": 2,
@@ -216,7 +217,7 @@ def pytest_runtest_setup() -> Generator[None]:
     try:
         yield
     except UnsupportedError as error:
-        _skip(error)
+        pytest.skip(str(error))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -225,7 +226,7 @@ def pytest_runtest_call() -> Generator[None]:
     try:
         yield
     except UnsupportedError as error:
-        _skip(error)
+        pytest.skip(str(error))
 
 
 @pytest.fixture(scope="session")

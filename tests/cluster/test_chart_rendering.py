@@ -20,6 +20,7 @@ import pytest
 import yaml
 from tests.support.network.certificates import Authority
 
+from rollbook import __version__
 from rollbook_bridge.cli import main as bridge_command
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_operator.core.sidecar_settings import TUNABLE_SETTINGS, parse_sidecar_settings
@@ -744,12 +745,12 @@ def test_timeouts_reach_the_registry(objects):
 @pytest.mark.parametrize(
     ("values", "image"),
     [
-        ({}, "rollbook/registry:0.1.0"),
+        ({}, f"rollbook/registry:{__version__}"),
         ({"image": {"tag": "dev"}}, "rollbook/registry:dev"),
-        ({"image": {"registry": "a.example:5000"}}, "a.example:5000/rollbook/registry:0.1.0"),
+        ({"image": {"registry": "a.example:5000"}}, f"a.example:5000/rollbook/registry:{__version__}"),
         (
             {"image": {"registry": "a.example"}, "global": {"imageRegistry": "b.example/x"}},
-            "b.example/x/rollbook/registry:0.1.0",
+            f"b.example/x/rollbook/registry:{__version__}",
         ),
         ({"image": {"tag": "dev"}, "registry": {"image": {"tag": "own"}}}, "rollbook/registry:own"),
         (

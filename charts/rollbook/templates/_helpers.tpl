@@ -77,13 +77,18 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | include 
 {{ include "rollbook.stableLabels" . }}
 {{- end -}}
 
-{{/* A full image reference. Argument: (dict "root" $ "image" .Values.registry.image) */}}
+{{/*
+A full image reference. Argument: (dict "root" $ "image" .Values.registry.image)
+In a checkout, `make images` records the tag that it last pushed for each image in built-images.yaml.
+*/}}
 {{- define "rollbook.image" -}}
 {{- $registry := coalesce .root.Values.global.imageRegistry .root.Values.image.registry .image.registry -}}
-{{- if $registry }}{{ trimSuffix "/" $registry }}/{{ end -}}
-{{- .image.repository -}}
+{{- $name := .image.repository -}}
+{{- if $registry }}{{ $name = printf "%s/%s" (trimSuffix "/" $registry) $name }}{{ end -}}
+{{- $built := get (.root.Files.Get "built-images.yaml" | fromYaml) $name -}}
+{{- $name -}}
 {{- if .image.digest }}@{{ .image.digest }}
-{{- else }}:{{ coalesce .image.tag .root.Values.image.tag .root.Chart.AppVersion }}
+{{- else }}:{{ coalesce .image.tag .root.Values.image.tag $built .root.Chart.AppVersion }}
 {{- end -}}
 {{- end -}}
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from clusters.api import ClusterError, UnsupportedError
 from clusters.daemons import Supervisor, fingerprint
 from clusters.testbed import kwok_command
-from clusters.tools import run, search_path, which
+from clusters.tools import report_progress, run, search_path, which
 
 if TYPE_CHECKING:
     from clusters.api import Cluster
@@ -29,6 +29,7 @@ def link_tools(bin_dir: Path) -> None:
 
 
 def docker_build(context: Path, tag: str, target: str) -> None:
+    report_progress(f"building image {tag}")
     run(["docker", "build", "--target", target, "--tag", tag, str(context)], timeout=1800)
 
 

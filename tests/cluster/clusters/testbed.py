@@ -590,6 +590,7 @@ class Testbed:
 
     def _build_and_load(self, context: Path, tag: str, target: str) -> None:
         begun = time.monotonic()
+        report_progress(f"building image {tag}")
         self.recipe.buildah.build(context, tag, target)
         self._load_image(tag)
         report_progress(f"built and loaded image {tag} in {time.monotonic() - begun:.1f} s")

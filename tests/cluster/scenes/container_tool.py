@@ -17,8 +17,9 @@ BUILT = Path("built-images.json")
 if __name__ == "__main__":
     built = json.loads(BUILT.read_text()) if BUILT.exists() else {}
     match sys.argv[1:]:
-        case ["build", "--target", target, "--tag", tag, "."]:
-            BUILT.write_text(json.dumps(built | {tag: target}))
+        case ["build", "--target", target, *options, "."]:
+            tags = [option.removeprefix("--tag=") for option in options if option.startswith("--tag=")]
+            BUILT.write_text(json.dumps(built | dict.fromkeys(tags, target)))
         case ["push", tag]:
             choose().build_images(Path("Dockerfile").resolve().parent, {tag: built[tag]})
         case arguments:

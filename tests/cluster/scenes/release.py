@@ -17,8 +17,9 @@ RELEASE_NAMESPACE = "rollbook-system"
 
 
 CHART = ROOT / "charts/rollbook"
-PREVIOUS_RELEASE = "7a3431ea"
-"""The commit that upgrade tests start from. It is also the tag of that release's images."""
+_FIND_LATEST_TAG = ["git", "describe", "--abbrev=0", "--match=v*", "HEAD^"]
+PREVIOUS_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip() or "7a3431ea"
+"""The release tag that upgrade tests start from, or a commit if there is none. It is also the image tag."""
 
 WITH_LEGACY_NAMES = ROOT / "tests/cluster/released/rollbook-0.1.0-7b3767a.tgz"
 """An older chart, whose cluster-scoped objects do not have the release's namespace in their names."""

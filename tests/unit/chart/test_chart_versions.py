@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
 
+from rollbook import __version__
+
 ROOT = Path(__file__).parents[3]
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 
 
 def test_the_chart_installs_the_images_of_this_version():
     chart = yaml.safe_load((ROOT / "charts" / "rollbook" / "Chart.yaml").read_text())
-    assert chart["appVersion"] == PROJECT["project"]["version"]
-
-
-def test_images_are_labeled_with_the_package_version():
-    assert re.findall(r"^ARG VERSION=(.+)$", DOCKERFILE, re.MULTILINE) == [PROJECT["project"]["version"]]
+    assert chart["version"] == chart["appVersion"] == __version__
 
 
 @pytest.mark.parametrize("part", ["registry", "sidecar", "operator"])

@@ -114,7 +114,7 @@ def test_small_clock_skew_is_tolerated(remote, level):
     assert _check_clock(remote, 100.2, 100.4).level == level
 
 
-def workload(component, *, ready=1, version="0.1.0"):
+def workload(component, *, ready=1, version=__version__):
     labels = {"app.kubernetes.io/component": component, "app.kubernetes.io/version": version}
     return {
         "metadata": {"name": f"rollbook-{component}", "namespace": "rollbook", "labels": labels},

@@ -1,0 +1,52 @@
+#!/usr/bin/env bash
+# Builds and pushes the images for `make images`, which documents the variables.
+set -euo pipefail
+
+registry=${REGISTRY%/}
+read -ra tool <<<"$CONTAINER_TOOL"
+revision=$(git rev-parse HEAD 2>/dev/null || echo unknown)
+
+if [ -n "$TAG" ]; then
+  tags=("$TAG")
+else
+  # Nodes do not pull a tag that they already have, so different images must never share a tag.
+  tag=$VERSION-${revision:0:12}
+  if [ -n "$PLATFORM" ]; then
+    tag+=-$(tr ',/' '-' <<<"${PLATFORM//linux\//}")
+  fi
+  if [ "$revision" = unknown ] || [ -n "$(git status --porcelain)" ]; then
+    tag+=-$(date -u +%Y%m%d%H%M%S)
+  fi
+  # A chart in another checkout does not know that tag and falls back to the version.
+  tags=("$tag" "$VERSION")
+fi
+
+options=(--build-arg "VERSION=$VERSION" --build-arg "REVISION=$revision")
+if [ -n "$PLATFORM" ]; then
+  options+=(--platform "$PLATFORM")
+fi
+
+pushed=()
+for component in registry sidecar operator; do
+  name=$registry/rollbook/$component
+  images=("${tags[@]/#/$name:}")
+  if [[ $PLATFORM != *,* ]]; then
+    "${tool[@]}" build --target "$component" "${options[@]}" "${images[@]/#/--tag=}" .
+    for image in "${images[@]}"; do "${tool[@]}" push "$image"; done
+  elif [[ $CONTAINER_TOOL == *podman* || $CONTAINER_TOOL == *buildah* ]]; then
+    # A build appends to an existing manifest list, so remove the list of an earlier build.
+    "${tool[@]}" manifest rm "rollbook-$component" >/dev/null 2>&1 || true
+    "${tool[@]}" build --target "$component" "${options[@]}" --manifest "rollbook-$component" .
+    for image in "${images[@]}"; do "${tool[@]}" manifest push --all "rollbook-$component" "docker://$image"; done
+  else
+    "${tool[@]}" buildx build --target "$component" "${options[@]}" "${images[@]/#/--tag=}" --push .
+  fi
+  pushed+=("$name: \"${tags[0]}\"")
+done
+
+# The chart's "rollbook.image" template reads this file. Keep the entries of other image registries.
+record=charts/rollbook/built-images.yaml
+touch "$record"
+entries=$(printf '%s\n' "${pushed[@]}" | cat - "$record" | awk '!seen[$1]++')
+echo "$entries" >"$record"
+echo "Pushed the images with the tag ${tags[0]}. The chart in this checkout now defaults to that tag."

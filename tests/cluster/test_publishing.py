@@ -1,0 +1,153 @@
+"""Makes a release in a copy of the repository, and installs the chart and the wheel that it publishes."""
+
+from __future__ import annotations
+
+import functools
+import re
+import shutil
+import subprocess
+import sys
+import zipfile
+
+import pytest
+import yaml
+from tests.support.network.ports import free_port, is_free
+from tests.support.programs import debian_packages
+
+from clusters.tools import CommandError, run, tool_env, until
+from rollbook import __version__
+from scenes.release import RELEASE_NAMESPACE, ROOT, uninstall
+
+pytestmark = pytest.mark.timeout(900)
+
+COMPONENTS = ("registry", "sidecar", "operator")
+VERSION = "98.7.6"
+PRINT_IMAGE_COMMANDS = "make images REGISTRY=a.example CONTAINER_TOOL='echo docker'"
+
+
+def images_in(text):
+    return set(re.findall(r"[\w.:]+/rollbook/\w+:[\w.-]+", text))
+
+
+def images_tagged(registry, tag):
+    return {f"{registry}/rollbook/{component}:{tag}" for component in COMPONENTS}
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    directory = tmp_path / "checkout"
+    for name in run(["git", "ls-files", "--", ":!tests", ":!docs"], cwd=ROOT).stdout.splitlines():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(ROOT / name, directory / name)
+    (directory / "CHANGELOG.md").write_text(
+        "## Unreleased\n\nA new feature.\n\n## 0.0.1\n\nAn old feature.\n"
+    )
+    return directory
+
+
+@pytest.fixture
+def shell(checkout, control_cluster):
+    """Run a command in the copy, which has one commit and its own remote, and return the output."""
+    env = tool_env(control_cluster) | {"GIT_CONFIG_GLOBAL": "/dev/null", "MAKEFLAGS": "--no-print-directory"}
+
+    def execute(command):
+        return run(["bash", "-ec", command], cwd=checkout, env=env, timeout=120).stdout.strip()
+
+    execute(
+        "git init --bare ../origin; git init -b main; git remote add origin ../origin;"
+        "git config user.name test; git config user.email test@example.com; git add .; git commit -m Start"
+    )
+    return execute
+
+
+@pytest.fixture
+def oci_registry(tmp_path):
+    if shutil.which("apt-get") is None:
+        pytest.skip("the OCI registry comes from a Debian package")
+    program = debian_packages.unpacked("docker-registry") / "usr/bin/docker-registry"
+    port = free_port()
+    settings = {"version": "0.1", "storage": {"inmemory": {}}, "http": {"addr": f"127.0.0.1:{port}"}}
+    (tmp_path / "registry.yaml").write_text(yaml.safe_dump(settings))
+    with subprocess.Popen([program, "serve", tmp_path / "registry.yaml"]) as server:
+        try:
+            until(lambda: not is_free(port), 30, "the OCI registry listens")
+            yield f"127.0.0.1:{port}"
+        finally:
+            server.terminate()
+
+
+def test_chart_in_a_checkout_uses_a_new_tag_after_every_change(shell):
+    render = "helm template charts/rollbook --set image.registry=a.example"
+    used = images_tagged("a.example", __version__)
+    for change in ("true", "echo >> README.md", "git commit -am Change", "export PLATFORM=linux/amd64"):
+        commands = shell(f"{change}; {PRINT_IMAGE_COMMANDS}")
+        assert (
+            commands.count(f"VERSION={__version__} --build-arg REVISION={shell('git rev-parse HEAD')}") == 3
+        )
+        deployed = images_in(shell(render))
+        assert len(deployed - used) == 3
+        assert {*re.findall(r"push (.+)", commands)} == deployed | images_tagged("a.example", __version__)
+        used |= deployed
+    assert commands.count("--platform linux/amd64") == 3
+
+    shell(f"{PRINT_IMAGE_COMMANDS} REGISTRY=b.example TAG=other")
+    assert images_in(shell(render)) == deployed
+    assert images_in(shell(f"{render},image.tag=mine")) == images_tagged("a.example", "mine")
+
+
+def test_rejected_release_changes_nothing(shell):
+    for command, message in {
+        "make release": "VERSION is required",
+        "make release VERSION=v1.2": "must have the form 1.2.3",
+        "git tag v1.2.3; make release VERSION=1.2.3": "already been released",
+        "touch notes; make release VERSION=1.2.4": "uncommitted changes",
+        "git switch -c topic; make release VERSION=1.2.4": "main branch",
+    }.items():
+        with pytest.raises(CommandError, match=message):
+            shell(command)
+        assert shell("git diff; git log --format=%s; git ls-remote origin") == "Start"
+
+
+def test_published_chart_installs_the_images_of_its_release(shell, oci_registry, cluster, helm, kubectl):
+    publish = (
+        f"make publish -o wheel REGISTRY={oci_registry} CONTAINER_TOOL='echo docker' "
+        "HELM_PUSH_FLAGS=--plain-http"
+    )
+    with pytest.raises(CommandError, match="not tagged"):
+        shell(publish)
+    shell(f"{PRINT_IMAGE_COMMANDS} REGISTRY={oci_registry}")  # This tag must not leak into the package.
+    shell(f"make release VERSION={VERSION}")
+    assert shell("git -C ../origin describe main") == f"v{VERSION}"
+    assert yaml.safe_load(shell("helm show chart charts/rollbook"))["appVersion"] == VERSION
+
+    built = re.findall(r"--target (\w+) .* linux/amd64,linux/arm64 --tag=(\S+) --push", shell(publish))
+    assert shell("cat dist/notes.md").endswith("A new feature.")
+    cluster.build_images(ROOT, {image: target for target, image in built})
+
+    helm_in_namespace = functools.partial(helm, namespace=RELEASE_NAMESPACE)
+    chart = (f"oci://{oci_registry}/charts/rollbook", f"--version={VERSION}", "--plain-http")
+    assert "quay.io/coreos/etcd" in helm(
+        "template", *chart, f"--values={ROOT}/charts/rollbook/values-ha.yaml"
+    )
+    try:
+        helm_in_namespace("install", "rollbook", *chart, "--create-namespace", "--wait")
+        workloads = kubectl("get", "statefulsets,deployments", "-o", "yaml", namespace=RELEASE_NAMESPACE)
+        assert images_in(workloads) == images_tagged(oci_registry, VERSION)
+    finally:
+        uninstall(helm)
+
+
+def test_wheel_is_complete_and_works_in_an_empty_environment(tmp_path):
+    run(["make", "wheel", f"DIST={tmp_path}"], cwd=ROOT)
+    wheel = tmp_path / f"rollbook-{__version__}-py3-none-any.whl"
+    sources = run(["git", "ls-files", "sdk/rollbook", ":(glob)*/rollbook_*/**"], cwd=ROOT).stdout.splitlines()
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name.partition("/")[2] for name in sources} <= {*archive.namelist()}
+
+    programs = tmp_path / "venv/bin"
+    run([sys.executable, "-m", "venv", "--without-pip", str(programs.parent)])
+    pip = [sys.executable, "-m", "pip", f"--python={programs}/python", "install", "--no-compile"]
+    run([*pip, "-r", str(ROOT / "requirements/registry.txt")], timeout=300)
+    run([*pip, "--no-index", f"{wheel}[registry,sidecar,bridge]"])
+    for name in ("rollbook", "rollbook-registry", "rollbook-sidecar", "rollbook-bridge"):
+        assert __version__ in run([str(programs / name), "--version"], env={}, cwd=tmp_path).stdout
