@@ -58,7 +58,7 @@ async def _wait_until_settled(client: Client) -> None:
 
 
 async def _measure_changes(name: str, source: Registry, target: Registry, rounds: int) -> Row:
-    """Time each change to a subscriber on its own side and to a subscriber on the other side."""
+    """Measure how long each change takes to reach a subscriber on each side of the bridge."""
     entry = sample_instances.entry(0, name)
     loop = asyncio.get_running_loop()
     arrivals: dict[Client, asyncio.Future[float]] = {}

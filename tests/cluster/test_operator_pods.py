@@ -21,7 +21,7 @@ async def plane(control_cluster, tmp_path_factory):
         yield plane
 
 
-async def listed(plane, service):
+async def fetch_instances(plane, service):
     subscription = await plane.client.subscribe(service)
     return subscription.instances
 
@@ -30,9 +30,9 @@ async def test_several_ports_are_registered_by_name_and_number(plane, pods, seen
     ports = {"rollbook.io/port": "web=http,admin=9090"}
     await pods.create("a", "10.77.0.1", annotations=ports)
     await seen.wait_for_state({"10.77.0.1:8080": True, "10.77.0.1:9090": True})
-    names = {i.port: i.metadata["port-name"] for i in await listed(plane, pods.namespace)}
+    names = {i.port: i.metadata["port-name"] for i in await fetch_instances(plane, pods.namespace)}
     assert names == {8080: "web", 9090: "admin"}
-    where = {(i.cluster, i.metadata["region"]) for i in await listed(plane, pods.namespace)}
+    where = {(i.cluster, i.metadata["region"]) for i in await fetch_instances(plane, pods.namespace)}
     assert where == {("zone-a", "region-1")}
 
 

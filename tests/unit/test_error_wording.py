@@ -39,7 +39,7 @@ def is_search(node):
     return isinstance(node.func, ast.Attribute) and node.func.attr in SEARCH_METHODS
 
 
-def test_nothing_searches_the_message_of_a_problem(nodes):
+def test_no_code_matches_on_error_message_text(nodes):
     assert [place for place, node in nodes if is_search(node) and MESSAGE.search(ast.unparse(node))] == []
 
 

@@ -188,7 +188,7 @@ _PROXIES = frozenset({"http_proxy", "https_proxy", "all_proxy"})
 
 
 class Kubectl:
-    """kubectl for a test cluster. Call it with its arguments to get its output.
+    """A callable that runs kubectl against a test cluster and returns its output.
 
     Raises `CommandError` with kubectl's own message when it fails.
     """
@@ -247,9 +247,9 @@ class Kubectl:
 
 
 class Helm:
-    """helm for a test cluster. Call it with its arguments to get its output.
+    """A callable that runs Helm against a test cluster and returns its output.
 
-    Raises `CommandError` with helm's own message when it fails.
+    Raises `CommandError` with Helm's own message when it fails.
     """
 
     def __init__(self, cluster: Cluster, program: str = "helm") -> None:

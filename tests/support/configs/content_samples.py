@@ -1,4 +1,4 @@
-"""Configuration content for tests: everyday files with their expected findings, and expensive files."""
+"""Sample configurations: typical files with their expected findings, and files that are slow to parse."""
 
 from __future__ import annotations
 

@@ -115,13 +115,13 @@ class Replicas:
     async def equal(self, *replicas, timeout=10.0):
         """Wait until the replicas have converged."""
 
-        def same():
+        def have_converged():
             views = [r.replication.describe_cluster() for r in replicas or self.running.values()]
             return len({view.visible for view in views}) == 1 and all(
                 m.behind == 0 for view in views for m in view.members if m.heard
             )
 
-        await until(same, timeout)
+        await until(have_converged, timeout)
 
 
 @contextlib.asynccontextmanager

@@ -102,7 +102,12 @@ async def test_batches_replace_instances_and_reach_subscribers(open_rollbook, mo
 
 
 @pytest.mark.parametrize("server", ["reworded", "older"])
-async def test_the_limits_of_rollbook_are_recognized(start, open_rollbook, monkeypatch, server):  # noqa: F811
+async def test_bridge_distinguishes_per_connection_limits_from_quotas(
+    start,  # noqa: F811
+    open_rollbook,
+    monkeypatch,
+    server,
+):
     if server == "reworded":
         monkeypatch.setattr(grpc_server, "make_error_response", make_reworded_response)
     else:

@@ -78,7 +78,7 @@ def test_remote_addresses(text, url, grpc_port):
         ("--remote-ca-file=/missing", "--remote-ca-file: cannot load /missing"),
     ],
 )
-def test_an_invalid_setting_names_the_flag_and_the_accepted_form(flags, message):
+def test_error_for_an_invalid_setting_shows_the_flag_and_expected_format(flags, message):
     status, output = check(*flags.split())
     assert status == 2
     assert message in output

@@ -1,4 +1,4 @@
-"""Bridge processes between a registry and Nacos, which is a real server if ``NACOS_HOME`` is set."""
+"""Tests that run the bridge between a registry and Nacos. Set ``NACOS_HOME`` to use a real Nacos server."""
 
 from __future__ import annotations
 

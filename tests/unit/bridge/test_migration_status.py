@@ -47,10 +47,10 @@ class Cli:
         return result.exit_code, {(f["kind"], f["name"], f["state"], *f["addresses"]) for f in found}
 
     async def wait_for(self, nacos, expected, *flags):
-        async def look():
+        async def read_findings():
             return (await self.findings(nacos.address, *flags, namespace=nacos.namespace))[1]
 
-        await until(look, lambda seen: seen == expected, f"the findings are {expected}")
+        await until(read_findings, lambda seen: seen == expected, f"the findings are {expected}")
 
     async def publish(self, key, content):
         form = {"tenant": key.namespace, "group": key.group, "dataId": key.data_id, "content": content}

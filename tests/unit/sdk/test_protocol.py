@@ -72,7 +72,7 @@ def test_type_of_each_frame_is_its_lower_case_name():
         ('{"type":"attach","lease":"a","kind":"king"}', "kind"),
     ],
 )
-def test_invalid_frame_is_rejected_by_field(codec, text, field):
+def test_error_for_an_invalid_frame_names_the_field(codec, text, field):
     data = msgspec.msgpack.encode(json.loads(text)) if codec.is_binary else text
     with pytest.raises(Problem) as refused:
         codec.decode_client_frame(data)

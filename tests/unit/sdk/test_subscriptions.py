@@ -346,11 +346,11 @@ async def test_changes_over_a_real_session(registry):
     def ports(instances):
         return [i.port for i in instances]
 
-    async def follow():
+    async def record_changes():
         async for added, changed, removed in orders.changes():
             seen.append([ports(added), ports(changed), ports(removed)])
 
-    following = asyncio.create_task(follow())
+    following = asyncio.create_task(record_changes())
     async with writer.register(an_entry(1)):
         await until(lambda: seen == [[[1], [], []]])
         writer.set_down(a_ref(1))

@@ -152,7 +152,7 @@ async def test_heartbeat_rejected_with_410_ends_the_registration(registry, run, 
         await eventually(lambda: caller.sidecar.registrar.state == "dismissed")
 
 
-async def test_other_rejection_is_retried(registry, run, eventually):
+async def test_forbidden_registration_is_retried(registry, run, eventually):
     registry.refusals[protocol.Register] = Problem("forbidden", "not yours")
     async with run(registry.address, **ORDERS) as caller:
         await eventually(lambda: caller.sidecar.registrar.state == "refused")

@@ -37,7 +37,7 @@ def test_ports_are_a_number_or_named(text, expected):
         "9" * 9,
     ],
 )
-def test_invalid_ports_are_rejected_with_the_accepted_format(text):
+def test_error_for_invalid_ports_shows_the_expected_format(text):
     with pytest.raises(Problem) as refused:
         settings_formats.parse_ports(text)
     assert refused.value.field == "--ports"

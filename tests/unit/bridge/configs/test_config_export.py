@@ -66,7 +66,7 @@ async def test_a_reversal_writes_nothing_and_an_export_preserves_all_attributes(
 
     await start_bridge(sides, nacos, "export")
     await until(lambda: history(sides.local, "app"), lambda seen: not seen[0]["source"], "it is detached")
-    await asyncio.sleep(2)  # a metadata update would be due within a second
+    await asyncio.sleep(2)  # An unwanted metadata update would arrive within a second.
     assert len(await nacos.history(key)) == 1
 
     await put(sides.local, "app", "a: 2")
@@ -149,7 +149,7 @@ async def test_an_export_that_does_not_converge_stops_until_the_source_changes(s
         return fake_nacos.requests["ConfigQueryRequest"]
 
     await until(count_reads, lambda seen: seen >= reads + 2, "both replicas have compared it again")
-    await asyncio.sleep(1.5)  # a write would be due within a second
+    await asyncio.sleep(1.5)  # An unwanted write would arrive within a second.
     assert fake_nacos.requests["ConfigPublishRequest"] == writes
 
     fake_nacos.alter = str

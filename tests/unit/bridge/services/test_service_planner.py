@@ -104,7 +104,7 @@ def test_a_copy_is_recognized_if_its_id_is_truncated_or_replaced_by_r_nacos():
 
 
 @pytest.mark.parametrize(("size", "has_key"), [(1010, True), (1011, False), (1024, False), (1025, True)])
-def test_the_export_key_never_pushes_metadata_over_the_limit_of_nacos(size, has_key):
+def test_the_export_key_never_pushes_metadata_over_the_nacos_limit(size, has_key):
     (copy,) = exports(listing(), make(1, metadata={"v": "x" * (size - len("vsourceClusterIdeast"))}))
     assert (EXPORT_KEY in copy.metadata) == has_key
 

@@ -218,7 +218,7 @@ def test_port_is_required_unless_exactly_one_is_declared(pod, ports):
         ("configs-reload", "signal:HUP:/run/app.pid", "HUP"),
     ],
 )
-def test_invalid_value_names_annotation_and_accepted_format(pod, name, value, accepted):
+def test_error_for_an_invalid_value_shows_the_annotation_and_expected_format(pod, name, value, accepted):
     problem = only_problem(read(pod, {f"rollbook.io/{name}": value}))
     assert (problem.annotation, problem.value) == (f"rollbook.io/{name}", value)
     assert accepted in problem.accepted

@@ -1,4 +1,4 @@
-"""How the status of a resource remembers the owner of a record."""
+"""Tests for storing a record's owner in the status of a custom resource."""
 
 import datetime as dt
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Rejections that a setting causes appear in the log, the metrics, the API, the doctor, and the console."""
+"""Tests for reporting requests that are rejected because of a registry setting.
+
+They must appear in the log, the metrics, the API, ``rollbook doctor``, and the console.
+"""
 
 from __future__ import annotations
 

@@ -244,6 +244,6 @@ def test_default_namespace_comes_from_the_first_matching_rule(rules, kubernetes,
 
 
 @pytest.mark.parametrize("rule", ["shop", "shop=public", "shop=pub lic/x", "Shop=public/x", "shop=public/"])
-def test_invalid_rules_are_rejected_with_the_accepted_form(rule):
+def test_error_for_invalid_rules_shows_the_expected_format(rule):
     with pytest.raises(Problem, match="KUBERNETES=NAMESPACE/SERVICE"):
         RegistrySettings(kubernetes_namespaces=(rule,))

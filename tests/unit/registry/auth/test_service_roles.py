@@ -113,7 +113,7 @@ class World:
         return json.dumps(reply)
 
 
-async def make_world(start, **settings):
+async def start_with_roles(start, **settings):
     world = World(await start_with_users(lambda **more: start(check_type="none", **settings, **more)))
     logins, writer = world.server.logins, world.server.record_writer
     for name in ALLOWED:
@@ -134,7 +134,7 @@ async def make_world(start, **settings):
 
 @pytest.fixture
 async def world(start):
-    return await make_world(start, service_roles=True, nacos_grpc=True, grpc_port=0)
+    return await start_with_roles(start, service_roles=True, nacos_grpc=True, grpc_port=0)
 
 
 def fill_path(path, key):
@@ -459,7 +459,7 @@ async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
 
 
 async def test_service_roles_are_shown_as_not_enforced_without_the_flag(start):
-    world = await make_world(start)
+    world = await start_with_roles(start)
     body = {"ip": "10.0.0.1", "port": 80}
     assert (await world.send("dev-reader", "POST", "/services/a/instances?namespace=prod", body))[0] == 201
     for path in ("/roles", "/permissions", "/console/roles", "/console/roles/viewer", "/console/account"):
@@ -478,7 +478,7 @@ def test_service_roles_flag_requires_authentication():
 
 @pytest.mark.parametrize("action", ["r", "w", "rw"])
 async def test_nacos_permissions_read_back_as_given(start, action):
-    world = await make_world(start)
+    world = await start_with_roles(start)
     resources = [
         "shop:*:*",
         "shop:*:config/*",

@@ -128,7 +128,7 @@ def test_acceptable_usernames(name):
 @pytest.mark.parametrize(
     "name", ["", ".", "-x", "a b", "a/b", "\u00e4nn", "a\n", "x" * (MAX_USERNAME_LENGTH + 1), "a\x00"]
 )
-def test_an_unacceptable_username_is_rejected_with_the_accepted_form(name):
+def test_error_for_an_unacceptable_username_shows_the_expected_format(name):
     with pytest.raises(Problem) as refused:
         check_username(name)
     assert (refused.value.code, refused.value.field) == ("bad_value", "username")

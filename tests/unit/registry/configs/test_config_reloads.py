@@ -1,4 +1,4 @@
-"""A replica that reloads or catches up shows one revision, holds one copy, and stays responsive."""
+"""Tests for read consistency, memory use, and responsiveness while a replica reloads or catches up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Zip exports are streamed from one selection, and slow clients cannot block others or pin memory."""
+"""Tests that streamed zip exports are consistent, and that slow clients cannot block others or pin memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes that take several steps keep the guarantees of a single command."""
+"""Tests that a bulk write provides the same guarantees when it is split into several steps."""
 
 from __future__ import annotations
 

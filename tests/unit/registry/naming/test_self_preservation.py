@@ -103,7 +103,7 @@ def test_expirations_are_spread_across_services():
 @pytest.mark.parametrize(
     "end", ["goodbye", "deregistered", "deleted", "closed", "fenced", "address", "moved"]
 )
-def test_explicit_removals_reduce_the_base_and_use_no_budget(end):
+def test_explicit_removals_lower_the_lease_count_without_using_expiry_budget(end):
     owner = {"owner": "u"} if end in {"closed", "fenced"} else {}
     state = SimulatedCatalog(protected=SelfPreservationLimits(share=0.2, floor=1, window=WINDOW))
     for n in range(100):
@@ -143,7 +143,7 @@ def test_explicit_removals_reduce_the_base_and_use_no_budget(end):
     assert count_expired(state) == 10 - 1
 
 
-def test_leases_that_come_and_go_within_a_window_do_not_reduce_the_base():
+def test_short_lived_leases_do_not_shrink_the_expiry_budget():
     """A rolling update removes as many leases as it adds."""
     state = make_catalog(100)
     state.enter("first", an_entry(999))

@@ -53,7 +53,7 @@ def test_peers_are_a_list_or_a_pattern():
         "-1=a:1",
     ],
 )
-def test_invalid_peers_are_rejected_with_the_accepted_form(text):
+def test_error_for_invalid_peers_shows_the_expected_format(text):
     problem = expect_problem(parse_peer_addresses, text, 1)
     assert problem.field == "--peers"
     assert "ordinal=host:port" in problem.accepted

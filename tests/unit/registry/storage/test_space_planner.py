@@ -1,4 +1,4 @@
-"""When the registry compacts etcd, defragments a member, and disarms the alarm."""
+"""Tests for deciding when to compact etcd, defragment a member, and disarm the space alarm."""
 
 from __future__ import annotations
 

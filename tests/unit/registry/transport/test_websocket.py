@@ -370,7 +370,7 @@ async def test_frames_pipelined_with_the_handshake_are_handled_in_order(registry
     assert len(registry.server.sessions) == 0
 
 
-async def test_session_has_no_task(registry, connect):
+async def test_open_session_does_not_keep_a_handler_task_running(registry, connect):
     def handler_tasks():
         names = (task.get_coro().__qualname__ for task in asyncio.all_tasks())
         return [name for name in names if name.startswith(("RequestHandler", "Sessions.session", "Upgrade"))]

@@ -655,7 +655,7 @@ def test_balancing_settings_merge_by_field():
         ("slow_start", math.inf),
     ],
 )
-def test_invalid_balancing_settings_are_rejected_by_field(field, value):
+def test_error_for_invalid_balancing_settings_names_the_field(field, value):
     with pytest.raises(Problem) as refused:
         check_balancing(Balancing(**{field: value}), "balancing.")
     assert refused.value.field == f"balancing.{field}"

@@ -36,7 +36,7 @@ UNHEALTHY_TIMEOUT, REMOVAL_TIMEOUT, HEARTBEAT_INTERVAL = (
         ("metadata", {"a": "x" * 32_768}),
     ],
 )
-def test_invalid_entry_names_field_and_accepted_form(field, value):
+def test_error_for_an_invalid_entry_shows_the_field_and_expected_format(field, value):
     with pytest.raises(Problem) as refused:
         model.check_entry(an_entry(**{field: value}), "entries[3].")
     assert refused.value.field == f"entries[3].{field}"

@@ -51,7 +51,7 @@ def test_short_registry_address_is_completed(address, url):
         "::1",
     ],
 )
-def test_invalid_address_is_rejected_with_accepted_forms(address):
+def test_error_for_invalid_address_shows_the_expected_format(address):
     with pytest.raises(Problem) as refused:
         parse_session_url(address)
     assert refused.value.field == "registry"

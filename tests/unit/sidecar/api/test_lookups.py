@@ -184,7 +184,7 @@ async def test_namespace_and_group_distinguish_services(registry, run):
         ("/services?page=x", "page"),
     ],
 )
-async def test_invalid_queries_are_rejected_with_the_accepted_form(registry, run, path, field):
+async def test_error_for_invalid_queries_shows_the_expected_format(registry, run, path, field):
     async with run(registry.address) as caller:
         response, problem = await caller.get(path)
         assert response.status == 400
@@ -391,7 +391,9 @@ async def test_lists_are_served_with_their_age_during_an_outage(registry, run, i
         assert (response.headers["X-Rollbook-Stale"], response.headers["Age"]) == ("false", "0")
 
 
-async def test_registry_without_data_does_not_empty_the_list(registry, run, instance, service, eventually):
+async def test_cached_instances_are_kept_during_initial_registry_sync(
+    registry, run, instance, service, eventually
+):
     registry.lists[service("orders")] = [instance()]
     async with run(registry.address) as caller:
         await caller.get("/services/orders")

@@ -21,7 +21,7 @@ from rollbook_sidecar.settings import SidecarSettings
 FIRST = "greeting: hello\r\n"
 
 
-class World:
+class ProcessHarness:
     """Runs a registry and sidecars whose directories persist across restarts."""
 
     def __init__(self, directory, stack, http):
@@ -87,7 +87,7 @@ class World:
 async def world(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         http = await stack.enter_async_context(aiohttp.ClientSession())
-        yield World(tmp_path, stack, http)
+        yield ProcessHarness(tmp_path, stack, http)
 
 
 async def test_cached_content_survives_a_registry_outage_and_a_restart(world):

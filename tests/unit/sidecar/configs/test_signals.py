@@ -1,4 +1,4 @@
-"""Which real processes receive the reload signal."""
+"""Tests for choosing which processes receive the reload signal, using real processes."""
 
 from __future__ import annotations
 
@@ -92,7 +92,9 @@ def end_startup(monkeypatch):
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS.values(), ids=WRAPPERS)
-async def test_the_signal_waits_for_the_handler_beneath_any_wrapper(application, wrapper, end_startup):
+async def test_the_signal_is_delayed_until_a_wrapped_program_installs_its_handler(
+    application, wrapper, end_startup
+):
     await application.start(wrapper, "say('ready'); input(); handle()" + IDLE)
     change = Change()
     with pytest.raises(NotReadyError, match="is starting"):
@@ -142,7 +144,7 @@ async def test_a_trap_that_forwards_the_signal_waits_for_the_handler(application
     await application.expect_output("reloaded")
 
 
-async def test_a_reload_trap_runs_even_if_the_program_beneath_it_has_no_handler(application, end_startup):
+async def test_a_shell_trap_runs_even_if_the_child_process_has_no_signal_handler(application, end_startup):
     await application.start(f"trap 'echo reloaded' HUP; {APP} & while :; do wait; done", IDLE)
     end_startup()
     await application.reloads_once(Change())

@@ -40,7 +40,7 @@ def test_files_match_the_content_byte_for_byte():
         (REFUSED, "public/DEFAULT_GROUP/b: you may not read it (forbidden)"),
     ],
 )
-def test_application_waits_for_a_file_that_it_never_had(config, reason):
+def test_unavailable_config_without_a_previous_file_is_reported_missing(config, reason):
     assert plan("a,b", None, a=known_config("1"), b=config).missing == [reason]
 
 

@@ -320,7 +320,7 @@ async def test_restart_restores_lists_and_their_age(harness, service, instance):
     assert later.cache.get_cached_service(service("b")).current_snapshot.instances == (instance(82),)
 
 
-async def test_registry_without_data_does_not_empty_a_restored_list(harness, service, instance):
+async def test_restored_instances_are_kept_during_initial_registry_sync(harness, service, instance):
     await harness.load_service(service("a"), instance(80))
     later = CacheHarness()
     later.cache.restore_lists(harness.cache.export_lists(0.0), last_contact=0.0, now=0.0)

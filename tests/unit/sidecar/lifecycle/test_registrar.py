@@ -129,7 +129,7 @@ async def test_lease_rejected_as_pod_gone_stops_registration_permanently(harness
     assert harness.registrar.state == "dismissed"
 
 
-async def test_other_rejection_is_retried_with_current_health(harness):
+async def test_forbidden_registration_is_retried_with_current_health(harness):
     harness.registrar.register_application([ENTRY, OTHER])
     harness.confirm(OTHER)
     with capture_logs() as logs:

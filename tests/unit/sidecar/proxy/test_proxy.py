@@ -159,7 +159,7 @@ def test_targets_other_than_services_are_rejected(method, target, status, code):
         ("OPTIONS * HTTP/1.1", 404, "not_found"),
     ],
 )
-async def test_nothing_but_services_can_be_reached(proxy, request_line, status, code):
+async def test_proxy_forwards_only_to_services(proxy, request_line, status, code):
     async with Backend() as backend, proxy(backend) as caller, connected(port_of(caller)) as client:
         line = request_line.replace("{port}", str(backend.port))
         head, body = await client.ask(f"{line}\r\nHost: localhost\r\n\r\n".encode())

@@ -32,7 +32,9 @@ async def hang(head, reader, writer):
         (None, ProxySettings(attempts=4), b"", 502, 4),
     ],
 )
-async def test_timeout_and_attempts(proxy, registry, behavior, settings, header, status, attempts):
+async def test_proxy_applies_the_configured_timeout_and_attempt_limit(
+    proxy, registry, behavior, settings, header, status, attempts
+):
     registry.proxy = settings
     a, b, c, d = backends = [Backend(behavior) for _ in range(4)]
     async with (

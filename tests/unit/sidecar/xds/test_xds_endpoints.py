@@ -1,4 +1,4 @@
-"""How instances become endpoints, compared with the choices of the sidecar's picker."""
+"""Tests for converting instances to xDS endpoints, including parity with the sidecar's load balancer."""
 
 import collections
 import random

@@ -129,7 +129,7 @@ def test_service_keeps_its_persistence_while_it_exists():
         persistence.claim_service(ORDERS, ephemeral=True)
 
 
-def test_settings_decide_persistence_of_an_empty_service():
+def test_settings_determine_whether_an_empty_service_is_persistent():
     registry = make_registry()
     persistence = ServicePersistence(registry)
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings(ephemeral=False)))

@@ -80,7 +80,7 @@ class Replica:
             probe=self._probe,
             report=self.instance_checks.apply_verdicts,
             metrics=NullMetrics(),
-            clock=time.monotonic,  # the registry's clock needs its background tasks
+            clock=time.monotonic,  # The registry's clock only works while its background tasks run.
             rng=random.random,
             is_assigned=self.instance_checks.is_assigned,
             known_verdict=self.instance_checks.find_last_verdict,

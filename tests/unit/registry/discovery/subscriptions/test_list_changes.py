@@ -214,7 +214,7 @@ def test_client_converges_when_the_list_reverts_during_a_refresh():
     wire.registry_writes()
     wire.client.subscriptions.refresh_list(ORDERS)
     wire.send()
-    # By the time the registry reads the request, the list matches the digest in the request again.
+    # Undo the change, so that the client's digest is current again when the registry reads the request.
     world.state.deregister("a", an_entry(2).ref)
     world.deliver_events()
     wire.settle()

@@ -783,7 +783,7 @@ async def test_silent_client_is_detected_and_disconnected_but_keeps_its_instance
 
 
 @pytest.mark.parametrize("answers", [False, True], ids=["silent", "answers"])
-async def test_unreachable_client_that_closes_keeps_its_instances(clocked_registry, answers):
+async def test_disconnect_keeps_instances_only_if_the_client_was_unresponsive(clocked_registry, answers):
     server = clocked_registry.server.nacos_grpc
     async with connected(clocked_registry.server.grpc_port) as raw:
         await raw.register(1)
