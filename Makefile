@@ -117,6 +117,7 @@ release: ## Commit, tag and push a release, which the release workflow then publ
 
 publish: chart wheel ## Push the images and the chart of a tagged release, and write its notes (REGISTRY=...)
 	@git tag --points-at HEAD | grep -qxF "v$(VERSION)" || { echo "this commit is not tagged v$(VERSION); use make release" >&2; exit 2; }
+	@git diff --quiet HEAD || { echo "the checkout has uncommitted changes" >&2; exit 2; }
 	@$(MAKE) images TAG=$(VERSION) PLATFORM=$(or $(PLATFORM),$(RELEASE_PLATFORMS))
 	@helm push $(HELM_PUSH_FLAGS) "$(DIST)/rollbook-$(VERSION).tgz" "oci://$(REGISTRY:/=)/charts"
 	@{ echo "    helm upgrade --install rollbook oci://$(REGISTRY:/=)/charts/rollbook --version $(VERSION) -n rollbook --create-namespace"; \

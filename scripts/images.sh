@@ -17,8 +17,12 @@ else
   if [ "$revision" = unknown ] || [ -n "$(git status --porcelain)" ]; then
     tag+=-$(date -u +%Y%m%d%H%M%S)
   fi
-  # A chart in another checkout does not know that tag and falls back to the version.
-  tags=("$tag" "$VERSION")
+  tags=("$tag")
+  # A chart in another checkout falls back to the version, so push that tag too, unless this would replace the
+  # image of a release with different code.
+  if [ -z "$(git tag --list "v$VERSION" 2>/dev/null)" ] || git diff --quiet "v$VERSION"; then
+    tags+=("$VERSION")
+  fi
 fi
 
 options=(--build-arg "VERSION=$VERSION" --build-arg "REVISION=$revision")

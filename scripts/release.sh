@@ -27,4 +27,5 @@ edit "s/^## Unreleased\$/## $VERSION - $(date -u +%F)/" CHANGELOG.md
 
 git commit --all --message "Release $VERSION"
 git tag --annotate --message "Rollbook $VERSION" "v$VERSION"
-git push --atomic origin main "v$VERSION"
+git push --atomic origin main "v$VERSION" ||
+  fail "the release was tagged but not pushed; fix the cause and run: git push --atomic origin main v$VERSION"

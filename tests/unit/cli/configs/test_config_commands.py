@@ -151,7 +151,7 @@ async def test_edit_opens_the_formal_version_even_if_a_gray_release_matches(regi
         KEY, b"beta", author=ALICE, gray="beta", rule=GrayRule(ips=("127.0.0.1",))
     )
     assert (await run("get", "app.yaml"))[1] == b"beta"
-    editor("sed -i s/1/2/ $1")
+    editor("sed -i.bak s/1/2/ $1 && rm $1.bak")
     status, output, _ = await run("edit", "--yes", "app.yaml")
     assert status == 0, output
     assert current_content(registry) == b"a: 2"
