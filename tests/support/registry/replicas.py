@@ -112,7 +112,7 @@ class Replicas:
             await replica.replication.ready.wait()
         return started
 
-    async def equal(self, *replicas, timeout=10.0):
+    async def wait_for_convergence(self, *replicas, timeout=10.0):
         """Wait until the replicas have converged."""
 
         def have_converged():

@@ -281,7 +281,7 @@ async def test_replicas_are_shown_side_by_side(tmp_path):
             await replica.replication.ready.wait()
         three[2].url = f"http://{hosts[2]}:{port}"
         assert (await three[2].request("POST", INSTANCES, json=BODY))[0] == 201
-        await cluster.equal()
+        await cluster.wait_for_convergence()
         # Query the last replica, which dialed the others and knows their addresses. In Kubernetes, any
         # replica would work.
         output = await asyncio.to_thread(

@@ -43,7 +43,7 @@ async def test_every_replica_names_the_authors(tmp_path):
         ]
         await until(lambda: all(r.server.auth_records.signing_keys for r in cluster.running.values()))
         await change(owner, ann, "POST", "/services/orders/instances", {"ip": REF.ip, "port": REF.port})
-        await cluster.equal()
+        await cluster.wait_for_convergence()
         await change(entrance, root, "POST", f"{INSTANCE}/offline")
         await change(entrance, root, "POST", f"{INSTANCE}/online")
         await change(entrance, root, "PUT", "/services/orders/settings", {"protect_threshold": 0.5})

@@ -197,7 +197,7 @@ async def test_a_starting_replica_copies_the_catalog(cluster):
     await until(lambda: len(second.ports()) == 1000)
     third = (await cluster.ready(2))[0]
     assert len(third.ports()) == 1000
-    await cluster.equal()
+    await cluster.wait_for_convergence()
 
 
 async def test_instances_are_replicated_when_scaling_up_from_one_replica(cluster):
@@ -207,13 +207,13 @@ async def test_instances_are_replicated_when_scaling_up_from_one_replica(cluster
     await speaker.attach("a")
     await speaker.register(an_entry(8080), an_entry(8081))
     others = await cluster.ready(1, 2)
-    await cluster.equal()
+    await cluster.wait_for_convergence()
     assert [r.ports() for r in others] == [[8080, 8081]] * 2
     await first.stop()
     del cluster.running[0]
     (first,) = await cluster.ready(0)
     assert first.ports() == [8080, 8081]
-    await cluster.equal()
+    await cluster.wait_for_convergence()
     assert not any(
         r.distro.outbox.event_counts[turn]
         for r in (first, *others)
@@ -293,7 +293,7 @@ async def test_a_second_process_with_the_same_ordinal_is_rejected(cluster, nodes
     assert await duplicate.text("/readyz") == "not ready: replaced\n"
     assert nodes[2].replication.readiness().ready
     await duplicate.stop()
-    await cluster.equal(*nodes)
+    await cluster.wait_for_convergence(*nodes)
 
 
 async def test_a_peer_with_another_secret_is_rejected(cluster):
@@ -344,7 +344,7 @@ async def test_secret_can_be_rotated_while_replicas_run(cluster):
     cluster.secret.write_text("what they all know\nwhat they all shall know\n")
     third = (await cluster.ready(2, peer_secret_file=new))[0]
     await until(lambda: all(m.linked for m in third.replication.describe_cluster().members))
-    await cluster.equal(first, second, third)
+    await cluster.wait_for_convergence(first, second, third)
 
 
 @pytest.mark.parametrize(
@@ -451,7 +451,7 @@ async def test_a_barrier_does_not_wait_for_a_lost_replica(nodes):
 
 async def test_each_replica_describes_the_cluster(cluster, nodes):
     assert (await nodes[1].request("POST", INSTANCES, json=BODY))[0] == 201
-    await cluster.equal()
+    await cluster.wait_for_convergence()
     views = [await r.view() for r in nodes]
     assert [v["ordinal"] for v in views] == [0, 1, 2]
     assert {v["visible"] for v in views} == {views[0]["visible"]} != {"0" * 16}
@@ -523,7 +523,7 @@ async def test_a_replica_that_stops_during_bootstrap_keeps_its_old_snapshot(tmp_
     async with replicas(tmp_path) as all_:
         started = await all_.ready()
         await started[0].request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 80})
-        await all_.equal()
+        await all_.wait_for_convergence()
         for replica in started:
             await replica.stop()
         # With no peer available, the replica has not applied its snapshot yet, so its catalog is incomplete.
