@@ -46,6 +46,7 @@ async def test_annotated_pod_is_discoverable_until_it_terminates(world, applicat
     )
 
 
+@pytest.mark.slow
 async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(world, application):
     registry = await world.registry()
     sidecar = await world.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
@@ -58,6 +59,7 @@ async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(
     await caller.lists("orders", {application.port: True})
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)  # the first run installs the client
 async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(world, application, tmp_path):
     async with (
@@ -74,6 +76,7 @@ async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(world,
         await caller.lists("stock", {})
 
 
+@pytest.mark.slow
 async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(world, application, tmp_path):
     async with Replicas(tmp_path, *TIMES, "--nacos-grpc", "false") as replicas:
         addresses = ",".join(replica.address for replica in replicas.all)
@@ -91,6 +94,7 @@ async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(world
         )
 
 
+@pytest.mark.slow
 async def test_an_export_of_one_registry_can_be_imported_by_another(tmp_path):
     records = [sys.executable, "-c", "from rollbook_registry.tools.records.cli import main; main()"]
     persistent = {"ip": "10.0.0.7", "port": 9100, "ephemeral": False, "check": {"type": "none"}}
@@ -137,6 +141,7 @@ runpy.run_module("demo", run_name="__main__")
 """
 
 
+@pytest.mark.slow
 async def test_closing_the_terminal_stops_all_demo_processes():
     controller, terminal = pty.openpty()
     demo = subprocess.Popen(
@@ -154,6 +159,7 @@ async def test_closing_the_terminal_stops_all_demo_processes():
     assert [pid for pid in started if Path(f"/proc/{pid}").exists()] == []
 
 
+@pytest.mark.slow
 async def test_config_map_is_synced_to_a_file(world, tmp_path):
     registry = await world.registry()
     await world.operator(registry, "--configs=true", f"--registry-http-port={registry.http_port}")

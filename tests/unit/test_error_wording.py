@@ -39,6 +39,7 @@ def is_search(node):
     return isinstance(node.func, ast.Attribute) and node.func.attr in SEARCH_METHODS
 
 
+@pytest.mark.slow
 def test_no_code_matches_on_error_message_text(nodes):
     assert [place for place, node in nodes if is_search(node) and MESSAGE.search(ast.unparse(node))] == []
 

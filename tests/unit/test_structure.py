@@ -20,6 +20,7 @@ def contracts():
     return parser
 
 
+@pytest.mark.slow
 def test_no_package_imports_the_private_modules_of_another():
     graph = grimp.build_graph(*PACKAGES, cache_dir=None)
     private = [module for module in graph.modules if "._" in module]

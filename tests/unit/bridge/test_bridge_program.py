@@ -12,6 +12,8 @@ from tests.support.nacos.fake_server import FakeNacos
 
 from rollbook import Entry
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def sides(tmp_path):

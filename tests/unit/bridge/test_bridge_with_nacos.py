@@ -42,6 +42,7 @@ async def wait_listed(side, service, expected, seconds=60):
     await until(read, lambda seen: seen == expected, expected, seconds)
 
 
+@pytest.mark.slow
 async def test_the_history_names_the_bridge_as_the_author(sides, nacos, flags):
     east, key, mapping = await sides.client(sides.local), nacos.config(), nacos.config("Greeter", "mapping")
     await east.publish_config(key.data_id, "a: 1")

@@ -108,6 +108,7 @@ async def wait_for(look, expected):
     await until(look, lambda seen: seen == expected, f"the value is {expected!r}")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
     unused_nacos, tmp_path, monkeypatch

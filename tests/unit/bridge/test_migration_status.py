@@ -23,6 +23,8 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
 from rollbook_common.nacos.messages import GrpcInstance
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 SETTINGS = ConfigKey("public", "DEFAULT_GROUP", "orders.yaml")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import aiohttp
+import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.registry.fixtures import start, tls  # noqa: F401
@@ -27,6 +28,7 @@ async def check(address, *namespaces, **settings):
     return ""
 
 
+@pytest.mark.slow
 async def test_nothing_is_exported_until_the_namespace_exists(nacos, tmp_path):
     name = f"shop-{nacos.namespace}"
     id_ = await nacos.create_namespace(name)

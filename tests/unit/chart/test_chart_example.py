@@ -79,6 +79,7 @@ def get(url: str):
         return json.load(answer)
 
 
+@pytest.mark.slow
 def test_orders_returns_its_pod_name_and_exits_on_sigterm(tmp_path):
     with running("orders", tmp_path) as (url, process):
         assert get(f"{url}/healthz")["service"] == "orders"
@@ -103,6 +104,7 @@ class FakeRegistryHandler(http.server.BaseHTTPRequestHandler):
         pass
 
 
+@pytest.mark.slow
 def test_caller_sends_requests_to_the_listed_instance(tmp_path, monkeypatch):
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), FakeRegistryHandler) as registry:
         threading.Thread(target=registry.serve_forever, daemon=True).start()
@@ -119,6 +121,7 @@ def test_caller_sends_requests_to_the_listed_instance(tmp_path, monkeypatch):
         registry.shutdown()
 
 
+@pytest.mark.slow
 def test_curl_replacement_shows_responses_and_errors(tmp_path):
     script = tmp_path / "curl"
     script.write_text(OBJECTS["ConfigMap", "caller"]["data"]["curl"])

@@ -118,6 +118,7 @@ async def test_sidecar_without_registry_lists_its_own_services(registry, start_s
     )
 
 
+@pytest.mark.slow
 async def test_service_lists_show_offline_instances(registry, start_sidecar, monkeypatch):
     monkeypatch.setattr(listing, "guess_http_urls", lambda _: [f"http://127.0.0.1:{free_port()}"])
     client = await registry.client()
@@ -156,6 +157,7 @@ async def test_stale_list_is_shown_with_its_age(start, start_sidecar):
     ]
 
 
+@pytest.mark.slow
 async def test_watch_continues_when_the_registry_returns(start, tmp_path):
     port = free_port()
     registry = await start(http_port=port, data_dir=tmp_path / "kept")
@@ -366,6 +368,7 @@ async def test_error_suggests_the_at_option_if_no_local_server_is_running(set_lo
     assert errors.endswith("specify an address with --at or ROLLBOOK_AT\n")
 
 
+@pytest.mark.slow
 async def test_watch_prints_one_line_of_json_for_each_change(registry):
     async def read():
         found = json.loads(await watching.stdout.readline())
@@ -388,6 +391,7 @@ async def test_watch_prints_one_line_of_json_for_each_change(registry):
             await watching.wait()
 
 
+@pytest.mark.slow
 async def test_watch_shows_timestamps_on_a_terminal(registry):
     path = "/services/orders/instances"
     await registry.request("POST", path, json={"ip": "10.0.0.1", "port": 1})

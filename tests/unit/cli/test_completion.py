@@ -37,6 +37,7 @@ async def complete(line, at):
     return output.decode().split()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
 async def test_bash_completes_commands_services_and_instances(registry):
     client = await registry.client()

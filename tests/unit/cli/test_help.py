@@ -52,6 +52,7 @@ def test_commands_that_print_tables_accept_no_headers():
             assert any("--no-headers" in each.opts for each in command.params), path
 
 
+@pytest.mark.slow
 def test_startup_loads_no_slow_packages():
     code = "import sys, rollbook_cli.commands; assert not {'aiohttp', 'yaml', 'pygments'} & {*sys.modules}"
     subprocess.run([sys.executable, "-c", code], check=True)

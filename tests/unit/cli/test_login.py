@@ -42,6 +42,7 @@ def test_contexts_file_is_isolated_during_tests():
     assert get_contexts_path().parent.name.startswith("rollbook-contexts-")
 
 
+@pytest.mark.slow
 async def test_login_saves_a_private_token_until_logout(cli, secured):
     await cli("login", secured.url, status=2)
     failed = await log_in(cli, secured.url, "-u", "root", password="wrong", status=1)
@@ -60,6 +61,7 @@ async def test_login_saves_a_private_token_until_logout(cli, secured):
     assert "renew it with `rollbook login`" in (await cli("user", "get", status=1)).stderr
 
 
+@pytest.mark.slow
 async def test_login_prompts_on_a_terminal(secured):
     async with TerminalProcess(sys.executable, "-m", "rollbook_cli", "login", secured.url) as terminal:
         await terminal.shows("Username:")
@@ -110,6 +112,7 @@ async def test_redirects_carry_no_credentials_to_another_address(cli):
     assert seen == [(None, b"")]
 
 
+@pytest.mark.slow
 async def test_register_uses_the_saved_login(cli, secured):
     await log_in(cli, secured.url, "-u", "root")
     check = (sys.executable, "-m", "rollbook_cli", "get", "orders")
@@ -129,6 +132,7 @@ async def test_token_file_takes_precedence_and_is_saved_by_path(cli, secured, tm
     assert "correct" not in get_contexts_path().read_text()
 
 
+@pytest.mark.slow
 async def test_contexts_are_listed_selected_and_deleted(cli, start, tmp_path):
     authority = Authority(tmp_path)
     first, second = await start(), await start(data_dir=tmp_path / "second", **authority.settings())

@@ -32,6 +32,7 @@ RESOURCE = {"name": "a", "namespace": "shop", "uid": "", "creationTimestamp": ""
 LARGER_THAN_ANY_REQUEST = 11 * 1024 * 1024
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("cli"),
     pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning"),
 ]

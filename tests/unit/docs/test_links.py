@@ -33,6 +33,7 @@ def anchors(path):
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+@pytest.mark.slow
 def test_every_mentioned_path_in_the_manual_exists():
     mentioned = {
         (str(path.relative_to(ROOT)), target)

@@ -115,6 +115,7 @@ def runnable_steps(page):
 RUNNABLE_PAGES = [page for page in PAGES if any(runnable_steps(page))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", RUNNABLE_PAGES)
 async def test_examples_work_as_documented(page, tmp_path):
     if shutil.which("curl") is None:
@@ -174,6 +175,7 @@ def check_values(values, *, types=True):
     assert [e.message for e in found if types or e.validator == "additionalProperties"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", blocks_in("yaml"))
 def test_yaml_blocks_are_valid_manifests_or_chart_values(block):
     for item in yaml.safe_load_all(block.text):

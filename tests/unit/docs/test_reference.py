@@ -21,6 +21,7 @@ from rollbook_operator.metrics import OperatorMetrics
 from rollbook_sidecar.metrics import SidecarMetrics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_page_is_current(page):
     if page.read_text() != regenerate(page.read_text()):
@@ -76,6 +77,7 @@ def test_every_metric_name_in_the_source_is_documented():
     assert {name.removesuffix("_total") for name in names} <= documented
 
 
+@pytest.mark.slow
 async def test_exported_metrics_match_their_declarations(tmp_path):
     async with RegistryProcess(tmp_path) as registry:
         _, registry_output = await registry.get("/metrics")
@@ -103,6 +105,7 @@ def list_leaves(values, path=()):
     return [path]
 
 
+@pytest.mark.slow
 def test_every_chart_value_has_a_description():
     text = (CHART / "values.yaml").read_text()
     described = [value.path for value in parse_values(text)]

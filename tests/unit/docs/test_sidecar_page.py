@@ -52,6 +52,7 @@ def test_sidecar_accepts_the_flags_in_the_systemd_unit():
     assert "--lookup-port" in result.output.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_systemd_unit_passes_verification(tmp_path):
     analyze = shutil.which("systemd-analyze")
     if analyze is None:

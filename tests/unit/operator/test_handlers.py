@@ -19,6 +19,8 @@ from rollbook_operator.kopf_runtime import runner
 from rollbook_operator.kube_clients.object_watch import WATCH_PAUSE
 from rollbook_operator.settings import OperatorSettings
 
+pytestmark = pytest.mark.slow
+
 EXTERNAL, POLICIES = "externalinstances", "servicepolicies"
 EXTERNAL_PATH = f"{GROUP_PATH}/{EXTERNAL}"
 

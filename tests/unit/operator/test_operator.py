@@ -23,6 +23,8 @@ from rollbook_operator.pods import reconciler
 from rollbook_operator.pods.pod_and_node_reader import DataRestoredError
 from rollbook_operator.settings import OperatorSettings
 
+pytestmark = pytest.mark.slow
+
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/rollbook/leases/rollbook-operator"
 
 

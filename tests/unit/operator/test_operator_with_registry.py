@@ -15,6 +15,8 @@ from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.configs.core.write_request import Author
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.asynccontextmanager
 async def running_operator(kube, registry, directory, **more):

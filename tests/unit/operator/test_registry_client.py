@@ -25,6 +25,8 @@ from rollbook_operator.registry_client import RegistryClient
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.leases import LeaseKind
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def secured_registry(tmp_path):

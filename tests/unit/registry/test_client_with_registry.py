@@ -101,6 +101,7 @@ async def test_barrier_returns_when_subscribers_have_acknowledged(registry):
     assert not await provider.barrier(ORDERS, timeout=0.05)
 
 
+@pytest.mark.slow
 async def test_reconnecting_does_not_change_instance_lists(registry):
     provider, caller = await registry.client(), await registry.client()
     orders = await caller.subscribe("orders")
@@ -122,6 +123,7 @@ async def test_reconnecting_does_not_change_instance_lists(registry):
     await orders.wait_for(lambda instances: len(instances) == 2)
 
 
+@pytest.mark.slow
 async def test_subscribers_keep_instances_when_the_registry_restarts_without_data(start, tmp_path):
     first = await start()
     ports = {"http_port": first.server.http_port, "session_port": first.server.session_port}
@@ -177,6 +179,7 @@ async def test_retained_instance_is_dropped_when_its_pod_terminates(start, late,
     await orders.wait_for(lambda instances: [i.owner for i in instances] == ["v"])
 
 
+@pytest.mark.slow
 async def test_client_fails_over_to_the_next_address(start, tmp_path):
     first, second = await start(), await start(data_dir=tmp_path / "second")
     client = await first.client()
@@ -214,6 +217,7 @@ async def test_operator_failover_removes_only_stale_instances(registry):
     assert registry.catalog.pods.terminating_count == 0
 
 
+@pytest.mark.slow
 async def test_silent_session_expires_and_recovers(start):
     """The client stops sending heartbeats without disconnecting, as under SIGSTOP, and then resumes."""
     registry = await start(unhealthy_after=0.3, remove_after=0.6, heartbeat_interval=0.1, expiry_tick=0.02)
@@ -251,6 +255,7 @@ async def test_startup_error_names_the_port_that_is_in_use(start, tmp_path):
     assert isinstance(registry, Registry)
 
 
+@pytest.mark.slow
 async def test_pattern_subscription_tracks_added_and_removed_services(start):
     registry = await start(empty_service_after=0.0)
     reader, writer = await registry.client(), await registry.client()

@@ -19,6 +19,8 @@ from rollbook_registry.replication import replicator
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
+pytestmark = pytest.mark.slow
+
 INSTANCE = "/services/orders/instances/10.0.0.1:8080:DEFAULT"
 
 

@@ -93,6 +93,7 @@ def with_timeout(work):
 # --- several addresses ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_dead_and_silent_addresses_are_skipped(registry, monkeypatch):
     monkeypatch.setattr(timeouts, "CONNECT_TIMEOUT", 0.3)
     dead = f"127.0.0.1:{free_port()}"
@@ -109,6 +110,7 @@ async def test_dead_and_silent_addresses_are_skipped(registry, monkeypatch):
         assert "no response within" in unreachable[1].reason
 
 
+@pytest.mark.slow
 async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
     """The registry accepts the session and then stops, like a process under SIGSTOP."""
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.3)
@@ -147,6 +149,7 @@ async def test_silent_registry_is_replaced_by_another(registry, monkeypatch):
         assert left.reason == "no response to a ping within 2.5 s"
 
 
+@pytest.mark.slow
 async def test_client_returns_to_the_only_registry_after_a_goodbye(registry, monkeypatch):
     """The client retries after a delay, because a Service may route it back to the same replica."""
     monkeypatch.setattr(connections, "REDIRECT_DURATION", 1.0)
@@ -256,6 +259,7 @@ async def test_outage_is_logged_once(registry, caplog):
     assert client.last_error
 
 
+@pytest.mark.slow
 async def test_idle_client_logs_nothing(registry, caplog, monkeypatch):
     monkeypatch.setattr(timeouts, "PING_IDLE_SECONDS", 0.0)
     caplog.set_level(logging.DEBUG, "rollbook")
@@ -396,6 +400,7 @@ def certificate(tmp_path_factory):
     return path
 
 
+@pytest.mark.slow
 async def test_tls_session_is_verified(registry, certificate):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate)

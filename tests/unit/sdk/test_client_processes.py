@@ -18,6 +18,8 @@ from tests.support.registry.servers import until
 
 from rollbook import Client, protocol, timeouts
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT = 60.0
 SERVICES = 1000
 

@@ -25,6 +25,7 @@ async def publish(server, text):
         await server._record_store.wait_until_current()
 
 
+@pytest.mark.slow
 async def test_versions_stay_in_order_while_replicas_are_replaced(tmp_path):
     rng = random.Random(3)
     versions, published = [], 0

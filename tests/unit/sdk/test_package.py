@@ -92,11 +92,13 @@ HEAVY = {
 }
 
 
+@pytest.mark.slow
 def test_importing_the_sdk_loads_only_what_it_needs():
     assert not loaded_by("import rollbook") & (HEAVY | {"aiohttp", "xxhash", "asyncio"})
     assert not loaded_by("from rollbook import Client") & (HEAVY | {"aiohttp"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "package",
     [
@@ -125,6 +127,7 @@ def test_setting_a_constant_by_its_released_name_takes_effect():
             assert getattr(timeouts, name) == before
 
 
+@pytest.mark.slow
 def test_released_modules_can_be_imported_in_every_way():
     code = (
         "import rollbook.connection; rollbook.connection.CLOSE_TIMEOUT = 7\n"

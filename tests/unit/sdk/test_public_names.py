@@ -86,6 +86,7 @@ def test_public_names_are_importable(module_name):
     assert [name for name in PUBLIC_NAMES[module_name].split() if not hasattr(module, name)] == []
 
 
+@pytest.mark.slow
 def test_rollbook_cli_runs_as_a_module():
     command = [sys.executable, "-m", "rollbook.cli", "--version"]
     assert __version__ in subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -159,6 +159,7 @@ def format_term(term):
             return f"{quoted(term.key)} {term.operator.value} ({','.join(map(quoted, term.values))})"
 
 
+@pytest.mark.slow
 @given(st.lists(terms, min_size=1, max_size=4))
 def test_quoted_text_can_have_any_character(wanted):
     text = ",".join(map(format_term, wanted))

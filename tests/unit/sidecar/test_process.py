@@ -15,6 +15,8 @@ import aiohttp
 import pytest
 from tests.support.network.certificates import Authority
 
+pytestmark = pytest.mark.slow
+
 BIN = Path(sys.executable).parent
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "balancer"

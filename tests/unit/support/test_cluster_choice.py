@@ -564,6 +564,7 @@ def test_tools_are_isolated_from_the_user_environment(fakes, tmp_path, monkeypat
     assert fakes() == [f"kubectl --kubeconfig {cluster.kubeconfig} --namespace shop get pods --output json"]
 
 
+@pytest.mark.slow
 def test_cli_reports_an_invalid_cluster_name(tmp_path):
     repository = Path(__file__).parents[3]
     env = os.environ | {"PYTHONPATH": str(repository / "tests/cluster"), "ROLLBOOK_CLUSTER": "minikube"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tests.support.storage.linearizability import IMPOSSIBLE, UNANSWERED, Operation, contradiction
@@ -138,6 +139,7 @@ def test_contradiction_reports_the_valid_prefix_and_stuck_operations():
     assert "4.0000 to 5.0000 at a: read 1" in str(found)
 
 
+@pytest.mark.slow
 def test_long_history_with_many_unacknowledged_writes_is_checked_quickly():
     history = []
     for n in range(300):
@@ -185,6 +187,7 @@ def _explains(order):
     return True
 
 
+@pytest.mark.slow
 @given(st.lists(operations, max_size=5))
 @settings(max_examples=150, deadline=None)
 @example([write(1, 0), write(2, 0, 1), local_read(1, 2, 3)])

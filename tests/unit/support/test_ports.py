@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 CHOOSE = """
 import sys
 from tests.support.network import ports
@@ -15,6 +17,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_no_port_is_given_to_two_processes():
     root = Path(__file__).parents[3]
     several = [

@@ -24,6 +24,8 @@ from rollbook_bridge.configs.core.write_limit import MAX_WRITES
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
 from rollbook_common.api.bridge_report import BridgeReport
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def sides(tmp_path):

@@ -15,6 +15,8 @@ from tests.support.nacos.fake_server import FakeNacos
 
 from rollbook.model.configs import ConfigKey
 
+pytestmark = pytest.mark.slow
+
 SOURCE = "remote registry west"
 IMPORT = ("--direction=none", "--configs=public=import")
 EXPORT = ("--direction=none", "--configs=public=export")

@@ -111,6 +111,7 @@ def test_every_order_of_three_events_converges(first, replicas):
         world.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost_side", SIDES)
 @pytest.mark.parametrize("before", list(itertools.product(STATES, repeat=2)), ids="-".join)
 def test_a_replica_that_is_cut_off_follows_the_other_replica(before, lost_side):

@@ -18,6 +18,8 @@ from rollbook_bridge.services.batch_size import MAX_SERVICE_BYTES, MAX_SHARED_BY
 from rollbook_bridge.services.copy_repair import MAX_REPAIRS
 from rollbook_common.nacos.messages import GrpcInstance
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 
 

@@ -16,6 +16,8 @@ from rollbook import Entry, ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
 from sdks.faulty_proxy import FaultyProxy
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 
 

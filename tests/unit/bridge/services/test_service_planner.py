@@ -157,6 +157,7 @@ def test_drift_ignores_overrides_and_the_copies_of_other_origins():
     assert find_drift(published, [make(1, "east", weight=9.0), make(3, "north"), make(4)], "east") is None
 
 
+@pytest.mark.slow
 def test_a_hidden_copy_is_reported_after_one_repair_has_failed_and_repairs_stop():
     publication, copy = Publication(), make(1, "east")
     repairs = []
@@ -272,6 +273,7 @@ TOPOLOGIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("seed", range(25))
 def test_random_changes_converge_without_loops_or_duplicates(topology, seed):

@@ -15,6 +15,8 @@ from rollbook import Entry, ServiceKey, events
 from rollbook_bridge.services.drain_acks import MAX_ACK_DELAY
 from rollbook_common.nacos.messages import GrpcInstance
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 STOCK = ServiceKey("public", "shop", "stock")
 

@@ -64,6 +64,7 @@ async def test_set_replaces_a_role_in_scripts_and_reports_what_it_removed(roles)
         assert "Removed" not in (await roles.run(command)).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "meanwhile", "status", "users"),
     [("\n", "", 1, ("root",)), ("y\n", "", 0, ("ann",)), ("y\n", "add team --read b", 1, ("root",))],
@@ -79,11 +80,13 @@ async def test_set_prompts_for_confirmation_on_a_terminal(roles, answer, meanwhi
     assert roles.stored["team"].users == users
 
 
+@pytest.mark.slow
 async def test_yes_option_skips_the_confirmation(roles):
     async with roles.run_in_terminal("set team --user ann --yes") as terminal:
         await terminal.shows("Removed from role team", "Role team saved")
 
 
+@pytest.mark.slow
 async def test_every_kind_of_member_and_grant_is_added_and_removed(start, tmp_path):
     key = Key("k1")
     server = ApiServer(key)

@@ -212,6 +212,7 @@ async def test_diff_with_a_file(registry, run, tmp_path):
     assert (await run("diff", "app.yaml", "/none"))[0] == 2
 
 
+@pytest.mark.slow
 async def test_redirected_diff_ignores_the_stdout_encoding(registry):
     await publish(registry, b"a: 1\r\n")
     await publish(registry, "a: 😀\r\n".encode())
@@ -275,6 +276,7 @@ async def test_clients_command_shows_which_clients_are_up_to_date(registry, run)
     assert (status, " ".join(row[1:6])) == (0, "127.0.0.1 session up to date")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["all.zip", "all"])
 async def test_export_and_import(registry, run, tmp_path, target):
     text = "\ufeffa: 1\r\n".encode()
@@ -382,6 +384,7 @@ async def test_configurations_are_read_only_through_a_sidecar(registry, run, edi
             assert (status, "--at HOST:8848" in errors) == (1, True), errors
 
 
+@pytest.mark.slow
 async def test_interrupt_in_the_editor_does_not_abort_the_command(registry, editor):
     # Simulate Ctrl-C, which sends SIGINT to the whole process group.
     editor("""trap '' INT; kill -INT 0; kill -INT 0; echo "a: 3" > "$1" """)
@@ -394,6 +397,7 @@ async def test_interrupt_in_the_editor_does_not_abort_the_command(registry, edit
     assert current_content(registry) == b"a: 3\n"
 
 
+@pytest.mark.slow
 async def test_interrupt_at_the_prompt_aborts_and_saves_the_edits(registry, editor, tmp_path):
     await publish(registry, b"a: 1\n")
     editor("""echo "a: 3" > "$1" """)

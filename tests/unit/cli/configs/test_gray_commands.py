@@ -25,6 +25,7 @@ def run(registry):
         yield run
 
 
+@pytest.mark.slow
 async def test_list_covers_all_groups_and_marks_gray_releases(run):
     assert await run("list") == "No configurations found in namespace public.\n"
     for arguments in ("a.yaml", "b.yaml --group B", "c.yaml -n test"):
@@ -42,6 +43,7 @@ async def test_list_covers_all_groups_and_marks_gray_releases(run):
     assert [config["gray_release"] for config in listed] == [True, False, True, False]
 
 
+@pytest.mark.slow
 async def test_gray_releases_are_started_promoted_and_stopped(run):
     await run("put app.yaml", "a: 1")
     assert "no gray releases" in await run("gray stop app.yaml", status=1)

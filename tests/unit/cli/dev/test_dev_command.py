@@ -10,11 +10,14 @@ import signal
 import sys
 
 import aiohttp
+import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port, is_free
 
 from rollbook_cli.commands import main
 from rollbook_cli.dev import command as dev
+
+pytestmark = pytest.mark.slow
 
 SERVER = (
     "import sys; from http.server import *; "

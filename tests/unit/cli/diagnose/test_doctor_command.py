@@ -25,6 +25,8 @@ from rollbook_cli.diagnose.doctor import _check_clock, compare_versions
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def capture_logs():

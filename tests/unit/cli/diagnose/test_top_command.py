@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 
+import pytest
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.terminal import TerminalProcess
@@ -25,6 +26,7 @@ def services(screen):
     return [line.split()[1] for line in screen[4:] if len(line.split()) > 3 and line.split()[2].isdigit()]
 
 
+@pytest.mark.slow
 async def test_top_shows_changes_and_responds_to_keys(registry):
     client = await registry.client()
     async with (
@@ -49,6 +51,7 @@ async def test_top_shows_changes_and_responds_to_keys(registry):
         assert terminal.output.endswith("\x1b[?1049l"), "the original screen must be restored"
 
 
+@pytest.mark.slow
 async def test_terminal_keeps_the_list_while_the_registry_restarts(start, tmp_path):
     port = free_port()
     registry = await start(http_port=port, data_dir=tmp_path / "kept")

@@ -78,6 +78,7 @@ async def apply(run, text, *arguments):
     return await run("apply", "-f", "-", *arguments, input=text)
 
 
+@pytest.mark.slow
 async def test_a_second_apply_writes_nothing(run, registry):
     status, output = await apply(run, ALL)
     assert status == 0, output
@@ -94,6 +95,7 @@ async def test_a_second_apply_writes_nothing(run, registry):
     assert (status, output.splitlines()[-1]) == (0, "1 record changed (5 in the manifests)")
 
 
+@pytest.mark.slow
 async def test_applying_an_export_changes_nothing(run, tmp_path):
     await apply(run, ALL)
     status, output = await run("export", "-A", "--configs")
@@ -115,6 +117,7 @@ async def test_applying_an_export_changes_nothing(run, tmp_path):
     ]
 
 
+@pytest.mark.slow
 async def test_prune_deletes_only_records_of_the_same_set(run):
     await run("register", "other", "127.0.0.1:1", "--check", "none")
     await apply(run, DATABASE.replace("5432", "1111"), "--prune", "others")
@@ -319,6 +322,7 @@ def instance_manifests(*services):
     return "---\n".join(f"{HEAD}ExternalInstance\n{spec.format(name)}" for name in services)
 
 
+@pytest.mark.slow
 async def test_one_rejected_record_prevents_all_writes(run, registry):
     await registry.request("PUT", "/namespaces/full", json={"max_services": 0})
     files = f"{ALL}---\n{instance_manifests('a')}---\n{HEAD}Configuration\nspec: {{dataId: '?', text: a}}\n"
@@ -339,6 +343,7 @@ async def test_one_rejected_record_prevents_all_writes(run, registry):
     assert (await apply(run, f"{instance_manifests('a')}---\n{more}"))[0] == 0
 
 
+@pytest.mark.slow
 async def test_records_that_exceed_a_quota_only_together_are_not_written(run, registry):
     quota = f"{HEAD}Namespace\nmetadata: {{name: full}}\nspec: {{maxServices: %d}}\n---\n"
     policy = f"---\n{HEAD}ServicePolicy\nspec: {{namespace: full, service: b, protectThreshold: 0.5}}\n"
@@ -353,6 +358,7 @@ async def test_records_that_exceed_a_quota_only_together_are_not_written(run, re
     assert (status, reason in output) == (1, True), output
 
 
+@pytest.mark.slow
 async def test_rerunning_apply_resumes_after_a_partial_failure(run, registry, monkeypatch):
     async def check_nothing(*_):
         """Simulate another writer using up the quota after the check has passed."""

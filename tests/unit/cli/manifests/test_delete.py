@@ -9,6 +9,8 @@ from tests.support.configs.manifests import Cli, config, manifest
 
 from rollbook.model.records import RESOURCE_METADATA_KEY
 
+pytestmark = pytest.mark.slow
+
 MANIFESTS = [
     manifest("Namespace", "shop", title="Shop"),
     manifest("ServicePolicy", service="db", protectThreshold=0.5),

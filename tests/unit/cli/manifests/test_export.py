@@ -14,6 +14,8 @@ from rollbook_cli.manifests.schema import Configuration, make_resource_name
 from rollbook_cli.manifests.yaml_documents import parse_yaml
 from rollbook_cli.output.yaml_output import format_yaml
 
+pytestmark = pytest.mark.slow
+
 EVERYTHING = [
     manifest("Namespace", "titled", title="测试", maxInstances=5),
     manifest("ServicePolicy", namespace="policies", service="s", balancing={"slowStart": "1234.5678s"}),

@@ -101,6 +101,7 @@ def find_error(path):
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("original", COMPLETE, ids=lambda each: each["kind"])
 def test_any_value_in_any_field_is_read_or_rejected_with_its_position(tmp_path, original):
     (tmp_path / "content.txt").write_text("content")
@@ -112,6 +113,7 @@ def test_any_value_in_any_field_is_read_or_rejected_with_its_position(tmp_path, 
         ), value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.04, pytest.param(1, marks=pytest.mark.thorough)])
 async def test_values_that_only_the_registry_rejects_are_reported_with_their_file(start, tmp_path, share):
     cli, chance = Cli.as_user(await start_with_users(start), "root", tmp_path), random.Random(1)
@@ -122,6 +124,7 @@ async def test_values_that_only_the_registry_rejects_are_reported_with_their_fil
             assert result.exit_code == 0 or f"(defined at {file}:" in result.stderr, (value, result.output)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dump", [yaml.safe_dump, json.dumps], ids=["yaml", "json"])
 def test_a_damaged_file_is_read_or_rejected_with_its_name(tmp_path, dump):
     chance, file = random.Random(1), tmp_path / "a.yaml"

@@ -191,6 +191,7 @@ async def test_a_concurrent_run_of_the_same_set_stops_the_pruning(cli, registry,
     assert stored(registry) == ["public/a", "public/keep"]
 
 
+@pytest.mark.slow
 async def test_a_large_inventory_is_split_into_parts(cli, registry, monkeypatch):
     monkeypatch.setattr(inventory, "MAX_PART_BYTES", 100)
 

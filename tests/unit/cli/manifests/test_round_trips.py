@@ -38,7 +38,7 @@ from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
 from rollbook_registry.tools.records.cli import main as records_command
 
-pytestmark = pytest.mark.usefixtures("cli")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cli")]
 
 # --- requests --------------------------------------------------------------------------------------------
 

@@ -15,6 +15,8 @@ from aiohttp.test_utils import TestServer
 from tests.support.configs.manifests import Cli
 from tests.support.programs.terminal import TerminalProcess
 
+pytestmark = pytest.mark.slow
+
 TEXT = "evil\x1b[35m\x1b]0;title\x07\x9b2J\r\x08\x7f\u202e!"
 SHOWN = "evil<1B>[35m<1B>]0;title<07><9B>2J<0D><08><7F><202E>!"
 UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]")

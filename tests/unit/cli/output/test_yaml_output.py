@@ -17,6 +17,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(VALUES)
 @example({"a": "b: 1\nc: 2\n", "d": ["x\ny", [], {}, [["z\n\n\n"]]]})
 @example(["\n a", "\n\n", "\na\n b"])

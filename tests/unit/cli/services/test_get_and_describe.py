@@ -34,6 +34,7 @@ def cells(result):
     return [line.split() for line in result.stdout.splitlines()]
 
 
+@pytest.mark.slow
 async def test_nouns_list_other_kinds_of_objects(run, registry):
     await registry.request("PUT", "/configs/app.txt?namespace=shop", data=b"hello")
     for noun in ("services", "service", "svc"):
@@ -87,6 +88,7 @@ async def test_unknown_service_gets_suggestions(run, registry, command, status):
         assert hint in (await run(*command.format(name).split(), status=status)).stderr
 
 
+@pytest.mark.slow
 async def test_describe_and_explain_show_why_an_instance_gets_no_traffic(run):
     await run("offline", "orders", "10.0.0.1:1", "--reason", "slow disk")
     await run("settings", "set", "orders", "--strategy", "least-connections")
@@ -99,6 +101,7 @@ async def test_describe_and_explain_show_why_an_instance_gets_no_traffic(run):
         assert json.loads(as_json) == yaml.safe_load(as_yaml) != []
 
 
+@pytest.mark.slow
 async def test_down_service_is_shown_until_it_is_dismissed(cli, start, monkeypatch):
     registry = await start(heartbeat_interval=0.1, unhealthy_after=0.3, remove_after=0.6)
     monkeypatch.setenv("ROLLBOOK_AT", registry.url)
@@ -145,6 +148,7 @@ async def watching(*arguments):
         await process.wait()
 
 
+@pytest.mark.slow
 async def test_watch_prints_only_the_rows_that_change(run, registry):
     client = await registry.client()
     async with watching("orders") as instances, watching("services", "--no-headers") as services:

@@ -72,6 +72,7 @@ async def test_invalid_arguments_are_reported_with_the_expected_format(run, argu
     assert (status, reason in output) == (2, True), output
 
 
+@pytest.mark.slow
 async def test_settings_can_be_updated_individually(run):
     assert await run("settings", "get") == (0, "No service settings found\n")
     assert (await run("settings", "set", "orders", "--strategy", "least-connections", "-m", "team=a"))[0] == 0

@@ -16,6 +16,8 @@ from rollbook.model.records import Check
 from rollbook_cli.processes.children import ProcessGuard
 from rollbook_cli.services import register_and_run_app as running_instance
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 import json, signal, sys, threading, urllib.request
 from http.server import HTTPServer, SimpleHTTPRequestHandler

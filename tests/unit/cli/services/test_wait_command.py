@@ -13,6 +13,8 @@ from rollbook.model import ServiceList
 from rollbook_cli.api_client import UnreachableError
 from rollbook_cli.services.wait import Goal, _wait_for_service
 
+pytestmark = pytest.mark.slow
+
 
 async def start_waiting(*arguments):
     return await asyncio.create_subprocess_exec(

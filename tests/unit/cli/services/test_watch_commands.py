@@ -7,7 +7,10 @@ import contextlib
 import json
 import sys
 
+import pytest
 from tests.support.registry.catalog import an_entry
+
+pytestmark = pytest.mark.slow
 
 # Each run prints its whole standard input as one line.
 PRINT = "import json, sys; print(json.dumps(sys.stdin.read()), flush=True)"

@@ -48,6 +48,7 @@ def contents_of(archive):
     return {config: archive.read_content(config) for config in archive.configs}
 
 
+@pytest.mark.slow
 @hypothesis.given(ARCHIVES)
 def test_round_trip_keeps_everything(wanted):
     data = write_config_archive(wanted.values())
@@ -60,6 +61,7 @@ def test_round_trip_keeps_everything(wanted):
     assert [(item["group"], item["dataId"]) for item in listed] == list(wanted)
 
 
+@pytest.mark.slow
 @hypothesis.given(ARCHIVES)
 def test_legacy_format_preserves_content_and_application_names(wanted):
     archive = ConfigArchive(write_config_archive(wanted.values(), old_format=True))
@@ -238,6 +240,7 @@ def test_encrypted_entry_is_reported_by_name():
     assert "G/a is encrypted" in expect_rejection(bytes(data)).detail
 
 
+@pytest.mark.slow
 @hypothesis.given(ARCHIVES, st.data())
 def test_corrupt_archive_is_read_or_cleanly_rejected(wanted, data):
     archive = bytearray(write_config_archive(wanted.values()))
@@ -326,6 +329,7 @@ def test_strings_are_read_as_snakeyaml_writes_them(value, expected):
     assert config.description == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "start", "line", "cause"),
     [
@@ -350,6 +354,7 @@ def test_metadata_with_millions_of_lines_is_rejected_in_proportional_memory(
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_oversized_metadata_is_rejected_without_being_decompressed():
     data = make_zip({"G/a": "1", ".metadata.yml": "\n" * 17_000_000})
     tracemalloc.start()

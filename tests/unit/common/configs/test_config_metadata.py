@@ -29,6 +29,7 @@ def format_metadata(items):
     return "".join(archive_metadata.iter_metadata_text(items))
 
 
+@pytest.mark.slow
 @hypothesis.given(ITEMS, st.sampled_from([None, "'", '"', "|"]), st.integers(20, 200))
 def test_pyyaml_output_is_parsed(items, style, width):
     text = yaml.safe_dump({"metadata": items}, default_style=style, width=width, allow_unicode=True)
@@ -75,6 +76,7 @@ def test_each_value_is_written_on_one_line():
     ]
 
 
+@pytest.mark.slow
 def test_reading_takes_a_small_multiple_of_the_size_in_memory():
     data = format_metadata(
         {"dataId": f"{n}.yaml", "group": "G", "type": "yaml"} for n in range(1000)

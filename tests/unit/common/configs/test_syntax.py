@@ -143,6 +143,7 @@ def test_the_sdk_reads_tags_operators_and_impossible_dates():
     assert parse_config_value(text, "yaml") == [1, dt.date(2024, 2, 29), dt.date(2024, 2, 29), ["x"], "<<"]
 
 
+@pytest.mark.slow
 def test_sdk_limits_merge_key_expansion():
     text = fill("k@: 1,", "- &a {", "}\n", size=10_000) + "- {<<: [" + "*a," * 1000 + "]}"
     with pytest.raises(Problem, match=r"line 1, column 3: .* \(the limit is 1,000,000\)"):
@@ -206,6 +207,7 @@ TOML_PIECES = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(joined(TOML_STATEMENTS, "\n", 5) | joined(st.sampled_from(TOML_PIECES)).map("a={}".format))
 def test_toml_is_read_as_tomllib_reads_it(text):
@@ -214,6 +216,7 @@ def test_toml_is_read_as_tomllib_reads_it(text):
     assert bool(check_syntax(text, "toml")) is (expected == INVALID)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(joined(st.sampled_from([*'[]{},:"\\ \n01-.e', '"a"', '"a":', '{"a":1', "[1", "null"])))
 def test_json_is_accepted_exactly_if_the_standard_library_accepts_it(text):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -48,6 +49,7 @@ def test_applying_the_diff_produces_the_new_text(old, new):
     assert not found or apply_patch(old, found) == new
 
 
+@pytest.mark.slow
 def test_only_changed_lines_are_shown():
     old = "".join(f"key{n}: {n % 3}\n" for n in range(20_000))
     new = old.replace("key7: 1\n", "key7: 2\n").replace("key19000: 1\n", "")

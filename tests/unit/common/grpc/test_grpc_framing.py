@@ -99,6 +99,7 @@ def test_unary_call():
     assert not pair.server.calls
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40), max_size=5), st.data())
 def test_messages_are_independent_of_frames(messages, data):
     pair = Pair()
@@ -115,6 +116,7 @@ def test_messages_are_independent_of_frames(messages, data):
     assert not call.partial_message
 
 
+@pytest.mark.slow
 def test_messages_larger_than_the_flow_control_windows_are_delivered():
     pair = Pair()
     call, _ = pair.call(end=False)
@@ -274,6 +276,7 @@ def test_control_frame_flood_closes_the_connection(flood):
     assert pair.server.receive_bytes(flood) == []
 
 
+@pytest.mark.slow
 def test_control_frames_between_messages_are_not_treated_as_a_flood():
     pair = Pair()
     pair.call(end=False)
@@ -283,6 +286,7 @@ def test_control_frames_between_messages_are_not_treated_as_a_flood():
     assert not pair.server.is_closed
 
 
+@pytest.mark.slow
 def test_cancelled_calls_are_limited():
     pair = Pair()
     for number in range(framing.MAX_CANCELLED_CALLS + 1):
@@ -296,6 +300,7 @@ def test_cancelled_calls_are_limited():
     assert event.error_code is ErrorCodes.ENHANCE_YOUR_CALM
 
 
+@pytest.mark.slow
 def test_finished_calls_do_not_leak_state():
     pair = Pair()
     for number in range(200):
@@ -323,6 +328,7 @@ def test_arbitrary_bytes_do_not_raise(data):
         server.take_output()
 
 
+@pytest.mark.slow
 def test_windows_stay_open_for_many_small_messages():
     pair = Pair()
     for stream_id in range(1, 41, 2):

@@ -193,6 +193,7 @@ async def test_the_request_identifies_its_sender(caller):
     ]
 
 
+@pytest.mark.slow
 def test_the_sidecar_loads_the_probe_without_aiohttp():
     code = "import sys, rollbook_sidecar.cli, rollbook_sidecar.configs.reload; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()

@@ -15,6 +15,8 @@ import pytest
 
 from rollbook_common.program.extras import REQUIRED_MODULES
 
+pytestmark = pytest.mark.slow
+
 PROJECT = tomllib.loads((Path(__file__).parents[4] / "pyproject.toml").read_text())["project"]
 PROGRAMS = {name: target for name, target in PROJECT["scripts"].items() if name != "rollbook"}
 

@@ -67,6 +67,7 @@ def test_long_line_is_written_completely(pipe):
     assert read.readline().decode() == line
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no pseudo-terminals")
 def test_auto_format_uses_text_on_a_terminal_and_json_on_a_pipe():
     program = (

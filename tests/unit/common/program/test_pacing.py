@@ -16,6 +16,7 @@ from rollbook_common.program import pacing, pausable_computations
 ROOT = Path(__file__).parents[4]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers()), min_size=15))
 def test_sorting_in_steps_is_stable(items):
     with pytest.MonkeyPatch.context() as patch:

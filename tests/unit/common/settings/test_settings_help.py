@@ -146,6 +146,7 @@ def test_groups_name_only_existing_options(program):
             assert fnmatch.filter(program.setting_flags, pattern), pattern
 
 
+@pytest.mark.slow
 def test_the_renderer_is_not_imported_at_startup():
     code = "import sys, rollbook_sidecar.cli; print(*sys.modules)"
     assert "settings_help" not in subprocess.check_output([sys.executable, "-c", code], text=True)

@@ -133,6 +133,7 @@ def test_deep_nesting_is_rejected(run, line):
     assert "nested too deeply (the limit is 100 levels)" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_an_empty_value_is_rejected_unless_it_turns_something_off(run, program):
     for item in list_settings(program):

@@ -665,6 +665,7 @@ async def test_many_problems_are_counted_but_cause_few_events(registry, publishi
     assert harness.metrics.collector.get_sample_value("rollbook_operator_configs", {"ready": "false"}) == 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [

@@ -120,6 +120,7 @@ def test_invalid_spec_names_the_field(spec, field):
     assert caught.value.field == field
 
 
+@pytest.mark.slow
 def test_crd_limits_match_the_registry_limits():
     for kind in ResourceKind:
         fields = schema(kind)

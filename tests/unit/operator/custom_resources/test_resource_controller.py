@@ -121,6 +121,7 @@ async def test_malformed_resources_do_not_block_other_resources(run):
     assert statuses == {("no-address", "False"), ("orders", "True")}
 
 
+@pytest.mark.slow
 async def test_status_written_by_another_operator_does_not_cause_an_update_loop(run):
     def with_other_operator_status(version):
         found = resource("orders", service="orders")

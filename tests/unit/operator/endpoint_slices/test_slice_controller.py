@@ -32,6 +32,8 @@ from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.discovery.subscriptions import subscriptions
 
+pytestmark = pytest.mark.slow
+
 SHOP_SLICES = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
 SLOW_EXPIRY = {"unhealthy_after": 600.0, "remove_after": 1200.0}
 VALID = {"rollbook.io/endpoints-from": "orders"}

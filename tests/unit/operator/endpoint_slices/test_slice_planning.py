@@ -217,6 +217,7 @@ def test_a_headless_service_needs_no_ports():
     assert (item["ports"], len(item["endpoints"])) == ([], 1)
 
 
+@pytest.mark.slow
 def test_each_change_to_a_large_service_rewrites_one_slice():
     rng = random.Random(1)
     spare = [f"10.0.{n // 250}.{n % 250 + 1}" for n in range(1100)]

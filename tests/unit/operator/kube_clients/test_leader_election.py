@@ -12,6 +12,8 @@ from rollbook_operator import retry
 from rollbook_operator.kube_clients import leader_election
 from rollbook_operator.kube_clients.leader_election import LeaderElector, LeadershipLostError
 
+pytestmark = pytest.mark.slow
+
 NOW = dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=dt.UTC)
 PATH = "/apis/coordination.k8s.io/v1/namespaces/ns/leases/rollbook-operator"
 

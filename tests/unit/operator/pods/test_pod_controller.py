@@ -5,6 +5,7 @@ import dataclasses
 import random
 
 import msgspec
+import pytest
 
 from rollbook.errors import Problem
 from rollbook.events import Confirmed, Rejected
@@ -33,6 +34,7 @@ async def test_additions_come_before_removals_in_a_batch(rig, pod):
     ]
 
 
+@pytest.mark.slow
 async def test_invalid_entry_excludes_only_its_pod(rig, pod, monkeypatch):
     compute = desired_state.compute_desired_state
 
@@ -189,6 +191,7 @@ async def test_unknown_zone_delays_only_its_pods(rig, pod, eventually):
     assert entry.cluster == "asked"
 
 
+@pytest.mark.slow
 async def test_invalid_pod_does_not_stop_others(rig, pod):
     rig.controller.observe_pod(at_version(pod("odd", status__podIPs=[{"ip": "not an address"}]), 1))
     rig.controller.observe_pod(at_version(pod("even"), 2))

@@ -16,6 +16,7 @@ from itertools import chain
 from typing import Any
 
 import hypothesis
+import pytest
 from hypothesis import strategies as st
 
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
@@ -413,6 +414,7 @@ def patched(pod, patch):
 EXAMPLES = int(os.environ.get("WEBHOOK_EXAMPLES", "100"))
 
 
+@pytest.mark.slow
 @hypothesis.settings(deadline=None, max_examples=EXAMPLES, suppress_health_check=list(hypothesis.HealthCheck))
 @hypothesis.given(st.data())
 def test_accepted_pod_is_accepted_with_a_sidecar(data):

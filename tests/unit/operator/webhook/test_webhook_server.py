@@ -23,6 +23,8 @@ from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 from rollbook_operator.webhook.quota_watch import NamespacePolicies
 from rollbook_operator.webhook.settings import WebhookSettings
 
+pytestmark = pytest.mark.slow
+
 SECRET = "/api/v1/namespaces/rollbook/secrets/rollbook-webhook-tls"
 CONFIGURATION = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/rollbook-webhook"
 NAME = "rollbook-webhook.rollbook.svc"

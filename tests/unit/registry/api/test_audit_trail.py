@@ -129,6 +129,7 @@ NATIVE_WRITES = [
 ]
 
 
+@pytest.mark.slow
 async def test_every_native_write_route_is_audited(registry, trail):
     tested = {line.partition("?")[0].replace("beta", "{gray}") for line, *_ in NATIVE_WRITES}
     writes = {f"{r.method} {r.path}" for r in registry.server.routes() if r.method != "GET"}
@@ -158,6 +159,7 @@ NACOS_PARAMETERS = {
 }
 
 
+@pytest.mark.slow
 async def test_every_nacos_http_write_is_audited(registry, trail, monkeypatch):
     monkeypatch.setattr(audit, "MAX_REPEATS", 100)
     assert all(pattern.pattern.startswith("GET ") for pattern, _ in registry.server.nacos_http._patterns)
@@ -227,6 +229,7 @@ async def test_every_grpc_write_is_audited(registry, trail):
             assert trail.take() == [("root", action, target, "success")] * is_audited, kind
 
 
+@pytest.mark.slow
 async def test_denied_session_messages_are_audited(start, trail):
     others = {kind.__name__ for kind in protocol.ClientFrame.__args__ if kind not in MESSAGE_ACTIONS}
     assert others == {
@@ -247,6 +250,7 @@ async def test_denied_session_messages_are_audited(start, trail):
     ]
 
 
+@pytest.mark.slow
 async def test_every_console_form_is_audited(registry, trail):
     handlers = (route.handler for route in registry.server.application.router.routes())
     entrance = next(h.__self__ for h in handlers if isinstance(getattr(h, "__self__", None), ConsoleEntrance))
@@ -269,6 +273,7 @@ async def test_every_console_form_is_audited(registry, trail):
             assert trail.take() == [("root", f"instance.{action}", INSTANCE, "success")]
 
 
+@pytest.mark.slow
 async def test_logins_are_audited(registry, trail):
     trail.take()
     await send_nacos(registry, "POST /v1/auth/login", username="ann", password="hunter2")
@@ -284,6 +289,7 @@ async def test_logins_are_audited(registry, trail):
     trail.take()
 
 
+@pytest.mark.slow
 async def test_the_log_level_does_not_hide_audit_events(tmp_path):
     port = free_port()
     command = Path(sys.executable).with_name("rollbook-registry")

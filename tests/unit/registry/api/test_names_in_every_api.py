@@ -64,6 +64,7 @@ async def send_request(http, method, url, *, body=None, encode=True):
         return response.status, json.loads(text) if text else None
 
 
+@pytest.mark.slow
 async def test_native_routes_accept_unusual_names(registry):
     async with aiohttp.ClientSession() as http:
         for name in make_unusual_names():
@@ -93,6 +94,7 @@ async def test_braces_need_not_be_encoded(registry):
         assert (await send_request(http, "GET", f"{registry.url}/services/{{a}}"))[1]["service"] == "{a}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["{}", "DEFAULT_GROUP@@{}"])
 async def test_nacos_api_accepts_unusual_names(registry, form):
     nacos = Nacos(registry)
@@ -105,6 +107,7 @@ async def test_nacos_api_accepts_unusual_names(registry, form):
         assert (await nacos.ok("GET", "/ns/instance/list", **named))["hosts"] == [], name
 
 
+@pytest.mark.slow
 async def test_sdk_and_sidecar_accept_unusual_names(registry):
     client = await registry.client()
     settings = SidecarSettings(
@@ -131,6 +134,7 @@ async def test_sdk_and_sidecar_accept_unusual_names(registry):
             )
 
 
+@pytest.mark.slow
 async def test_cli_accepts_unusual_names(registry):
     speaker = await registry.open_raw_session()
     await speaker.attach()

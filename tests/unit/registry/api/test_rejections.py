@@ -107,6 +107,7 @@ def test_only_the_service_of_the_doctor_is_exempt():
     assert [rejection.count for rejection in rejections.list_rejections()] == [1]
 
 
+@pytest.mark.slow
 async def test_the_native_api_reports_the_setting_and_its_limit(start):
     registry = await start(max_configs=0)
     body = {"configs": [{"data_id": "a", "md5": "", "text": "x"}]}
@@ -206,6 +207,7 @@ async def test_plaintext_clients_are_counted_over_http_and_grpc(start, tmp_path)
     assert count_rejections(registry) == {"--tls-required": 2}
 
 
+@pytest.mark.slow
 async def test_browsers_and_the_doctor_do_not_raise_a_warning(start):
     registry = await start(nacos_auth=True, configs=False)
     for path in ("/", "/console", "/console/login", "/console/configs", "/favicon.ico", READ_CONFIG):
@@ -214,6 +216,7 @@ async def test_browsers_and_the_doctor_do_not_raise_a_warning(start):
     assert count_rejections(registry) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("account", ["", "shop/default", "ops/admin"])
 async def test_only_administrators_see_the_example_client(start, key, account, tmp_path):
     registry = await start(**KUBERNETES, configs=False)
@@ -231,6 +234,7 @@ async def test_only_administrators_see_the_example_client(start, key, account, t
         assert ("billing" in text) is (account == "ops/admin")
 
 
+@pytest.mark.slow
 async def test_every_replica_reports_the_rejections_of_all_replicas(tmp_path):
     async with replicas(tmp_path, configs=False) as cluster:
         first, second, third = await cluster.ready()

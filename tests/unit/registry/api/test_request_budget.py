@@ -28,6 +28,7 @@ async def test_every_entry_point_has_a_case(start):
     assert (exempt | ALSO_COVERED) - entry_points == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 async def test_expensive_input_is_handled_or_rejected_cheaply(start, part):
     async with filled_registry(start, scale=0.01) as filled:

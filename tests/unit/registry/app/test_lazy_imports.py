@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 LOADED_ON_DEMAND = {
     "cryptography",
     "difflib",
@@ -17,6 +19,7 @@ LOADED_ON_DEMAND = {
 }
 
 
+@pytest.mark.slow
 def test_optional_features_are_not_imported_at_startup():
     # structlog imports rich if it is installed, but the registry's image does not contain it.
     code = "import sys; sys.modules['rich'] = None; import rollbook_registry.app.cli; print(*sys.modules)"

@@ -270,6 +270,7 @@ async def test_taking_an_instance_offline_requires_a_token_with_auth(auth_regist
     assert registry.catalog.durable_records.overrides == {}
 
 
+@pytest.mark.slow
 async def test_replicas_are_shown_side_by_side(tmp_path):
     port, sessions = free_port(), free_port()
     # All replicas use the same port, as they do in Kubernetes. Every address in 127.0.0.0/8 is local.
@@ -391,6 +392,7 @@ def make_pod(name, ip):
     }
 
 
+@pytest.mark.slow
 async def test_diff_reports_drift_by_its_exit_status(start, kubernetes, tmp_path):
     pods, command = kubernetes
     pods += [make_pod("orders-1", "10.0.0.1"), make_pod("stock-1", "10.0.0.2")]

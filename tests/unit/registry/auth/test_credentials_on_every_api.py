@@ -159,6 +159,7 @@ async def test_each_credential_has_the_same_permissions_in_a_session(start_in_cl
             assert found == EXPECTED[name][:2], name
 
 
+@pytest.mark.slow
 async def test_the_console_accepts_passwords_and_service_account_tokens(start_in_cluster):
     registry = await start_in_cluster()
     async with visitor(registry) as browser:
@@ -188,6 +189,7 @@ async def test_basic_credentials_can_create_a_user_through_the_nacos_api(start_i
     assert await is_allowed(registry, make_basic_header("bob", "another-horse"), "GET", "/permissions")
 
 
+@pytest.mark.slow
 async def test_while_logins_are_off_the_nacos_api_ignores_only_invalid_credentials(start_in_cluster):
     registry = await start_in_cluster(nacos_auth=False)
     for try_api in (try_nacos_http, try_nacos_grpc):

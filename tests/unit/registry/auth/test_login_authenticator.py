@@ -124,6 +124,7 @@ async def run(name, *arguments):
     )
 
 
+@pytest.mark.slow
 async def test_sidecar_logs_in_with_a_file(registry, login):
     registered = asyncio.Event()
     registry.core.listeners[ServiceChanged].append(lambda _: registered.set())
@@ -140,6 +141,7 @@ async def test_sidecar_logs_in_with_a_file(registry, login):
     assert registry.catalog.get_service(make_service_key("orders")).instances, errors
 
 
+@pytest.mark.slow
 async def test_command_line_logs_in_with_a_file(registry, login):
     process = await run("rollbook", "--at", registry.url, "--token-file", login, "services")
     _, errors = await process.communicate()

@@ -985,6 +985,7 @@ async def test_logins_are_not_required_by_default(registries):
     assert not registry.server.logins.login_required
 
 
+@pytest.mark.slow
 async def test_a_registry_applies_its_settings(registries, tmp_path):
     file = tmp_path / "password"
     file.write_text(SECRET)
@@ -999,6 +1000,7 @@ async def test_a_registry_applies_its_settings(registries, tmp_path):
     assert (await expect_problem(found.log_in("nacos", "wrong", peer=HERE))).code == "limit_reached"
 
 
+@pytest.mark.slow
 def test_a_registry_without_logins_loads_no_cryptography():
     code = "import sys, rollbook_registry.app.server as s; sys.exit('cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

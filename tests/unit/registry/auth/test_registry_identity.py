@@ -185,6 +185,7 @@ async def test_the_operators_account_may_register_for_any_pod(registry, tokens):
     assert (await pod.refused(protocol.Attach(lease="a"))).code == "pod_terminating"
 
 
+@pytest.mark.slow
 async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key):
     speaker = await registry.open_raw_session(token=key.token(uid="u", expires=2.0))
     await speaker.attach("a")
@@ -197,6 +198,7 @@ async def test_token_expiry_closes_the_session_but_keeps_the_lease(registry, key
     assert (await fresh.attach("a", term=1)).resumed
 
 
+@pytest.mark.slow
 async def test_token_expiry_closes_an_idle_session(registry, key):
     # Token verification tolerates ten seconds of clock skew, but the session closes without that leeway.
     speaker = await registry.open_raw_session(token=key.token(uid="u", expires=1.0))

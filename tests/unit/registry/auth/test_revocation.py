@@ -36,6 +36,8 @@ from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChang
 from rollbook_registry.auth.logins import SIGNING_KEY_NAME
 from rollbook_registry.naming.leases import http_lease_id
 
+pytestmark = pytest.mark.slow
+
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 ROOT = make_user_identity("root", admin=True)
 

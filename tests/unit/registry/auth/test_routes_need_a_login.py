@@ -8,6 +8,8 @@ import pytest
 from tests.support.nacos.grpc_client import an_instance, connected
 from tests.support.registry.logins import start_with_users
 
+pytestmark = pytest.mark.slow
+
 PUBLIC_NATIVE = {"GET /healthz", "GET /readyz", "GET /metrics", "GET /cluster"}
 
 PUBLIC_CONSOLE = {

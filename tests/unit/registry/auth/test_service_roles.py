@@ -155,6 +155,7 @@ def assert_hides_unreadable(user, request, text):
 # --- the matrices ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @every_user
 async def test_native_routes_enforce_service_roles(world, user):
     routes = [route for route in world.server.routes() if route.path != "/openapi.json"]
@@ -173,6 +174,7 @@ async def test_native_routes_enforce_service_roles(world, user):
         assert_hides_unreadable(user, f"{target} {body}", text)
 
 
+@pytest.mark.slow
 @every_user
 async def test_nacos_http_calls_enforce_service_roles(world, user):
     api = world.server.nacos_http
@@ -219,6 +221,7 @@ async def test_nacos_grpc_requests_enforce_service_roles(world, user):
                 assert_hides_unreadable(user, key.name if needs[kind] else "", text)
 
 
+@pytest.mark.slow
 @every_user
 async def test_console_pages_enforce_service_roles(world, user):
     routes = world.server.application.router.routes()
@@ -251,6 +254,7 @@ async def test_sessions_enforce_service_roles(world, user):
         assert [name for _, name in reply.services] == [key.name] * ("r" in allowed)
 
 
+@pytest.mark.slow
 async def test_lists_and_counts_contain_exactly_the_readable_services(world):
     hidden = Entry(namespace="dev", service="billing", ip="10.2.2.2", port=80)
     world.registry.core.register_http_instance(http_lease_id(hidden), hidden)
@@ -267,6 +271,7 @@ async def test_lists_and_counts_contain_exactly_the_readable_services(world):
     ]
 
 
+@pytest.mark.slow
 async def test_the_console_explains_a_denial_and_editors_cannot_manage_users(world):
     path = "/console/services/dev/DEFAULT_GROUP/orders/instances/10.1.1.1:80:DEFAULT/remove"
     assert DENIED in (await world.send("viewer", "GET", path))[1]
@@ -295,6 +300,7 @@ async def test_an_editor_changes_records_except_those_of_pods_and_administrators
         assert found == status, (user, method, path, text)
 
 
+@pytest.mark.slow
 async def test_roles_are_managed_with_the_cli_and_with_manifests(world, tmp_path):
     cli = Cli.as_user(world.registry, "root", tmp_path)
     await cli.run("roles", "set", "team", "--user", "ann", "--read-services", "dev/*/ord*")
@@ -404,11 +410,13 @@ async def test_a_long_poll_is_authorized_again_before_it_responds(world):
     assert (await poll)[0] == 403
 
 
+@pytest.mark.slow
 async def test_live_updates_of_an_unreadable_service_are_denied(world):
     status, _ = await world.send("dev-reader", "GET", f"/console/live?{urlencode(make_scope(PAYMENTS))}")
     assert status == 403
 
 
+@pytest.mark.slow
 async def test_a_session_loses_its_instances_with_its_write_access(world):
     session = await world.registry.open_raw_session(token=world.tokens["orders-writer"])
     await session.attach()
@@ -423,6 +431,7 @@ async def test_a_session_loses_its_instances_with_its_write_access(world):
 # --- other identities and settings -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
     key = Key("k1")
     async with ApiServer(key).server as server:
@@ -476,6 +485,7 @@ def test_service_roles_flag_requires_authentication():
 # --- stored roles ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["r", "w", "rw"])
 async def test_nacos_permissions_read_back_as_given(start, action):
     world = await start_with_roles(start)
@@ -533,6 +543,7 @@ async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(world):
     assert (await world.put_role("editor", users=["ann"]))["grants"] == []
 
 
+@pytest.mark.slow
 async def test_role_forms_keep_every_kind_of_grant(world):
     roles = world.registry.server.auth_records.roles
     before = dict(roles)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import aiohttp
+import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.kubernetes.rollbook_processes import Application, Sidecar
 from tests.support.registry.servers import until
@@ -15,6 +16,7 @@ from rollbook_registry.auth.api_server_client import ApiServerClient
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 
 
+@pytest.mark.slow
 async def test_a_rotated_token_is_accepted_while_the_api_server_is_down(start, tmp_path):
     key, token_file = Key("k1"), tmp_path / "token"
     api_server = ApiServer(key)

@@ -199,6 +199,7 @@ async def test_changing_the_mapping_or_turning_single_sign_on_off_revokes_tokens
             assert (await registry.request("GET", "/services", token=token))[0] == status
 
 
+@pytest.mark.slow
 async def test_nothing_is_loaded_while_single_sign_on_is_off(tmp_path):
     program = """
 import asyncio, pathlib, sys

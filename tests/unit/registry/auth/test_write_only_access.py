@@ -16,6 +16,8 @@ from rollbook.model.configs import make_config_key
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.configs.core.write_request import Author
 
+pytestmark = pytest.mark.slow
+
 CONTENTS = {name: f"password={name}".encode() for name in ("first", "second", "gray")}
 HASHES = [hashlib.md5(content, usedforsecurity=False).hexdigest() for content in CONTENTS.values()]
 WRONG = "0" * 32

@@ -78,6 +78,7 @@ async def run(registry, *arguments, **options):
     return result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "copy",
     [

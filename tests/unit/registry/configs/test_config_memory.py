@@ -10,6 +10,7 @@ from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistr
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
     [

@@ -15,6 +15,8 @@ from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id, 
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import GrayRule, HistoryKey
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"
 APP = "/configs/app.yaml"
 READS = [APP, *(f"{APP}/{path}" for path in ("history", "history/1", "diff", "clients", "gray"))]

@@ -19,6 +19,8 @@ from rollbook_registry.configs.core.search import ConfigFilter
 from rollbook_registry.configs.core.write_request import ConfigWrite
 from rollbook_registry.storage.etcd import loader
 
+pytestmark = pytest.mark.slow
+
 RANGE = "/v3/kv/range"
 KEYS = [KEY._replace(data_id=f"{number:02}.txt") for number in range(30)]
 

@@ -19,6 +19,8 @@ from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKe
 from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.storage.etcd import store, watcher
 
+pytestmark = pytest.mark.slow
+
 TXN = "/v3/kv/txn"
 
 

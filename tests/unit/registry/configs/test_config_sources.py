@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 
+@pytest.mark.slow
 async def test_the_bridge_can_set_only_its_own_kind_of_source(start):
     key = Key("k1")
     async with ApiServer(key).server as server:

@@ -126,6 +126,7 @@ async def test_export_warns_about_omitted_data(registry, path):
     assert headers["Rollbook-Warning"] == comment.replace("\n", " ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", EXPORTS)
 @pytest.mark.parametrize(
     ("limit", "value"),
@@ -158,6 +159,7 @@ async def test_an_export_warns_about_names_that_are_too_large_to_import(registry
     assert "list of names" in headers["Rollbook-Warning"]
 
 
+@pytest.mark.slow
 async def test_export_that_would_lose_configurations_fails_or_warns(registry):
     ids = [await publish(registry, "Thumbs.db", namespace=namespace) for namespace in ("public", "other")]
     status, _, body = await send(registry, f"{EXPORTS[1]}&ids={','.join(ids)}")
@@ -201,6 +203,7 @@ async def test_an_export_warns_that_the_compressed_file_may_be_too_large(registr
 PART = b'--b\r\nContent-Disposition: form-data; name="%s"\r\n\r\nx\r\n'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "status", "message"),
     [
@@ -244,6 +247,7 @@ async def test_a_user_who_cannot_write_is_rejected_before_the_body_is_read(start
 # --- the console -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_console_import_reports_skipped_files_and_publishes_the_rest(registry, ann):
     files = {"订单.yaml": "a: 1", "wide": "a: 1".encode("utf-16"), "latin": b"\xfc", "empty": "", "a b": "1"}
     page = await submit(ann, make_zip(files))
@@ -260,6 +264,7 @@ async def test_the_console_skips_a_readme_beside_the_group_folders(registry, ann
     assert list_names(registry) == ["public/G/a.yaml"]
 
 
+@pytest.mark.slow
 async def test_large_file_must_be_uploaded_again_and_match_the_preview(registry, ann, monkeypatch):
     monkeypatch.setattr(imports, "MAX_EMBEDDED_BYTES", 100)
     monkeypatch.setattr(imports, "MAX_LISTED", 2)
@@ -272,6 +277,7 @@ async def test_large_file_must_be_uploaded_again_and_match_the_preview(registry,
     assert "Published 5 configurations" in await submit(ann, other, IMPORT_PAGE)
 
 
+@pytest.mark.slow
 async def test_a_preview_does_not_grow_with_the_uncompressed_content(ann):
     page = await submit(ann, make_zip({f"G/{number}": "a\n" * 50_000 for number in range(50)}))
     assert (ann.status, page.count("100,000 bytes"), len(page) < 100_000) == (200, 50, True)

@@ -64,6 +64,7 @@ async def test_fast_path_and_aiohttp_return_the_same_publish_response(registry, 
     assert [status for status, *_ in answers[:2]] == ([201, 200] if text == b"a: 1" else [400, 400])
 
 
+@pytest.mark.slow
 async def test_content_size_limit_is_exact(registry):
     text = bytes(random.Random(1).choices(range(33, 127), k=MAX_CONFIG_BYTES))
     await publish(registry, text)
@@ -85,6 +86,7 @@ async def test_content_size_limit_is_exact(registry):
     assert await registry.problem("PUT", APP, data=without_length()) == problem
 
 
+@pytest.mark.slow
 async def test_json_escapes_do_not_count_toward_the_size_limit(registry):
     write = {"data_id": "app.yaml", "text": 'a: "\n' * (MAX_CONFIG_BYTES // 5)}
     assert (await registry.request("POST", "/configs", json={"configs": [write]}))[0] == 200

@@ -19,6 +19,8 @@ from rollbook.model.configs import make_config_key
 from rollbook_common.configs.archive import ArchiveWriter
 from rollbook_registry.api.nacos.http.configs import zip_exports
 
+pytestmark = pytest.mark.slow
+
 NACOS = "/nacos/v1/cs/configs?exportV2=true"
 CONSOLE = "/console/configs/export?namespace=public"
 COUNT = 16

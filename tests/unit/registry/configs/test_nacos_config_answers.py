@@ -16,6 +16,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import aiohttp
+import pytest
 import yarl
 from tests.support.configs.zip_files import write_config_archive
 from tests.support.registry.servers import until
@@ -175,6 +176,7 @@ def find_differences(sample, answer):
         yield "body"
 
 
+@pytest.mark.slow
 async def test_responses_match_recorded_nacos_responses(start, monkeypatch):
     # Shorten the recorded long poll, which would otherwise wait for its 10-second timeout.
     monkeypatch.setattr(long_polling, "MIN_POLL_TIME", 0.1)

@@ -21,6 +21,8 @@ from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.write_request import Author, ConfigDetails
 from rollbook_registry.storage.core.interface import KeyChange
 
+pytestmark = pytest.mark.slow
+
 OK = {"resultCode": 200, "errorCode": 0, "success": True}
 KEY = make_config_key("demo.yaml", group="G")
 NOT_FOUND = {

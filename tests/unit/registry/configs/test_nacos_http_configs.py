@@ -67,6 +67,7 @@ TEXTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("charset", ["UTF-8", "GBK", "utf8"])
 @pytest.mark.parametrize("text", TEXTS.values(), ids=TEXTS)
 @pytest.mark.parametrize("is_quoted", [True, False])
@@ -90,6 +91,7 @@ async def test_fast_path_and_aiohttp_return_the_same_read_response(registry, nac
         assert one == other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["v1/cs/configs", "v2/cs/config"])
 async def test_fast_path_and_aiohttp_return_the_same_publish_response(registry, path):
     version, _, call = path.partition("/")
@@ -137,6 +139,7 @@ async def test_publish_completes_after_the_client_disconnects(registry, connect,
     await until(lambda: registry.server.configs.catalog.find_config(KEY))
 
 
+@pytest.mark.slow
 async def test_content_size_limit_is_exact(nacos):
     await publish(nacos, "杭" * (MAX_CONFIG_BYTES // 3) + "1")
     answer = await nacos.ask(

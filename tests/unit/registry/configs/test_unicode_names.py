@@ -106,6 +106,7 @@ async def test_nacos_apis_support_unicode_names(start):
         await client.close()
 
 
+@pytest.mark.slow
 async def test_console_supports_unicode_names(registry):
     await registry.server.configs.writer.publish(KEY, b"a: 1", author=ALICE)
     page = quote(f"/console/configs/{KEY}")

@@ -15,6 +15,8 @@ from tests.support.console.html_client import visitor
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
 
+pytestmark = pytest.mark.slow
+
 ORDERS = make_service_key("orders")
 SERVICE = "/console/services/public/DEFAULT_GROUP/orders"
 

@@ -19,6 +19,7 @@ async def ann(registry):
         yield ann
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "call", "code"),
     [

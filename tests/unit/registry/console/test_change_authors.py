@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 
+import pytest
 from click.testing import CliRunner
 from tests.support.console.html_client import visitor
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
@@ -18,6 +19,8 @@ from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.naming.event_history import NOTICE_INTERVAL, ChangeNotice, EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
+
+pytestmark = pytest.mark.slow
 
 REF = Entry(service="orders", ip="10.0.0.1", port=80).ref
 INSTANCE = f"/services/orders/instances/{REF.key}"

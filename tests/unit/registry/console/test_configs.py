@@ -22,6 +22,8 @@ from rollbook_registry.configs.core.write_request import Author
 from rollbook_registry.console.configs.editor import Draft
 from rollbook_registry.console.views.config_text import make_form_text, read_form_text
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
 

@@ -102,6 +102,7 @@ async def meter(tmp_path):
         yield Meter(registry, user)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=() if name in QUICK_CASES else pytest.mark.thorough) for name in EXPENSIVE],

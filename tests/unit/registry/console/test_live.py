@@ -40,6 +40,7 @@ async def test_service_page_is_notified_only_of_changes_to_its_service(registry)
         assert time.monotonic() - begun < 1
 
 
+@pytest.mark.slow
 async def test_node_pages_are_refreshed_less_often(registry):
     async with open_event_stream(registry, "/console/live?of=nodes") as next_event:
         await register(registry, "mail")

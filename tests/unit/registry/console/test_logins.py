@@ -20,6 +20,8 @@ from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.console.sessions_and_csrf import get_local_path
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse"
 SERVICE = "/console/services/public/DEFAULT_GROUP/orders"
 

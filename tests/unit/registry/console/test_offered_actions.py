@@ -23,6 +23,8 @@ from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import Namespace, Override
 
+pytestmark = pytest.mark.slow
+
 TARGET = re.compile(r'\b(?:href|formaction)="(/console[^"#]*)')
 POST_FORM = re.compile(r'<form(?=[^>]*method="post")(?![^>]*(?:action|enctype)=)')
 REFUSAL = re.compile("You cannot|You must be logged in|is not allowed to")

@@ -83,6 +83,7 @@ async def test_pages_require_a_login_when_the_api_does(start):
     assert (await registry.problem("GET", "/"))["code"] == "unauthenticated"
 
 
+@pytest.mark.slow
 async def test_a_service_shows_the_subscribers_of_all_replicas(tmp_path):
     async with replicas(tmp_path, 3) as cluster:
         first, second = await cluster.ready(0, 1)
@@ -96,6 +97,7 @@ async def test_a_service_shows_the_subscribers_of_all_replicas(tmp_path):
         assert "This list may be incomplete. No response from replica 2." in text
 
 
+@pytest.mark.slow
 async def test_instances_are_filtered_by_node_metadata_and_health(registry):
     fill_with_pods(registry)
     path = "/console/services/public/DEFAULT_GROUP/checkout"
@@ -122,6 +124,7 @@ async def test_node_page_shows_its_instances(registry):
     assert "No instances are registered on this node" in text
 
 
+@pytest.mark.slow
 async def test_client_page_shows_subscriptions_and_service_page_shows_callers(tmp_path):
     async with replicas(tmp_path, 2) as cluster:
         first, second = await cluster.ready(0, 1)
@@ -192,6 +195,7 @@ async def test_any_two_configurations_are_compared(registry):
     assert "+a: 1" in text
 
 
+@pytest.mark.slow
 async def test_service_page_shows_the_node_reported_by_the_operator(registry):
     operator = await registry.open_raw_session()
     attached = await operator.attach(kind="operator", epoch=1)

@@ -15,6 +15,8 @@ from rollbook_registry.auth.core.role_records import (
     ServiceGrant,
 )
 
+pytestmark = pytest.mark.slow
+
 ROOT = make_user_identity("root", admin=True)
 TEAM = "/console/roles/team"
 

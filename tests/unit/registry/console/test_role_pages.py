@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from tests.support.registry.request_costs import filled_registry
 
 
+@pytest.mark.slow
 async def test_every_role_is_on_exactly_one_page(start):
     async with filled_registry(start, scale=0.025) as filled:
         headers = {"Authorization": f"Bearer {filled.tokens['root']}"}

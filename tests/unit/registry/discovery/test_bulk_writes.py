@@ -16,6 +16,8 @@ from rollbook_registry.discovery.bulk_writes import register_in_steps
 from rollbook_registry.naming.events import LeaseChanged, ServiceChanged
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
 
+pytestmark = pytest.mark.slow
+
 ORDERS = make_service_key("orders")
 
 

@@ -584,7 +584,7 @@ class QuotaMachine(CatalogMachine):
 
 TestCatalogMachine = pytest.mark.thorough(CatalogMachine.TestCase)
 TestCatalogMachine.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
-TestSelfPreservationMachine = SelfPreservationMachine.TestCase
+TestSelfPreservationMachine = pytest.mark.slow(SelfPreservationMachine.TestCase)
 TestSelfPreservationMachine.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
-TestQuotaMachine = QuotaMachine.TestCase
+TestQuotaMachine = pytest.mark.slow(QuotaMachine.TestCase)
 TestQuotaMachine.settings = settings(max_examples=30, stateful_step_count=30, deadline=None)

@@ -80,6 +80,7 @@ def test_totals_include_only_the_requested_services(world):
     assert world.counts(lambda key: key == ORDERS) == [(1, 0)]
 
 
+@pytest.mark.slow
 def test_a_flapping_service_keeps_one_record_per_minute_for_an_hour(world):
     for second in range(0, 3 * 3600, 10):
         world.wait(10)

@@ -349,6 +349,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps=STEPS, has_replicas=st.booleans())
 def test_http_deregistration_fast_path_matches_the_general_path(steps, has_replicas):
     def play(catalog, *, fast):

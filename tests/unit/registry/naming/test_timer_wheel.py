@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -75,6 +76,7 @@ def test_empty_slots_are_not_scanned_after_a_long_pause():
     assert CountingDict.lookups <= 1
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     start=durations,

@@ -113,6 +113,7 @@ _WRITES = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(
     commands=st.lists(
         st.tuples(

@@ -24,6 +24,8 @@ from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.outbox import ClusterEvent
 from rollbook_registry.replication.peer_connections import HANDSHAKE_TIMEOUT, MAX_PENDING_HANDSHAKES
 
+pytestmark = pytest.mark.slow
+
 BODY = {"ip": "10.0.0.1", "port": 8080}
 INSTANCES = "/services/orders/instances"
 

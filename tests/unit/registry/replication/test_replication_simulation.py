@@ -13,6 +13,8 @@ from simulation import simulate
 from simulation.mutations import MUTATIONS
 from simulation.run import simulate_seeds
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.thorough
 def test_invariants_hold_for_sixty_seeds():

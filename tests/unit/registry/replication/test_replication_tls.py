@@ -44,6 +44,7 @@ async def test_replicas_with_the_secret_accept_any_certificate(cluster, tmp_path
     assert plaintext_count(pair[0]) == 0
 
 
+@pytest.mark.slow
 async def test_replicas_switch_to_tls_one_by_one_without_losing_connection(cluster, tmp_path):
     """Enable and then disable TLS as a rolling update would, restarting the highest ordinal first."""
     pair = await cluster.ready()
@@ -79,6 +80,7 @@ async def test_a_replica_that_requires_tls_does_not_connect_without_it(cluster, 
     assert "TLS handshake failed and --tls-required is set" in failures[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strips", [False, True], ids=["another certificate", "none"])
 async def test_man_in_the_middle_between_replicas_is_detected(cluster, tmp_path, strips):
     """A man in the middle terminates TLS with another certificate, and connects to the other replica."""

@@ -20,6 +20,8 @@ from rollbook_registry.runtime.essential_tasks import (
     stop_task,
 )
 
+pytestmark = pytest.mark.slow
+
 FLAGS = ("--auth", "none", "--http-port", "0", "--session-port", "0", "--grpc-port", "0")
 
 BREAK_TASK = """

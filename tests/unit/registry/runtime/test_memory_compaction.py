@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import functools
 
+import pytest
 from tests.support.registry.catalog import a_ref, key_of
 
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.event_history import EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
 from rollbook_registry.runtime.memory_compaction import MIN_DEPARTED, MemoryCompaction
+
+pytestmark = pytest.mark.slow
 
 
 def test_compaction_is_due_after_a_delay_once_many_instances_are_removed():

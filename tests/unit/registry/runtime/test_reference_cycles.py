@@ -19,6 +19,8 @@ from rollbook.errors import Problem
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
+pytestmark = pytest.mark.slow
+
 CANCEL = bytes((0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 8))  # RST_STREAM of the first stream
 
 

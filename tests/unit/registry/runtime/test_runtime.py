@@ -142,6 +142,7 @@ def block_event_loop(seconds):
     space["turn"]()
 
 
+@pytest.mark.slow
 def test_a_blocking_step_is_counted_and_logged_with_its_function():
     # Run in a subprocess, because the test runner also uses the interval timer.
     code = textwrap.dedent(

@@ -58,6 +58,7 @@ def replica(start, etcd, tmp_path):
     return replica
 
 
+@pytest.mark.slow
 async def test_record_written_by_one_replica_is_applied_by_all(etcd, replica):
     await etcd.serve()
     one, two = await replica("a"), await replica("b")
@@ -98,6 +99,7 @@ async def test_nacos_update_preserves_a_concurrent_write_by_another_replica(etcd
     assert (written.protect_threshold, written.balancing) == (0.5, settings.balancing)
 
 
+@pytest.mark.slow
 async def test_login_token_is_valid_on_every_replica(etcd, replica, tmp_path):
     await etcd.serve()
     password = tmp_path / "password"
@@ -112,6 +114,7 @@ async def test_login_token_is_valid_on_every_replica(etcd, replica, tmp_path):
     assert len(one.server.auth_records.users) == 1
 
 
+@pytest.mark.slow
 async def test_only_ephemeral_instances_work_without_etcd_or_a_local_copy(etcd, replica, tmp_path):
     password = tmp_path / "password"
     password.write_text("correct horse")
@@ -148,6 +151,7 @@ async def test_only_ephemeral_instances_work_without_etcd_or_a_local_copy(etcd, 
     assert 'rollbook_store_state{state="current"} 1.0' in await registry.text("/metrics")
 
 
+@pytest.mark.slow
 async def test_a_restart_without_etcd_shows_the_last_known_records(etcd, replica):
     await etcd.serve()
     first = await replica("a")

@@ -31,6 +31,7 @@ async def registry(request, start):
     await runner.cleanup()
 
 
+@pytest.mark.slow
 async def test_a_patch_keeps_unknown_fields(registry):
     entry = {"service": "orders", "ip": "10.0.0.1", "port": 8080, "ephemeral": False, "shard": 7}
     check = {"type": "none", "grpc": {"service": "up"}}

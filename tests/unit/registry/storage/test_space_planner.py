@@ -90,6 +90,7 @@ def test_an_alarm_is_disarmed_after_every_member_has_been_defragmented():
     assert Cluster(live=100, dead=1948, alarm=True).run(100) == ["Compact", "m1", "m2", "m3", "Disarm"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live", [1945, 2048])
 def test_live_data_at_the_quota_is_defragmented_once_and_recovers_after_deletions(live):
     cluster = Cluster(live=live, dead=2048 - live, alarm=True)

@@ -25,6 +25,8 @@ from rollbook_registry.storage.etcd.linearizable_reads import ReadConfirmer
 from rollbook_registry.storage.etcd.store import EtcdStore
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
+pytestmark = pytest.mark.slow
+
 RANGE, TXN, WATCH, LOGIN = "/v3/kv/range", "/v3/kv/txn", "/v3/watch", "/v3/auth/authenticate"
 
 

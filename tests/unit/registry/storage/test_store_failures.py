@@ -22,6 +22,8 @@ from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.tools.records.cli import main as records_main
 
+pytestmark = pytest.mark.slow
+
 PERSISTENT = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False, "check": {"type": "none"}}
 INSTANCES = "/services/orders/instances"
 

@@ -78,6 +78,7 @@ async def test_a_snapshot_expires_instead_of_growing_or_blocking_writes(store, m
     assert [record.value async for page in store.read_pages() for record in page] == [b"new"] * 3
 
 
+@pytest.mark.slow
 async def test_paged_read_does_not_load_all_records_into_memory(store):
     for number in range(40):
         await store.write_batch([KeyChange(f"key{number}", bytes(MIB))])
@@ -91,6 +92,7 @@ async def test_paged_read_does_not_load_all_records_into_memory(store):
     assert peak < 16 * MIB
 
 
+@pytest.mark.slow
 async def test_many_concurrent_writes_do_not_inflate_the_log(database, tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite, "CHECKPOINT_DELAY", 600)
     value = bytes(MIB)

@@ -147,6 +147,7 @@ def test_rejected_connections_time_out_early(make_limiter):
     assert pop_timed_out(limiter, 6.0) == [(2, ConnectionCloseReason.REFUSED.value)]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -29,6 +29,7 @@ LOOPS = ("uvloop",)
 # --- Slow and incomplete requests ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [b"G", GET[:-2], b"GET / HTTP/1.1\r\nHost: x\r\nX-A: "])
 async def test_incomplete_head_gets_408(start, connect, begun):
     registry = await start(request_timeout=0.2)

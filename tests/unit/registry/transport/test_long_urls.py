@@ -106,6 +106,7 @@ async def test_slow_clients_cannot_exhaust_memory_or_block_others(budgets, start
     await until(lambda: budgets[0].total == 0)
 
 
+@pytest.mark.slow
 async def test_incomplete_long_url_times_out(budgets, start, connect):
     registry = await start(request_timeout=0.2)
     raw = await connect(registry.server.http_port)

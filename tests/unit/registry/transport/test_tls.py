@@ -123,6 +123,7 @@ async def test_a_new_certificate_is_used_for_new_connections(start, connect, mou
     await speaker.ask(protocol.Ping(), protocol.Pong)
 
 
+@pytest.mark.slow
 async def test_an_unusable_new_certificate_is_logged_once_and_ignored(
     start, connect, mounted, tmp_path, capsys
 ):
@@ -179,6 +180,7 @@ async def test_certificate_expiry_is_exported_as_a_metric(start, tls):
 # --- Slow handshakes -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"])
 async def test_unfinished_handshake_counts_as_a_connection_and_times_out(start, connect, begun):
     registry = await start(request_timeout=0.4)
@@ -208,6 +210,7 @@ async def test_rejected_connections_get_no_certificate(start, connect):
     await (await registry.open_raw_session()).ask(protocol.Ping(), protocol.Pong)
 
 
+@pytest.mark.slow
 async def test_client_that_rejects_the_certificate_does_not_leak_a_connection(start, connect):
     registry = await start()
     for port in (registry.server.http_port, registry.server.session_port):

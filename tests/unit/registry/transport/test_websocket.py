@@ -395,6 +395,7 @@ async def test_open_session_does_not_keep_a_handler_task_running(registry, conne
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("behind_the_handshake", [False, True])
 async def test_burst_of_thousands_of_frames_is_handled_in_order(registry, connect, behind_the_handshake):
     raw = await connect(registry.server.session_port)

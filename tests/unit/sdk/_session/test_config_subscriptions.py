@@ -189,6 +189,7 @@ def test_parse_errors_include_the_position_but_not_the_content(format_, text, po
     assert error.value.__cause__ is None
 
 
+@pytest.mark.slow
 def test_many_continuation_lines_are_parsed_quickly():
     start = time.process_time()
     value = parse_config_value("k=" + "a\\\n" * 340_000, "properties")

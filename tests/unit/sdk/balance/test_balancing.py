@@ -118,6 +118,7 @@ def test_smooth_weighted_round_robin_keeps_shares_for_any_weights(weights):
         assert abs(chosen[key] - 200 * weight / total) < 1 + 1e-6
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(WEIGHTS, st.integers(0, 12)), max_size=30), st.integers())
 def test_smooth_weighted_round_robin_keeps_shares_when_the_list_changes(phases, seed):
     """An instance that is in every list receives the sum of its shares of those lists."""
@@ -202,6 +203,7 @@ def test_power_of_two_choices_never_compares_an_instance_with_itself():
 IGNORE_WEIGHTS = {"round-robin", "random"}
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(sorted(balance.STRATEGIES)),
     st.dictionaries(st.sampled_from("abcdef"), st.integers(1, 9), min_size=1),
@@ -224,6 +226,7 @@ def test_shares_converge_to_weights(name, weights, seed):
         assert abs(chosen[key] - count * share) <= tolerance, (key, chosen)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(sorted(balance.STRATEGIES)), WEIGHTS, st.integers())
 @settings(max_examples=50, deadline=None)
 def test_same_seed_gives_the_same_picks(name, weights, seed):
@@ -254,6 +257,7 @@ ANY_INSTANCE = st.builds(
 LISTS = st.lists(ANY_INSTANCE, min_size=1, max_size=8, unique_by=lambda i: i.key).map(tuple)
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(sorted(balance.STRATEGIES)),
     st.lists(LISTS, min_size=1, max_size=4),
@@ -290,6 +294,7 @@ def test_unhealthy_instances_are_not_picked_while_there_is_a_healthy_one(
 # --- load-aware strategies ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(WEIGHTS, st.lists(st.booleans(), max_size=80), st.integers())
 def test_least_connections_picks_the_least_busy(weights, steps, seed):
     instances = weighted(weights)
@@ -358,6 +363,7 @@ def test_power_of_two_choices_prefers_the_faster_instance():
     assert "a" not in picks(strategy, instances, 50)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["least-connections", "response-time", "power-of-two-choices", "consistent-hash"]
 )
@@ -384,6 +390,7 @@ def owners(instances, seed=0):
     return {key: strategy.pick(instances, key).key for key in KEYS}
 
 
+@pytest.mark.slow
 @given(st.integers(2, 30), st.integers(0), st.integers())
 @settings(max_examples=30, deadline=None)
 def test_consistent_hash_moves_only_the_keys_of_a_removed_instance(count, which, seed):
@@ -408,6 +415,7 @@ def test_consistent_hash_does_not_depend_on_earlier_lists():
     assert {key: strategy.pick(instances, key).key for key in KEYS} == owners(instances)
 
 
+@pytest.mark.slow
 def test_consistent_hash_survives_colliding_points(monkeypatch):
     """Accidental collisions are extremely rare, but instance keys can be chosen to collide."""
     hashed = balance_ring.hash_to_ring
@@ -420,6 +428,7 @@ def test_consistent_hash_survives_colliding_points(monkeypatch):
             assert strategy.pick(instances, key) in instances
 
 
+@pytest.mark.slow
 @given(WEIGHTS, st.lists(st.sampled_from("xyz"), min_size=1, max_size=60))
 @settings(deadline=None)
 def test_consistent_hash_bounds_the_load_of_an_instance(weights, keys):
@@ -505,6 +514,7 @@ def test_retry_goes_to_another_instance():
 ROTATING_STRATEGIES = {"round-robin", "smooth-weighted-round-robin", "least-connections"}
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(sorted(balance.STRATEGIES)),
     st.lists(st.integers(1, 9), min_size=2, max_size=12),

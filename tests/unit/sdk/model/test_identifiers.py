@@ -83,6 +83,7 @@ def test_address_has_one_canonical_form(given, stored):
     assert identifiers.check_ip(given) == stored
 
 
+@pytest.mark.slow
 @given(st.from_regex(r"[0-9]{1,4}(\.[0-9]{1,4}){2,4}\n?", fullmatch=True))
 def test_dotted_numbers_must_be_a_valid_ipv4_address(text):
     try:
@@ -111,6 +112,7 @@ clusters = st.from_regex(r"[0-9A-Za-z-]{1,64}", fullmatch=True)
 owners = st.one_of(st.just(""), st.uuids().map(str), st.from_regex(r"[0-9A-Za-z._-]{1,40}", fullmatch=True))
 
 
+@pytest.mark.slow
 @given(ip=addresses, port=st.integers(1, 65535), cluster=clusters, owner=owners)
 def test_formatted_key_can_be_parsed(ip, port, cluster, owner):
     identifiers.check_ip(ip)
@@ -162,6 +164,7 @@ def test_invalid_key_is_rejected(key):
     assert refused.value.accepted
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_arbitrary_input_raises_no_exception_other_than_problem(text):
     for check, *_ in CHECKS:

@@ -63,6 +63,7 @@ def test_client_needs_an_address():
         Client()
 
 
+@pytest.mark.slow
 def test_importing_the_package_does_not_load_aiohttp():
     code = "import sys, rollbook, rollbook._session.core.state; sys.exit('aiohttp' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -55,6 +55,7 @@ async def echo(request):
     return ws
 
 
+@pytest.mark.slow
 async def test_unresponsive_address_is_retried(monkeypatch):
     """A Service keeps routing to dead pods until Kubernetes removes their endpoints."""
     loop = asyncio.get_running_loop()

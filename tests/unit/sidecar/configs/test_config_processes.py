@@ -18,6 +18,8 @@ from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_sidecar.app import Sidecar as SidecarApp
 from rollbook_sidecar.settings import SidecarSettings
 
+pytestmark = pytest.mark.slow
+
 FIRST = "greeting: hello\r\n"
 
 

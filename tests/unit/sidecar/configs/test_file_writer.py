@@ -252,6 +252,7 @@ def test_failed_write_changes_nothing(tmp_path):
     assert (tmp_path / "a.yaml").read_text() == "2"
 
 
+@pytest.mark.slow
 def test_reader_of_one_directory_sees_all_old_or_all_new_files(tmp_path):
     directory = ConfigDirectory(tmp_path, 0o640)
     replace(directory, a="0", b="0")

@@ -140,6 +140,7 @@ async def test_saves_respect_the_minimum_interval(harness, monkeypatch):
     assert all(b - a >= 5.0 for a, b in itertools.pairwise(times))
 
 
+@pytest.mark.slow
 def test_kill_at_any_time_leaves_a_complete_file(tmp_path):
     run_and_kill_repeatedly(
         tmp_path, save_lists_continuously, count=10, seed=os.getpid(), after=lambda t: check_copy(tmp_path, t)

@@ -140,6 +140,7 @@ async def test_waiting_for_the_application_is_logged_once():
     ]
 
 
+@pytest.mark.slow
 async def test_restarting_application_is_unhealthy_and_checked_immediately():
     """The next regular check is due in an hour, and would miss a quick restart."""
     changes, checks = [], asyncio.Queue()

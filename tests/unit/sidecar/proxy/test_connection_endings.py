@@ -87,6 +87,7 @@ def upload(client, path):
     return read_response(client)
 
 
+@pytest.mark.slow
 async def test_rejection_during_an_upload(compare):
     def reject(peer):
         peer.recv(100_000, socket.MSG_WAITALL)

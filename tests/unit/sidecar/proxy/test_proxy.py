@@ -606,6 +606,7 @@ async def test_removed_instance_finishes_its_last_request(proxy, registry):
         assert len(leaving.heads) == 1
 
 
+@pytest.mark.slow
 async def test_no_request_fails_during_a_rolling_update(proxy, registry):
     async def start():
         async def work(request):
@@ -680,6 +681,7 @@ async def test_file_descriptor_exhaustion_ejects_no_instance(proxy):
         assert (await client.ask(GET))[1] == b"ok"
 
 
+@pytest.mark.slow
 async def test_stall_of_the_sidecar_ejects_no_instance(proxy):
     async def stall(head, reader, writer):
         time.sleep(0.8)  # The backend shares the sidecar's event loop, so this stalls both.
@@ -776,6 +778,7 @@ async def test_deadline_covers_all_attempts(proxy):
         assert b'"field":"X-Rollbook-Deadline"' in body
 
 
+@pytest.mark.slow
 async def test_hanging_instance_leaves_time_for_others_and_is_ejected(proxy):
     async with Backend(hang) as bad, Backend() as good, proxy(bad, good, outlier_failures=1) as caller:
         async with connected(port_of(caller)) as client:
@@ -786,6 +789,7 @@ async def test_hanging_instance_leaves_time_for_others_and_is_ejected(proxy):
         await bad.until(lambda: not bad.open)
 
 
+@pytest.mark.slow
 async def test_slow_instance_may_still_respond(proxy):
     another = asyncio.Event()
 
@@ -804,6 +808,7 @@ async def test_slow_instance_may_still_respond(proxy):
         assert read_metric(caller, "ejections_total", service="orders") == 0
 
 
+@pytest.mark.slow
 async def test_instance_that_misses_deadlines_is_ejected(proxy):
     async with Backend(hang) as bad, Backend() as good, proxy(bad, good, outlier_failures=1) as caller:
         async with connected(port_of(caller)) as client:
@@ -813,6 +818,7 @@ async def test_instance_that_misses_deadlines_is_ejected(proxy):
         assert len(bad.heads) == 1
 
 
+@pytest.mark.slow
 async def test_early_response_may_pause(proxy):
     async def early(head, reader, writer):
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
@@ -892,6 +898,7 @@ async def test_disconnected_client_cancels_its_request(proxy):
         await backend.until(lambda: not backend.open)
 
 
+@pytest.mark.slow
 async def test_hanging_instance_is_ejected_after_a_client_timeout(proxy):
     async with Backend(hang) as hanging, Backend() as good, proxy(hanging, good) as caller:
         while not hanging.heads:
@@ -908,6 +915,7 @@ async def test_hanging_instance_is_ejected_after_a_client_timeout(proxy):
         assert read_metric(caller, "ejections_total", service="orders") == 1
 
 
+@pytest.mark.slow
 async def test_slow_reader_pauses_the_instance_until_the_timeout(proxy, service):
     size = 64 * 1024 * 1024
     written = 0
@@ -948,6 +956,7 @@ async def test_grpc_is_rejected_with_a_hint(proxy):
             assert b"does not support HTTP/2 or gRPC" in body
 
 
+@pytest.mark.slow
 async def test_proxy_is_loaded_at_its_first_request(run, registry):
     import subprocess  # noqa: PLC0415
     import sys  # noqa: PLC0415

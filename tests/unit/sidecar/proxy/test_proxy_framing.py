@@ -83,6 +83,7 @@ async def consume_body(head, reader, writer):
     return OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_body_never_becomes_a_request(proxy, seed):
     rng = random.Random(seed)

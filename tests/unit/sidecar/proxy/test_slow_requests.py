@@ -9,6 +9,8 @@ from tests.support.sidecar.proxy_peers import GET, OK, Backend, connected, port_
 
 from rollbook.model.proxy_settings import ProxySettings
 
+pytestmark = pytest.mark.slow
+
 
 async def slow(head, reader, writer):
     await asyncio.sleep(0.4)

@@ -104,6 +104,7 @@ async def test_requests_are_answered_in_order_however_they_arrive(registry, run,
         assert (await raw.read_response())[0] == 200
 
 
+@pytest.mark.slow
 async def test_aiohttp_is_loaded_again_after_a_failure(run, absent_registry, connect, monkeypatch):
     load = http_server._start_aiohttp_server
 
@@ -238,6 +239,7 @@ async def test_connection_close_is_honored(registry, run, connect):
         assert await raw.reader.read() == b""
 
 
+@pytest.mark.slow
 async def test_server_applies_backpressure_to_a_client_that_does_not_read(
     registry, run, connect, service, instance, monkeypatch
 ):
@@ -276,6 +278,7 @@ async def test_head_response_has_a_length_and_no_body(registry, run, connect):
         assert (await raw.read_response())[0] == 200
 
 
+@pytest.mark.slow
 def test_optional_libraries_are_not_loaded_at_startup():
     """aiohttp alone would take a third of the sidecar's memory."""
     libraries = {"aiohttp", "h11", "prometheus_client", "yaml"}

@@ -68,6 +68,7 @@ def test_shares_equal_those_of_the_picker(instances, prefer_zone, threshold):
     assert shares == pytest.approx(expected, abs=1e-7)
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(instances=draw_instances(st.floats(0, 10_000), st.integers(0, 5)), prefer_zone=st.floats(0, 1))
 def test_localities_meet_the_requirements_of_clients(instances, prefer_zone):

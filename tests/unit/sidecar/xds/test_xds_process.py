@@ -23,6 +23,7 @@ def make_sidecar(registry, *flags):
     return LoggedProcess(sys.executable, "-c", REPORT_MODULES, *common, *map(str, flags))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry, free_port, eventually):
     async def measure(port):

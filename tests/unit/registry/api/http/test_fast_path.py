@@ -105,6 +105,7 @@ def test_head_cache_is_bounded():
         assert reader._cached_parse_head.cache_info().currsize <= HEAD_CACHE_SIZE
 
 
+@pytest.mark.slow
 async def test_fast_responses_extend_the_idle_timeout(start, connect):
     registry = await start(keepalive_timeout=1.0)
     raw = await connect(registry.server.http_port)
@@ -120,6 +121,7 @@ async def test_fast_responses_extend_the_idle_timeout(start, connect):
     assert await raw.closed() == b""
 
 
+@pytest.mark.slow
 async def test_client_that_does_not_read_gets_no_more_responses(start, connect):
     registry = await start()
     fill(registry)
@@ -223,6 +225,7 @@ async def test_rejections_are_counted_once(registry, connect):
     assert read_metric_value(registry, "rollbook_beats_total", transport="http", result="refused") == 1
 
 
+@pytest.mark.slow
 async def test_internal_error_is_returned_and_logged_without_the_query(
     registry, connect, monkeypatch, capsys
 ):

@@ -260,6 +260,7 @@ async def test_pod_instance_unknown_to_the_operator_is_rejected(registry):
 # --- bad input ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "field"),
     [
@@ -314,6 +315,7 @@ async def test_body_may_begin_with_a_byte_order_mark(registry):
     assert (await registry.request("POST", INSTANCES, data=data))[0] == 201
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH"])
 @pytest.mark.parametrize(
     ("data", "field"),
@@ -408,6 +410,7 @@ async def test_wrong_method_gets_405_with_an_allow_header(registry, method, path
     assert allowed in headers["Allow"]
 
 
+@pytest.mark.slow
 async def test_unexpected_error_is_a_problem_without_details(registry):
     registry.core.register_http_instance = None
     problem = await registry.problem("POST", INSTANCES, json=BODY)

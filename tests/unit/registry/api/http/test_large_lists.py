@@ -16,6 +16,8 @@ from rollbook_registry.api.http import list_cache
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import ServiceSettingsChange
 
+pytestmark = pytest.mark.slow
+
 ORDERS = make_service_key("orders")
 NACOS_QUERY = "ns/instance/list?serviceName=orders"
 

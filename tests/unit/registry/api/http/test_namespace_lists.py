@@ -25,6 +25,7 @@ async def list_names(registry, **options):
     return [each["namespace"] for each in found["namespaces"]]
 
 
+@pytest.mark.slow
 async def test_a_namespace_with_any_kind_of_record_is_listed_everywhere(registry):
     cli = Cli(registry)
     await cli.apply(RECORDS)
@@ -40,6 +41,7 @@ async def test_a_namespace_with_any_kind_of_record_is_listed_everywhere(registry
     assert "<dt>Namespaces</dt><dd>5</dd>" in await registry.text("/console")
 
 
+@pytest.mark.slow
 async def test_deleting_a_namespace_keeps_its_configurations(registry):
     cli = Cli(registry)
     await cli.apply([config("a", namespace="shop"), manifest("Namespace", "shop", title="Shop")])

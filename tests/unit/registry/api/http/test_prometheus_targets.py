@@ -149,6 +149,7 @@ async def test_head_response_has_no_body(settled):
     assert (status, body, headers["Content-Type"]) == (200, None, "application/json")
 
 
+@pytest.mark.slow
 async def test_many_targets_are_sent_in_chunks(settled):
     speaker = await settled.open_raw_session()
     await speaker.attach()
@@ -169,6 +170,7 @@ def test_label_collisions_are_resolved_regardless_of_key_order():
     }
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=5), st.text(max_size=5)))
 def test_labels_are_valid_for_prometheus(metadata):
     instance = Instance(key="k", ip="10.0.0.1", port=1, metadata=metadata)

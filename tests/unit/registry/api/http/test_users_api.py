@@ -61,6 +61,7 @@ async def test_errors_name_the_field(registry):
     assert problem["code"] == "conflict"
 
 
+@pytest.mark.slow
 async def test_users_cannot_be_managed_without_authentication(start, tmp_path):
     for name, settings, code in (
         ("open", {}, "conflict"),

@@ -162,6 +162,7 @@ def test_persistence_cleanup_is_amortized(monkeypatch):
 # --- lastRefTime -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(
     asks=st.lists(st.tuples(st.sampled_from("ab"), st.booleans(), st.integers(-5, 5)), max_size=40),
     floor=st.integers(0, 20_000),

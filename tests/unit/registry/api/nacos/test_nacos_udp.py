@@ -129,6 +129,7 @@ async def test_long_lists_are_compressed(registry, listen):
     assert sizes[True] == b"\x1f\x8b"
 
 
+@pytest.mark.slow
 async def test_retried_push_contains_the_latest_list(start, listen):
     registry = await start(udp_retry=0.05, udp_tries=100)
     client = await listen(None)

@@ -319,6 +319,7 @@ async def test_excess_subscriptions_and_invalid_fields_are_rejected(harness):
         assert refused.problem.field == field
 
 
+@pytest.mark.slow
 async def test_closed_session_leaves_no_subscriptions_or_reference_cycles(harness):
     client = Client(harness)
     await client.exchange(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="app.yaml", tag="blue"))
@@ -337,6 +338,7 @@ async def test_closed_session_leaves_no_subscriptions_or_reference_cycles(harnes
         gc.enable()
 
 
+@pytest.mark.slow
 async def test_pushes_to_a_slow_websocket_client_are_coalesced(registry):
     speaker = await registry.open_raw_session()
     await speaker.ask(SUBSCRIBE, protocol.Config)

@@ -83,6 +83,7 @@ async def test_client_with_a_matching_digest_receives_no_snapshot(registry, spea
     assert (current.digest, current.settled) == (held, False)
 
 
+@pytest.mark.slow
 async def test_clients_are_notified_when_the_initial_sync_completes(start):
     registry = await start(unhealthy_after=0.2, remove_after=1.0, heartbeat_interval=0.1, expiry_tick=0.02)
     speaker = await registry.open_raw_session()
@@ -217,6 +218,7 @@ INVALID_FRAMES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("frame", "code", "field"), INVALID_FRAMES)
 async def test_invalid_frames_are_rejected_and_the_session_continues(registry, speaker, frame, code, field):
     await speaker.attach()
@@ -447,6 +449,7 @@ async def test_session_that_disconnects_under_backpressure_is_cleaned_up(registr
     assert registry.core.subscriptions.subscription_count == 0
 
 
+@pytest.mark.slow
 async def test_an_ended_session_is_freed_without_garbage_collection(registry):
     gc.collect()
     # Ignore sessions that other tests in this process have left behind.
@@ -489,6 +492,7 @@ async def test_instance_forbidden_by_new_rules_is_removed_on_reregistration(regi
     assert [i.owner for i in registry.catalog.get_service(ORDERS).instances.values()] == ["uid-2"]
 
 
+@pytest.mark.slow
 async def test_a_silent_session_is_closed_as_idle(start):
     registry = await start(idle_timeout=1.0)
     speaker = await registry.open_raw_session()
@@ -511,6 +515,7 @@ async def test_a_registry_that_stops_sends_goodbye(start, tmp_path):
     await asyncio.wait_for(stopping, 10)
 
 
+@pytest.mark.slow
 async def test_client_that_reconnects_during_shutdown_gets_503(start, connect):
     registry = await start()
     slow = await connect(registry.server.session_port)

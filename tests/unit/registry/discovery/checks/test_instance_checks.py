@@ -169,6 +169,7 @@ async def test_the_successor_of_a_lost_replica_starts_with_its_result(network):
     assert all(network.replicas[n].healthy == 1 for n in rest)
 
 
+@pytest.mark.slow
 async def test_a_replica_removes_its_result_when_the_successor_has_one(network):
     entry = an_entry(ephemeral=False)
     rest = [0, 1]

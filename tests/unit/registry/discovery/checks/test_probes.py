@@ -504,6 +504,7 @@ def count_descriptors():
     return sum(1 for _ in Path("/dev/fd").iterdir())
 
 
+@pytest.mark.slow
 async def test_probes_do_not_leak_sockets(instance, full_backlog_port):
     services = [
         await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n")),

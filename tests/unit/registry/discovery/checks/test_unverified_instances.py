@@ -29,6 +29,7 @@ def entry(port, **more):
     return Entry(service="orders", ip="127.0.0.1", port=port, owner=f"uid-{port}", ready=True, **more)
 
 
+@pytest.mark.slow
 async def test_an_unreachable_instance_is_unhealthy_until_an_operator_returns(start, fast_refresh):
     server = await start(
         heartbeat_interval=0.2, unhealthy_after=0.5, check_interval=0.5, check_timeout=0.5, check_failures=1

@@ -21,6 +21,8 @@ from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.discovery.outage_detection import RECONNECTION_GRACE
 from rollbook_registry.naming.leases import http_lease_id
 
+pytestmark = pytest.mark.slow
+
 FAST = {"expiry_tick": 0.02, "check_type": "none"}
 SHORT_LIVED = {"preserved.heart.beat.timeout": "100", "preserved.ip.delete.timeout": "200"}
 

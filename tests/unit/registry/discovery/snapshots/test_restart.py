@@ -17,6 +17,8 @@ from rollbook_registry.naming.events import LeaseWritten, PodsEnded
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
+pytestmark = pytest.mark.slow
+
 SHORT_TIMEOUTS = {"unhealthy_after": 1.0, "remove_after": 1.5, "heartbeat_interval": 0.2, "expiry_tick": 0.05}
 
 

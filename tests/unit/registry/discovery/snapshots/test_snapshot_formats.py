@@ -63,6 +63,7 @@ VALID_SNAPSHOT = encoded(
 )
 
 
+@pytest.mark.slow
 @given(leases, st.lists(pods, max_size=10))
 def test_snapshot_round_trip(leases, pods):
     assert snapshot_format.decode_snapshot(encoded(leases, pods)) == (HEADER, leases, pods)
@@ -159,12 +160,14 @@ removals = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(removals)
 def test_journal_round_trip(removals):
     data = journal_format.JOURNAL_HEADER + b"".join(map(journal_format.encode_journal_entry, removals))
     assert journal_format.decode_journal(data) == (removals, 0)
 
 
+@pytest.mark.slow
 @given(removals, st.data())
 def test_a_torn_journal_is_read_up_to_the_torn_entry(removals, data):
     frames = [journal_format.encode_journal_entry(removed) for removed in removals]
@@ -180,6 +183,7 @@ def test_a_torn_journal_is_read_up_to_the_torn_entry(removals, data):
     assert found.torn_bytes == (length - end if length >= len(journal_format.JOURNAL_HEADER) else length)
 
 
+@pytest.mark.slow
 @given(removals, st.data())
 def test_a_damaged_journal_yields_only_written_entries(removals, data):
     whole = bytearray(

@@ -153,6 +153,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.lists(steps, min_size=20, max_size=60))
 def test_clients_converge_regardless_of_delivery_delays(steps):

@@ -239,6 +239,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.sets(patterns), st.lists(steps, min_size=10, max_size=60))
 def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps):  # noqa: PLR0912  # one branch per step

@@ -101,6 +101,7 @@ async def test_omitted_services_are_subscribed_once_there_is_room(start):
     await until(lambda: subscribed(registry) == NAMES[30:])
 
 
+@pytest.mark.slow
 async def test_closing_a_session_cancels_its_matching(registry):
     add_services(registry, [f"a{n}" for n in range(2000)])
     speaker = await registry.open_raw_session()

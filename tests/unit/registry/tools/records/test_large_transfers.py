@@ -66,6 +66,7 @@ def measure_command(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.DEVN
     return int(done.stderr.split()[-1]) / 1024
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_no_command_holds_the_content_in_memory(tmp_path):
     count = 1600  # 38 MiB
@@ -112,6 +113,7 @@ def database(tmp_path, monkeypatch):
     return tmp_path / "a.db"
 
 
+@pytest.mark.slow
 def test_a_pipe_is_validated_to_its_end_before_anything_is_written(database):
     backup = encode(make_records(20, edition=1))
     assert "truncated" in run("import", "--replace", database, given=Pipe(backup[:-50]), status=1).stderr
@@ -121,6 +123,7 @@ def test_a_pipe_is_validated_to_its_end_before_anything_is_written(database):
     assert list(database.parent.iterdir()) == [database]
 
 
+@pytest.mark.slow
 def test_a_full_volume_rejects_only_the_imports_that_need_it(database, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(total=1024 * MIB, free=MIB))
     original, changed = encode(make_records(20)), encode(make_records(20, edition=1))

@@ -30,6 +30,8 @@ from rollbook_registry.storage.store_factory import make_store
 from rollbook_registry.tools.records import move
 from rollbook_registry.tools.records.cli import main
 
+pytestmark = pytest.mark.slow
+
 RECORDS = {"a": b"1", "b": b"1", "c": b"1", "d": b"1"}
 LOGOUT = "logout/" + "0" * 32
 META, TEXT = "config/public/G/app/formal", "config-text/public/G/app/formal"

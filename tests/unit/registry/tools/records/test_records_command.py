@@ -55,6 +55,7 @@ def exported(found):
     return b"".join(encode_export(found))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), st.binary()))
 def test_an_export_restores_the_same_bytes(found):
     assert read(b"".join(encode_export(found))) == found
@@ -396,6 +397,7 @@ def test_an_export_names_unreadable_records(tmp_path):
     ) in output
 
 
+@pytest.mark.slow
 def test_records_are_moved_from_the_file_to_etcd_and_back(tmp_path, server):
     many = {f"instance/{n}": b'{"n":%d}' % n for n in range(300)}
     fill(tmp_path / "rulings.db", many)
@@ -412,6 +414,7 @@ def test_records_are_moved_from_the_file_to_etcd_and_back(tmp_path, server):
     assert run("export", tmp_path / "rulings.db").stdout_bytes == exported
 
 
+@pytest.mark.slow
 def test_move_does_not_overwrite_conflicting_values_in_etcd(tmp_path, server):
     fill(tmp_path / "rulings.db", {"a": b"1", "b": b"1"})
     server.etcd.commit({b"/rollbook/a": b"2"})
@@ -421,6 +424,7 @@ def test_move_does_not_overwrite_conflicting_values_in_etcd(tmp_path, server):
     assert list(server.etcd.at()) == [b"/rollbook/a"]
 
 
+@pytest.mark.slow
 def test_unusable_store_location_is_reported(tmp_path, server):
     assert "--etcd-endpoints" in run("export", "etcd", status=2).stderr
     assert "nothing.db does not exist" in run("export", tmp_path / "nothing.db", status=2).stderr
@@ -455,6 +459,7 @@ def data_dir(request, tmp_path, monkeypatch):
     return directory
 
 
+@pytest.mark.slow
 def test_the_file_of_a_running_registry_is_backed_up_and_restored(data_dir):
     fill(data_dir / "rulings.db", MIXED)
     at = ("--data-dir", data_dir)
@@ -502,6 +507,7 @@ def test_the_socket_of_a_killed_registry_is_ignored(data_dir):
     assert read(run("export", path).stdout_bytes) == MIXED
 
 
+@pytest.mark.slow
 def test_records_are_not_moved_out_of_a_running_registry(tmp_path, server):
     path = tmp_path / "rulings.db"
     fill(path, MIXED)
@@ -510,6 +516,7 @@ def test_records_are_not_moved_out_of_a_running_registry(tmp_path, server):
     assert "in use by another process" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_file_in_use_without_a_socket_is_reported(tmp_path):
     path = tmp_path / "a.db"
     _, result = while_open(path, lambda: run("export", path, status=1), offer=False)

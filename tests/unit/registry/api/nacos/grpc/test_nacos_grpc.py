@@ -16,6 +16,8 @@ from tests.support.registry.servers import until
 from rollbook.model.identifiers import ServiceKey
 from rollbook_registry.api.nacos.grpc.client_state import PushId
 
+pytestmark = pytest.mark.slow
+
 OK = {"resultCode": 200, "errorCode": 0, "success": True}
 
 

@@ -115,6 +115,7 @@ def logged_events(lines):
     return [event for event in (json.loads(line)["event"] for line in lines) if event != "stalled"]
 
 
+@pytest.mark.slow
 @linux
 async def test_first_clients_are_all_served_while_libraries_load_on_demand(run):
     process, serving = await run("--grpc-port", "0")
@@ -147,6 +148,7 @@ async def test_unused_port_is_released_at_shutdown(start):
         await asyncio.open_connection("127.0.0.1", registry.server.grpc_port)
 
 
+@pytest.mark.slow
 async def test_command_asks_clients_to_reconnect_when_it_stops(run):
     process, serving = await run("--grpc-port", "0")
     async with connected(serving["grpc"]) as raw:
@@ -161,6 +163,7 @@ async def test_command_asks_clients_to_reconnect_when_it_stops(run):
     assert logged_events(logged) == ["stopped"]
 
 
+@pytest.mark.slow
 async def test_goaway_text_is_not_logged(run):
     process, serving = await run("--grpc-port", "0")
     _, writer = await asyncio.open_connection("127.0.0.1", serving["grpc"])
@@ -180,12 +183,14 @@ async def test_goaway_text_is_not_logged(run):
     assert logged_events(logged) == ["stopped"]
 
 
+@pytest.mark.slow
 @linux
 async def test_command_runs_without_grpc(run):
     process, serving = await run("--nacos-grpc", "false")
     assert (serving["event"], serving["grpc"], is_protobuf_loaded(process)) == ("serving", "off", False)
 
 
+@pytest.mark.slow
 async def test_taken_port_is_reported_with_its_flag(run):
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with server:

@@ -27,6 +27,7 @@ async def get_error_code(raw):
     return caught.value.code()
 
 
+@pytest.mark.slow
 async def test_client_registers_and_gets_pushes_over_tls(start, tls):
     registry = await start(nacos_grpc=True, grpc_port=0)
     port = registry.server.grpc_port

@@ -12,6 +12,8 @@ from tests.support.registry.servers import until
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.core.role_records import RoleChange, RoleRecord, ServiceGrant
 
+pytestmark = pytest.mark.slow
+
 FINISHED = ("FINISH_FUZZY_WATCH_INIT_NOTIFY", set())
 PREFIX = "public@@DEFAULT_GROUP@@"
 

@@ -61,6 +61,7 @@ async def test_requests_from_another_host_are_rejected(registry):
         assert ports((await raw.subscribe())[1]["serviceInfo"]) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("proxied")
 async def test_only_one_of_two_clients_that_start_together_is_admitted(registry, monkeypatch):
     monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.SETUP_REQUEST_WAIT", 3600.0)

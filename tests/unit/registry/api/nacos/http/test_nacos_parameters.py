@@ -27,6 +27,7 @@ def normalize(text):
     return text.strip() or ""
 
 
+@pytest.mark.slow
 @given(pairs=st.lists(st.tuples(NAMES, TEXT), max_size=6), split=st.integers(0, 6))
 def test_encoded_parameters_are_decoded_from_query_and_form(pairs, split):
     read = Parameters(urlencode(pairs[:split]), urlencode(pairs[split:], quote_via=quote))
