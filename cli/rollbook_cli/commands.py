@@ -44,6 +44,7 @@ from rollbook_cli.services.overrides import (
 )
 from rollbook_cli.services.register_and_deregister import deregister_instance, register_instances
 from rollbook_cli.services.settings import settings_commands
+from rollbook_cli.services.split import split_traffic
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions
@@ -100,6 +101,7 @@ def config_commands() -> None:
         register_instances,
         deregister_instance,
         settings_commands,
+        split_traffic,
         override_commands,
         namespace_commands,
         user_commands,

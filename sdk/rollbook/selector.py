@@ -24,10 +24,12 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.model.limits import MAX_SELECTOR_LENGTH, MAX_SELECTOR_TERMS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+MAX_SELECTOR_LENGTH: Final = 1024
+MAX_SELECTOR_TERMS: Final = 32
 
 ACCEPTED_SELECTOR: Final = (
     "a comma-separated list of terms of the form k, !k, k=v, k!=v, k in (a,b) or k notin (a,b); "

@@ -16,6 +16,7 @@ from rollbook.model.limits import MAX_WEIGHT
 from rollbook_bridge.services.batch_size import MAX_SHARED_BYTES, BatchSize
 from rollbook_bridge.services.session_limits import SessionLimits, is_rejection
 from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_common.nacos.split_weights import restore_weight
 from rollbook_common.nacos_client.copy_marks import measure_metadata
 
 if TYPE_CHECKING:
@@ -174,14 +175,19 @@ def decode_instance(instance: GrpcInstance) -> Instance:
     # An invalid address is kept, so that it is reported when Rollbook rejects it.
     with contextlib.suppress(Problem):
         ip = check_ip(ip.removeprefix("[").removesuffix("]"))
+    # A remote Rollbook may have a traffic split, whose derived weights would dwarf local weights.
+    weight, metadata = restore_weight(
+        1.0 if instance.weight is None else min(max(instance.weight, 0.0), MAX_WEIGHT),
+        {k: v for k, v in (instance.metadata or {}).items() if v is not None},
+    )
     return Instance(
         key=format_instance_key(ip=ip, port=port, cluster=cluster),
         ip=ip,
         port=port,
         cluster=cluster,
-        weight=1.0 if instance.weight is None else min(max(instance.weight, 0.0), MAX_WEIGHT),
+        weight=weight,
         enabled=instance.enabled is not False,
         healthy=instance.healthy is not False,
         instance_id=instance.instance_id or "",
-        metadata={k: v for k, v in (instance.metadata or {}).items() if v is not None},
+        metadata=metadata,
     )

@@ -45,6 +45,7 @@ from rollbook_cli.manifests.schema import (
     Role,
     ServiceGrantSpec,
     ServicePolicy,
+    SubsetSpec,
     make_settings,
     make_spec,
 )
@@ -197,6 +198,7 @@ async def _fetch_policies(api: ApiClient) -> AsyncIterator[StoredRecord]:
                 strategy=balancing.strategy,
                 prefer_zone=balancing.prefer_zone,
                 slow_start=balancing.slow_start,
+                split=[SubsetSpec(selector=s.selector, percent=s.percent) for s in balancing.split or ()],
             ),
             proxy=None
             if settings.proxy is None

@@ -58,10 +58,16 @@ class CheckSpec(_Spec, frozen=True, kw_only=True):
             msgspec.structs.force_setattr(self, field, _normalize_duration(field, getattr(self, field)))
 
 
+class SubsetSpec(_Spec, frozen=True, kw_only=True):
+    selector: str
+    percent: float
+
+
 class BalancingSpec(_Spec, frozen=True, kw_only=True):
     strategy: str | None = None
     prefer_zone: float | None = None
     slow_start: str | float | None = None
+    split: list[SubsetSpec] = []
 
     def __post_init__(self) -> None:
         if self.slow_start is not None:

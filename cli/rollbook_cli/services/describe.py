@@ -25,6 +25,7 @@ from rollbook_cli.services.fetching import fetch_outages, get_service_key
 from rollbook_cli.services.missing_service_hints import add_hints, print_hints
 from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_cli.services.settings import fetch_settings
+from rollbook_cli.services.split import describe_split, format_split
 from rollbook_cli.services.tables_and_states import describe_outage, format_service_state, make_instance_rows
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.outages import OutageReport
@@ -82,6 +83,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
     with contextlib.suppress(RefusedError):
         if (settings := await fetch_settings(api, f"{path}/settings")) != ServiceSettings():
             more["settings"] = settings
+            more["split"] = describe_split(settings, listed)
         more["overrides"] = {
             o.key: o.override for o in await fetch_overrides(api) if get_service_key(o) == key
         }
@@ -106,6 +108,7 @@ def _format_description(found: dict[str, Any]) -> str:
     sections = {
         "Instances": instances and format_table(make_instance_rows(instances, WIDE), width=0),
         "Not receiving traffic": "\n".join(make_visible(f"{k}: {v}") for k, v in found["reasons"].items()),
+        "Traffic split": format_split(found.get("split", [])),
         "Settings": settings and format_yaml(settings).rstrip(),
         "Overrides": "\n".join(map(make_visible, overrides)),
         "Events": found["events"] and format_events(found["events"], width=0),

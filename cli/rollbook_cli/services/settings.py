@@ -51,7 +51,7 @@ async def get_settings(api: ApiClient, service: str | None, output: str) -> None
         found = [s for s in found if s.group == api.scope["group"] and service in {None, s.service}]
     rows: list[tuple[str, ...]] = [
         ("GROUP", "SERVICE", "STRATEGY", "ZONE", "SLOW START", "PROTECT AT", "TIMEOUT", "ATTEMPTS", "CHECK",
-         "METADATA")
+         "METADATA", "SPLIT")
     ]  # fmt: skip
     rows += [_format_settings(each) for each in found]
     nothing = f"No settings found for service {service}" if service else "No service settings found"
@@ -81,6 +81,7 @@ def _format_settings(listed: SettingsListed) -> tuple[str, ...]:
         "" if proxy.attempts is None else str(proxy.attempts),
         format_check(settings.check),
         format_metadata(settings.metadata),
+        "; ".join(f"{subset.selector} {subset.percent:g}%" for subset in balancing.split or ()),
     )
 
 

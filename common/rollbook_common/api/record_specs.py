@@ -32,6 +32,7 @@ from rollbook.model.records import (
     ServiceSettings,
     validate_health_check,
 )
+from rollbook.model.traffic_split import Subset
 from rollbook_common.settings.parsing import parse_duration
 
 if TYPE_CHECKING:
@@ -105,6 +106,7 @@ def _parse_balancing_spec(spec: Mapping[str, Any] | None) -> Balancing | None:
         strategy=spec.get("strategy"),
         prefer_zone=check_fraction(spec.get("preferZone"), "spec.balancing.preferZone"),
         slow_start=slow_start,
+        split=msgspec.convert(spec.get("split", ()), tuple[Subset, ...]) or None,
     )
     return check_balancing(balancing, "spec.balancing.")
 

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from rollbook.balance.strategies import DEFAULT_STRATEGY, STRATEGIES
+from rollbook.errors import bad_value
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import check_cluster, make_service_key
 from rollbook.model.proxy_settings import ProxySettings
-from rollbook.model.records import CHECK_TYPES, Check, ClusterSettings, ServiceSettings
+from rollbook.model.records import (
+    CHECK_TYPES,
+    RESOURCE_METADATA_KEY,
+    Check,
+    ClusterSettings,
+    ServiceSettings,
+    replace_split,
+)
+from rollbook.model.traffic_split import Subset, check_split
 from rollbook_registry.console.action_form import Action, compute_version
 from rollbook_registry.console.allowed_actions import Abilities
 from rollbook_registry.console.api_calls import make_service_call
@@ -32,6 +42,29 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry
 
 SETTINGS_PATH: Final = "/console/services/{namespace}/{group}/{service}/settings"
+
+_SPLIT: Final = FormField(
+    name="split",
+    label="Subset",
+    kind="rows",
+    columns=(
+        FormField(name="selector", label="Selector"),
+        FormField(name="percent", label="Percent", value="0"),
+    ),
+    help="A selector matches instance metadata, as in version=v2. To remove the split, remove all subsets.",
+)
+
+
+def _read_split(values: FormValues) -> tuple[Subset, ...]:
+    split = []
+    for n, (selector, text) in enumerate(values.get_rows(_SPLIT)):
+        name = f"split.{n}.percent"
+        percent = FormValues({name: text.removesuffix("%")}).get_number(name)
+        if percent is None:
+            raise bad_value(name, text, "a number")
+        split.append(Subset(selector=selector, percent=percent))
+    check_split(split)
+    return tuple(split)
 
 
 def make_check_fields(check: Check | None) -> tuple[FormField, ...]:
@@ -125,6 +158,7 @@ class SettingsActions:
         return [
             *actions.make_pages(SETTINGS_PATH, self.open_settings),
             *actions.make_pages(f"{SETTINGS_PATH}/delete", self.open_deletion),
+            *actions.make_pages(f"{SETTINGS_PATH}/split", self.open_split),
             *actions.make_pages(f"{SETTINGS_PATH}/clusters/{{cluster}}", self.open_cluster),
         ]
 
@@ -140,6 +174,7 @@ class SettingsActions:
                 "strategy": values.get_text("balancing.strategy"),
                 "prefer_zone": values.get_number("balancing.prefer_zone"),
                 "slow_start": values.get_number("balancing.slow_start"),
+                "split": kept.get("balancing", {}).get("split"),
             }
             proxy = {
                 "timeout": values.get_number("proxy.timeout"),
@@ -170,6 +205,37 @@ class SettingsActions:
             deletion=f"{make_service_url(service)}/settings/delete"
             if service in self._records.service_settings
             else "",
+        )
+
+    async def open_split(self, request: PageRequest) -> Action:
+        service = read_service(request)
+        settings = self._records.service_settings.get(service, ServiceSettings())
+        split = (settings.balancing or Balancing()).split or (Subset(selector="", percent=0),)
+        rows = tuple((subset.selector, format_number_field(subset.percent)) for subset in split)
+
+        def make_call(values: FormValues) -> ApiCall:
+            changed = msgspec.to_builtins(replace_split(settings, _read_split(values)))
+            changed.pop("made_by", None)
+            if not changed and service in self._records.service_settings:
+                return make_service_call("delete_settings", service)
+            return make_service_call("set_settings", service, changed)
+
+        return Action(
+            title=f"Traffic split for {service.name}",
+            effect=(
+                "A ServicePolicy manages this service, so the operator will undo any change that you make "
+                "here. Set spec.balancing.split in the policy instead."
+                if RESOURCE_METADATA_KEY in settings.metadata
+                else "Each subset receives its percentage of the requests, regardless of how many instances "
+                "it has. The remainder goes to the instances that match no selector."
+            ),
+            button="Save split",
+            fields=(dataclasses.replace(_SPLIT, rows=rows),),
+            make_call=make_call,
+            check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
+            result=f"Traffic split saved for {service.name}.",
+            back=make_service_url(service),
+            version=compute_version(settings),
         )
 
     async def open_cluster(self, request: PageRequest) -> Action:

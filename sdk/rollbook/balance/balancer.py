@@ -15,6 +15,7 @@ from rollbook._old_names import resolve_alias
 from rollbook.balance.random_choice import WeightedRandom
 from rollbook.balance.retries import RetryPicker
 from rollbook.balance.strategies import DEFAULT_STRATEGY, strategy
+from rollbook.balance.subsets import SubsetStrategy
 from rollbook.balance.weights import (
     SlowStart,
     compute_local_share,
@@ -23,6 +24,7 @@ from rollbook.balance.weights import (
 )
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.traffic_split import divide_instances, divide_traffic
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -102,7 +104,7 @@ class Balancer:
         self._service_balancing = balancing
         before = self._policy
         self._policy = now = self._caller_balancing.over(balancing).over(self._default_balancing)
-        if now.strategy != before.strategy:
+        if (now.strategy, now.split) != (before.strategy, before.split):
             self._strategy = self._create_strategy_or_default(now.strategy)
             self._retries = None
         if now.slow_start != before.slow_start:
@@ -155,7 +157,7 @@ class Balancer:
         chosen = self._pick_untried(key, tried)
         if chosen is not None:
             return chosen
-        # As a last resort, try an ejected instance instead of failing the request.
+        # As a last resort, try an ejected instance or a subset at 0% instead of failing the request.
         return WeightedRandom(self._surroundings.rng).pick(tuple([i for i in fit if i.key not in tried]))
 
     def _pick_untried(self, key: str, tried: Collection[InstanceKey]) -> Instance | None:
@@ -181,10 +183,13 @@ class Balancer:
         self._seen_instances = fit
         self._next_refresh = math.inf
         ready = fit
+        if split := self._policy.split:
+            # Drop the subsets without a share first, so that an ejection never sends traffic to them.
+            ready = tuple(i for each in divide_traffic(split, fit) if each.share for i in each.instances)
         if self._outliers is not None:
             self._outliers_version = self._outliers.version
             self._next_refresh = self._outliers.next_change(now)
-            ready = self._outliers.admitted(fit, now)
+            ready = self._outliers.admitted(ready, now)
         self._original_instances = {}
         factors = self._compute_weight_factors(ready, listed, now)
         if factors:
@@ -203,16 +208,22 @@ class Balancer:
         if zone is None:
             self._next_refresh = min(self._next_refresh, now + ZONE_RETRY_SECONDS)
         if sufficient_share and zone:
-            local_share = compute_local_share(ready, listed, zone, sufficient_share)
-            local_factor, other_factor = compute_zone_factors(ready, zone, local_share)
-            for i in ready:
-                factors[i.key] = factors.get(i.key, 1.0) * (
-                    local_factor if i.cluster == zone else other_factor
-                )
+            split = self._policy.split or ()
+            for members, all_members in zip(
+                divide_instances(split, ready), divide_instances(split, listed), strict=True
+            ):
+                local_share = compute_local_share(members, all_members, zone, sufficient_share)
+                local, remote = compute_zone_factors(members, zone, local_share)
+                for i in members:
+                    factors[i.key] = factors.get(i.key, 1.0) * (local if i.cluster == zone else remote)
         return factors
 
     def _create_strategy(self, name: str | None) -> Strategy:
-        return self._custom_strategy or strategy(name or DEFAULT_STRATEGY, self._surroundings)
+        def create() -> Strategy:
+            return self._custom_strategy or strategy(name or DEFAULT_STRATEGY, self._surroundings)
+
+        split = self._policy.split
+        return SubsetStrategy(split, create, self._surroundings) if split else create()
 
     def _create_strategy_or_default(self, name: str | None) -> Strategy:
         try:

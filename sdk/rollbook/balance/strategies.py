@@ -35,6 +35,9 @@ class Strategy(Protocol):
     for every request, so it must not block or raise exceptions. It receives the same tuple until the instance
     list changes, which lets you cache precomputed results.
 
+    If the service has a traffic split, :meth:`pick` receives the instances of one subset. A strategy that is
+    selected by name is created once per subset, whereas an object of your own class serves all subsets.
+
     Retries do not call :meth:`pick`, so they cannot disturb the distribution of first attempts. By default,
     retries are spread over the untried instances by weight, or evenly if the strategy sets
     ``ignores_weights = True``. To customize this, define ``pick_again(instances, key, tried)``. It must

@@ -10,6 +10,7 @@ import msgspec
 
 from rollbook.errors import bad_value
 from rollbook.model.limits import check_fraction
+from rollbook.model.traffic_split import Subset, check_split
 
 MAX_STRATEGY_NAME_LENGTH: Final = 63
 
@@ -40,11 +41,13 @@ class Balancing(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaul
             in that zone. Below this level, some traffic spills over to other zones. 0 disables zone
             preference.
         slow_start: the number of seconds that a new instance takes to reach its full weight.
+        split: the percentages of traffic for subsets of the instances. An empty tuple disables the split.
     """
 
     strategy: _StrategyName | None = None
     prefer_zone: _Share | None = None
     slow_start: _Seconds | None = None
+    split: tuple[Subset, ...] | None = None
 
     def over(self, others: Balancing) -> Balancing:
         """Return these settings, with any unset fields taken from ``others``."""
@@ -54,6 +57,7 @@ class Balancing(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaul
             strategy=others.strategy if self.strategy is None else self.strategy,
             prefer_zone=others.prefer_zone if self.prefer_zone is None else self.prefer_zone,
             slow_start=others.slow_start if self.slow_start is None else self.slow_start,
+            split=others.split if self.split is None else self.split,
         )
 
 
@@ -76,4 +80,6 @@ def check_balancing(balancing: Balancing, field: str = "") -> Balancing:
         raise bad_value(
             f"{field}slow_start", slow, f"a number of seconds between 0 and {MAX_SLOW_START_SECONDS:g}"
         )
+    if balancing.split:
+        check_split(balancing.split, f"{field}split")
     return balancing

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from rollbook import selector
 from rollbook.errors import Problem, bad_value
 
 MAX_METADATA_PAIRS: Final = 1024
@@ -38,9 +39,8 @@ MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_CONFIG_BYTES: Final = 1024 * 1024
 """Maximum size of a configuration's content, encoded as UTF-8."""
 
-MAX_SELECTOR_LENGTH: Final = 1024
-
-MAX_SELECTOR_TERMS: Final = 32
+MAX_SELECTOR_LENGTH: Final = selector.MAX_SELECTOR_LENGTH
+MAX_SELECTOR_TERMS: Final = selector.MAX_SELECTOR_TERMS
 
 CONTENT_LIMIT: Final = f"a configuration's content must be at most {MAX_CONFIG_BYTES} bytes"
 ACCEPTED_METADATA: Final = f"at most {MAX_METADATA_PAIRS} pairs and {MAX_METADATA_BYTES} bytes in total"

@@ -18,6 +18,8 @@ from rollbook.model.proxy_settings import ProxySettings, check_proxy_settings
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from rollbook.model.traffic_split import Subset
+
 EPOCH_HEADER: Final = "Rollbook-Epoch"
 """Carries the operator's epoch, which lets the registry reject requests from a superseded operator."""
 
@@ -169,6 +171,11 @@ class ServiceSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_
     balancing: Balancing | None = None
     proxy: ProxySettings | None = None
     made_by: str = ""
+
+
+def replace_split(settings: ServiceSettings, split: tuple[Subset, ...]) -> ServiceSettings:
+    balancing = msgspec.structs.replace(settings.balancing or Balancing(), split=split or None)
+    return msgspec.structs.replace(settings, balancing=None if balancing == Balancing() else balancing)
 
 
 def check_service_settings(settings: ServiceSettings) -> None:

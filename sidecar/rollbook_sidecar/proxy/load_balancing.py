@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rollbook.model.traffic_split import find_subset, list_names
 from rollbook_sidecar.proxy.core.retry_budget import RetryBudget
 
 if TYPE_CHECKING:
@@ -32,13 +33,16 @@ class UpstreamService:
     def record_start(self, instance: Instance) -> None:
         self.cached.picker.feedback.begun(instance.key)
 
-    def record_response(self, instance: Instance) -> None:
+    def record_response(self, instance: Instance, status: int, seconds: float) -> None:
         self.cached.picker.feedback.answered(instance.key)
+        self._count_attempt(instance, status, seconds)
 
     # ``seconds`` is the time until the response headers arrived, and ``answered`` is true if they did.
     def record_end(self, instance: Instance, seconds: float, *, failed: bool, answered: bool = False) -> None:
         before = self._ejection_version
         self.cached.picker.feedback.ended(instance.key, seconds, failed=failed, answered=answered)
+        if not answered:
+            self._count_attempt(instance)
         if failed and self._ejection_version != before:
             self.metrics.ejections.inc()
 
@@ -46,11 +50,15 @@ class UpstreamService:
     # completely and the proxy was waiting for the instance.
     def record_abandonment(self, instance: Instance, *, waited: bool) -> None:
         before = self._ejection_version
-        if (
-            self.cached.picker.feedback.abandoned(instance.key, waited=waited)
-            and self._ejection_version != before
-        ):
-            self.metrics.ejections.inc()
+        if self.cached.picker.feedback.abandoned(instance.key, waited=waited):
+            self._count_attempt(instance)
+            if self._ejection_version != before:
+                self.metrics.ejections.inc()
+
+    def _count_attempt(self, instance: Instance, status: int | None = None, seconds: float = 0.0) -> None:
+        snapshot = self.cached.snapshot
+        if snapshot is not None and (split := snapshot.balancing.split):
+            self.metrics.count_attempt(list_names(split)[find_subset(split, instance)], status, seconds)
 
     @property
     def _ejection_version(self) -> int:

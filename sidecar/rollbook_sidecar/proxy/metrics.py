@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import Counter, Histogram
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
 
 MAX_SERVICE_LABELS: Final = 100
+
+MAX_SUBSET_LABELS: Final = 200
+"""Every release can add a subset, so the series of the least recently used subsets are dropped."""
 
 OTHER_SERVICES_LABEL: Final = "(others)"
 
@@ -30,6 +34,7 @@ class ProxyServiceMetrics:
         self.retries = metrics.retries.labels(label)
         self.ejections = metrics.ejections.labels(label)
         self.seconds = metrics.seconds.labels(label)
+        self.count_attempt = functools.partial(metrics.count_attempt, label)
 
     def count_response(self, status: int) -> None:
         self._count_response_class(f"{status // 100}xx")
@@ -73,7 +78,40 @@ class ProxyMetrics:
             registry=registry,
             buckets=_PROXY_SECONDS_BUCKETS,
         )
+        self._subset_attempts = Counter(
+            "rollbook_sidecar_proxy_subset_attempts",
+            "Attempts sent to each subset of a traffic split, by response status class, or 'none' if the "
+            "instance did not respond. Includes failures that were retried.",
+            ["service", "subset", "answer"],
+            registry=registry,
+        )
+        self._subset_seconds = Histogram(
+            "rollbook_sidecar_proxy_subset_seconds",
+            "Time until the response headers of an attempt arrived, for each subset of a traffic split.",
+            ["service", "subset"],
+            registry=registry,
+            buckets=_PROXY_SECONDS_BUCKETS,
+        )
         self._service_labels: set[str] = set()
+        self._answers_by_subset: dict[tuple[str, str], set[str]] = {}
+
+    def count_attempt(self, service: str, subset: str, status: int | None, seconds: float) -> None:
+        known, answer = self._answers_by_subset, "none" if status is None else f"{status // 100}xx"
+        if (service, subset) not in known:
+            # Start the error series at zero, because rate() would otherwise miss the first errors.
+            known[service, subset] = {"5xx", "none"}
+            for each in known[service, subset]:
+                self._subset_attempts.labels(service, subset, each)
+        known[service, subset] = known.pop((service, subset)) | {answer}
+        self._subset_attempts.labels(service, subset, answer).inc()
+        histogram = self._subset_seconds.labels(service, subset)
+        if status is not None:
+            histogram.observe(seconds)
+        if len(known) > MAX_SUBSET_LABELS:
+            oldest = next(iter(known))
+            self._subset_seconds.remove(*oldest)
+            for each in known.pop(oldest):
+                self._subset_attempts.remove(*oldest, each)
 
     def create_service_metrics(self, service: ServiceKey) -> ProxyServiceMetrics:
         name = format_service_label(service)

@@ -239,7 +239,7 @@ class ProxyHandler:
                 upstream.record_abandonment(instance, waited=proxied.fully_sent)
             raise
         response = UpstreamResponse(instance, connection, message, payload, self._clock() - started_at)
-        upstream.record_response(instance)
+        upstream.record_response(instance, message.code, response.seconds)
         if response.acceptable:
             proxied.winner_started_at = started_at
         return response

@@ -162,7 +162,11 @@ class TargetWatches:
         if zone is None:
             self._awaiting_zone.add(watch)
         found = group_into_localities(
-            instances, protect_threshold=snapshot.protect_threshold, zone=zone or "", prefer_zone=prefer_zone
+            instances,
+            protect_threshold=snapshot.protect_threshold,
+            zone=zone or "",
+            prefer_zone=prefer_zone,
+            split=snapshot.balancing.split or (),
         )
         if not found:
             reason = f"{snapshot.service} has no eligible instance ({len(snapshot.instances)} registered)"

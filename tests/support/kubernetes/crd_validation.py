@@ -35,11 +35,15 @@ class _CelObject(dict):
 def _check_rules(_validator, rules, value, _schema):
     """Evaluate the subset of CEL that ExternalInstance and ServicePolicy use, by translating it to Python."""
     names = {
-        "self": (_CelObject if isinstance(value, dict) else _CelString)(value),
+        "self": [*map(_CelObject, value)]
+        if isinstance(value, list)
+        else (_CelObject if isinstance(value, dict) else _CelString)(value),
+        "double": float,
         "duration": parse_duration,
     }
     for rule in rules:
         expression = _CEL_TOKEN.sub(lambda token: _CEL_OPERATORS.get(token[0], token[0]), rule["rule"])
+        expression = re.sub(r"self\.map\((\w+), (.+)\)\.sum\(\)", r"sum(\2 for \1 in self)", expression)
         if not eval(expression, names):
             yield jsonschema.ValidationError(rule["message"])
 

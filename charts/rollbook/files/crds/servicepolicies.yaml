@@ -122,6 +122,27 @@ spec:
                       x-kubernetes-validations:
                         - rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h)$') && duration(self) <= duration('1h')"
                           message: "invalid spec.balancing.slowStart: must be a duration of at most 1h, such as 30s"
+                    split:
+                      type: array
+                      description: Percentages of traffic for subsets of the instances. The remainder goes to the instances that match no selector.
+                      maxItems: 8
+                      x-kubernetes-validations:
+                        - rule: "self.map(subset, double(subset.percent)).sum() <= 100.000000001"
+                          message: "invalid spec.balancing.split: must be at most 100% in total"
+                      items:
+                        type: object
+                        required: [selector, percent]
+                        properties:
+                          selector:
+                            type: string
+                            description: Metadata selector, such as version=v2. An instance belongs to the first subset that it matches.
+                            minLength: 1
+                            maxLength: 1024
+                          percent:
+                            type: number
+                            description: Percentage of requests that the subset receives.
+                            minimum: 0
+                            maximum: 100
                 proxy:
                   type: object
                   description: Settings for requests through a sidecar's proxy. They take precedence over the sidecar's own settings.

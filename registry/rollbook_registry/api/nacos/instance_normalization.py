@@ -22,6 +22,7 @@ from rollbook.model import (
 )
 from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.limits import MAX_WEIGHT
+from rollbook_common.nacos.split_weights import restore_weight
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
 
 if TYPE_CHECKING:
@@ -119,6 +120,7 @@ class InstanceInput(msgspec.Struct, frozen=True, gc=False, kw_only=True):
             # Preserve the client's spelling of the address in the ID, where client_spelled_ip looks for it.
             make_id = snowflake_instance_id if is_snowflake else simple_instance_id
             id_ = make_id(ip=self.ip, port=self.port, cluster=self.cluster or DEFAULT_CLUSTER, key=key)
+        weight, metadata = restore_weight(self.weight, self.metadata)
         return check_entry(
             Entry(
                 service=key.name,
@@ -127,9 +129,9 @@ class InstanceInput(msgspec.Struct, frozen=True, gc=False, kw_only=True):
                 namespace=key.namespace,
                 group=key.group,
                 cluster=parse_cluster_name(self.cluster),
-                weight=self.weight,
+                weight=weight,
                 enabled=self.enabled,
-                metadata=normalize_timings(self.metadata),
+                metadata=normalize_timings(metadata),
                 instance_id=id_,
                 alive=self.healthy,
                 ephemeral=self.ephemeral,

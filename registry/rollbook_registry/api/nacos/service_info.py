@@ -14,6 +14,8 @@ import msgspec
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER
+from rollbook_common.nacos.split_weights import SplitWeights
+from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.api.http.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.instance_normalization import (
@@ -109,29 +111,43 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))
 
+    def select_shown(self, key: ServiceKey, query: ServiceInfoQuery) -> tuple[list[Instance], bool]:
+        """Return the instances as callers see them, and whether the protect threshold has been reached."""
+        service = self._registry.catalog.get_service(key)
+        settings = self._registry.catalog.durable_records.subscriber_settings(key)
+        shown = query.select_instances(service.instances.values() if service else ())
+        protected = _is_below_threshold(shown, settings.protect_threshold)
+        if split := settings.balancing.split:
+            weights = SplitWeights(split, protected=protected)
+            weights.count(shown)
+            shown = weights.apply(shown)
+        return shown, protected
+
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
         """Build the instance list of a service. An unknown service has an empty list."""
-        service = self._registry.catalog.get_service(key)
-        shown = query.select_instances(service.instances.values() if service else ())
-        protected = _is_below_threshold(shown, self._registry.catalog.durable_records.protect_threshold(key))
+        shown, protected = self.select_shown(key, query)
         return self._wrap_hosts(
             key, query, self._build_hosts(key, shown, protected=protected), protected=protected
         )
 
     def iterate_hosts(self, key: ServiceKey, query: ServiceInfoQuery) -> Iterator[HostInfo]:
         """Return the hosts of :meth:`build_service_info`, building each one only when it is needed."""
-        service = self._registry.catalog.get_service(key)
-        shown = query.select_instances(service.instances.values() if service else ())
-        protected = _is_below_threshold(shown, self._registry.catalog.durable_records.protect_threshold(key))
+        shown, protected = self.select_shown(key, query)
         grouped_name = service_names.grouped_service_name(key)
         return (self._build_host(key, grouped_name, i, healthy=protected or i.healthy) for i in shown)
 
     def _encode_parts(self, service: Service, query: ServiceInfoQuery) -> Iterator[bytes]:
         key = service.key
         info = self._wrap_hosts(key, query, [], protected=False)
-        threshold = self._registry.catalog.durable_records.protect_threshold(key)
+        settings = self._registry.catalog.durable_records.subscriber_settings(key)
         shown = yield from select_in_parts(list(service.instances.values()), query.select_instances)
-        protected = _is_below_threshold(shown, threshold)
+        protected = _is_below_threshold(shown, settings.protect_threshold)
+        if split := settings.balancing.split:
+            weights = SplitWeights(split, protected=protected)
+            for part in split_into_steps(shown):
+                weights.count(part)
+                yield b""
+            shown = yield from select_in_parts(shown, weights.apply)
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
         yield from insert_instances(
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)

@@ -136,7 +136,12 @@ def build_service_view(
     stored = catalog.durable_records.service_settings.get(key)
     offline = service.offline if service is not None else 0
     verdict, tone = _summarize(
-        healthy, len(instances), missing, shares, known=service is not None or bool(events)
+        healthy,
+        len(instances),
+        missing,
+        shares,
+        known=service is not None or bool(events),
+        protected=any(not i.healthy and i.key in shares.of for i in instances),
     )
     if outage := registry.outages.find_outage(key):
         verdict, tone = f"This service is down: {outage.because}.", "bad"
@@ -170,7 +175,13 @@ def build_service_view(
 
 
 def _summarize(
-    healthy: int, instances: int, missing: list[MissingInstance], shares: RequestShares, *, known: bool
+    healthy: int,
+    instances: int,
+    missing: list[MissingInstance],
+    shares: RequestShares,
+    *,
+    known: bool,
+    protected: bool,
 ) -> tuple[str, str]:
     if not known:
         return "Service not found.", "warn"
@@ -192,7 +203,7 @@ def _summarize(
             )
         )
     found = f"{unhealthy:,} of {instances:,} instances {'is' if unhealthy == 1 else 'are'} unhealthy"
-    if len(shares.of) > healthy:
+    if protected:
         return (
             f"{found}. The protect threshold has been reached, so unhealthy instances also receive traffic."
         ), "warn"

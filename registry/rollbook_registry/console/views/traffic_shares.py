@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.balance import DEFAULT_STRATEGY, eligible
 from rollbook.balance.weights import compute_local_share, compute_zone_factors
+from rollbook.model.traffic_split import divide_instances, divide_traffic
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey
+    from rollbook.model.traffic_split import SubsetShare
     from rollbook_registry.naming.durable_records import SubscriberSettings
 
 _STRATEGY_TEXTS: Final = {
@@ -37,6 +39,7 @@ class RequestShares(NamedTuple):
     strategy: str
     text: str
     zone: str
+    subsets: list[SubsetShare]
 
 
 def compute_request_shares(
@@ -45,17 +48,22 @@ def compute_request_shares(
     """Return the shares for callers in ``zone``. An empty zone disables zone preference."""
     listed = tuple(instances)
     strategy = settings.balancing.strategy or DEFAULT_STRATEGY
-    fit = eligible(listed, settings.protect_threshold)
-    inside = outside = 1.0
-    if settings.balancing.prefer_zone and zone:
-        local_share = compute_local_share(fit, listed, zone, settings.balancing.prefer_zone)
-        inside, outside = compute_zone_factors(fit, zone, local_share)
-    weights = {i.key: i.weight * (inside if i.cluster == zone else outside) for i in fit}
-    if strategy in _UNWEIGHTED:
-        weights = {key: float(weight > 0) for key, weight in weights.items()}
-    total = sum(weights.values())
+    split = settings.balancing.split or ()
+    subsets = divide_traffic(split, eligible(listed, settings.protect_threshold))
+    shares: dict[InstanceKey, float] = {}
+    for (_, _, share, fit), members in zip(subsets, divide_instances(split, listed), strict=True):
+        inside = outside = 1.0
+        if settings.balancing.prefer_zone and zone:
+            local_share = compute_local_share(fit, members, zone, settings.balancing.prefer_zone)
+            inside, outside = compute_zone_factors(fit, zone, local_share)
+        weights = {i.key: i.weight * (inside if i.cluster == zone else outside) for i in fit}
+        if strategy in _UNWEIGHTED:
+            weights = {key: float(weight > 0) for key, weight in weights.items()}
+        total = sum(weights.values())
+        shares |= {key: weight / total * share for key, weight in weights.items() if weight and share}
     return RequestShares(
-        of={key: weight / total for key, weight in weights.items() if weight > 0},
+        of=shares,
+        subsets=subsets if split else [],
         strategy=strategy,
         text=_STRATEGY_TEXTS.get(
             strategy, ("This is a custom strategy, so the shares shown are based on weight")

@@ -23,6 +23,7 @@ from rollbook.model.identifiers import (
     match_ipv4_address,
     strip_zone,
 )
+from rollbook.model.traffic_split import REMAINDER, divide_instances, divide_traffic
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey
+    from rollbook.model.traffic_split import Subset, SubsetShare
 
 PORT_KEYS: Final = (GRPC_PORT_KEY, "gRPC_port", "gRPC.port")
 """Metadata keys for the gRPC port, in order of precedence. grpc-spring sets the last two."""
@@ -72,7 +74,12 @@ def find_grpc_instances(instances: Sequence[Instance]) -> tuple[list[Instance], 
 
 
 def group_into_localities(
-    instances: Sequence[Instance], *, protect_threshold: float | None, zone: str, prefer_zone: float
+    instances: Sequence[Instance],
+    *,
+    protect_threshold: float | None,
+    zone: str,
+    prefer_zone: float,
+    split: Sequence[Subset] = (),
 ) -> list[Locality]:
     """Group the eligible instances so that clients distribute calls as the sidecar's picker would.
 
@@ -82,11 +89,24 @@ def group_into_localities(
         zone: The caller's zone, or an empty string if no zone is preferred.
         prefer_zone: The zone preference. All calls stay in the caller's zone as long as at least this
             fraction of it is eligible.
+        split: The traffic split. The zone preference applies within each subset.
     """
     protected = is_protected(instances, protect_threshold)
     listed = _merge_duplicates([i for i in instances if i.enabled and i.weight > 0], protected=protected)
     eligible = [i for i in listed if i.healthy or protected]
-    local_share = compute_local_share(eligible, listed, zone, max(prefer_zone, _MIN_FRACTION))
+    localities = []
+    for subset, members in zip(divide_traffic(split, eligible), divide_instances(split, listed), strict=True):
+        if subset.share:
+            local_share = compute_local_share(
+                subset.instances, members, zone, max(prefer_zone, _MIN_FRACTION)
+            )
+            localities += _group_subset(subset, zone=zone, local_share=local_share)
+    return localities
+
+
+def _group_subset(subset: SubsetShare, *, zone: str, local_share: float) -> list[Locality]:
+    eligible = subset.instances
+    suffix = "" if subset.name == REMAINDER else f"-{subset.name}"
     # Clients reconnect when an endpoint moves to another locality, so localities are named after properties
     # that do not depend on the other instances.
     groups: dict[tuple[str, float], list[tuple[str, int]]] = {}
@@ -100,8 +120,10 @@ def group_into_localities(
         priority = int(local_share == 1 and not group_zone)
         zone_share, zone_weight = (local_share, local) if group_zone else (1 - local_share, remote)
         share = (1 if priority else zone_share) * weight * len(addresses) / zone_weight
-        scaled = max(1, round(share * TOTAL_WEIGHT))
-        localities.append(Locality(group_zone, f"weight-{weight}", priority, scaled, sorted(addresses)))
+        scaled = max(1, round(subset.share * share * TOTAL_WEIGHT))
+        localities.append(
+            Locality(group_zone, f"weight-{weight}{suffix}", priority, scaled, sorted(addresses))
+        )
     return localities
 
 

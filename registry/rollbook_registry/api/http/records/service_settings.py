@@ -18,6 +18,7 @@ from rollbook.model.records import (
     SettingsListed,
     check_service_settings,
 )
+from rollbook.model.traffic_split import MAX_SUBSETS, Subset
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.middleware import make_json_response
@@ -38,8 +39,20 @@ if TYPE_CHECKING:
 _Share = Annotated[float, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": 1})]
 
 
+class SubsetBody(Subset, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The percentage of requests for the instances that match a selector and no earlier subset.
+
+    The percentages of a split must not exceed 100 in total. The remainder goes to all other instances.
+    """
+
+
+_Split = Annotated[tuple[SubsetBody, ...], msgspec.Meta(extra_json_schema={"maxItems": MAX_SUBSETS})]
+
+
 class BalancingBody(Balancing, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The default load balancing settings for callers. For omitted fields, callers use their own settings."""
+
+    split: _Split | None = None
 
 
 class ProxyBody(ProxySettings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -19,6 +19,7 @@ from rollbook.model.identifiers import (
     ServiceKey,
     format_instance_key,
 )
+from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_weight
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -359,10 +360,11 @@ class InstanceHandlers:
             )
         ref = self._find_cluster_ref(entry.ref)
         self._reject_pod_instance(ref)
+        weight = self._ignore_derived_weight(ref, entry.weight)
 
         def change(known: Override) -> Override:
             return msgspec.structs.replace(
-                known, enabled=entry.enabled, weight=entry.weight, metadata=entry.metadata
+                known, enabled=entry.enabled, weight=weight, metadata=entry.metadata
             )
 
         await self._instance_overrides.change_instance_override(ref, change)
@@ -374,10 +376,11 @@ class InstanceHandlers:
         self._reject_pod_instance(ref)
         parameters = request.parameters
         given: dict[str, Any] = {}
+        weight, metadata = restore_weight(parameters.get_weight(1.0), parameters.get_metadata())
         if "metadata" in parameters:
-            given["metadata"] = parameters.get_metadata()
+            given["metadata"] = metadata
         if "weight" in parameters:
-            given["weight"] = parameters.get_weight(1.0)
+            given["weight"] = self._ignore_derived_weight(ref, weight)
         enabled = parameters.get_enabled(None)
         if enabled is not None:
             given["enabled"] = enabled
@@ -391,6 +394,17 @@ class InstanceHandlers:
 
         await self._instance_overrides.change_instance_override(ref, change)
         return V1.ok  # as in Nacos, this response has no envelope even in v2
+
+    def _ignore_derived_weight(self, ref: EntryRef, weight: float) -> float:
+        """Return the registered weight if a client has sent back a derived weight without its metadata.
+
+        A weight of 0 is always stored, because it may be a deliberate attempt to drain the instance.
+        """
+        key, lists = ref.service_key, self._service_info_cache
+        if weight and self._registry.catalog.durable_records.subscriber_settings(key).balancing.split:
+            shown = {i.key: i.metadata for i in lists.select_shown(key, lists.default_query)[0]}
+            return restore_weight(weight, shown.get(ref.key, {}))[0]
+        return weight
 
     async def put_metadata(self, request: RequestContext) -> dict[str, Any]:
         return await self._change_metadata(request, lambda known, given: {**known, **given})
@@ -414,6 +428,7 @@ class InstanceHandlers:
             parameters.require_typed("metadata")
         key = parameters.get_target_service()
         metadata = parse_nacos_metadata(parameters.require_text("metadata"))
+        metadata = {name: value for name, value in metadata.items() if name != SPLIT_WEIGHT_KEY}
         targets = self._find_batch_targets(key, parameters)
         if (size := len(targets) * metadata_size(metadata)) > MAX_BATCH_METADATA:
             accepted = f"at most {MAX_BATCH_METADATA} bytes; update fewer instances in each request"

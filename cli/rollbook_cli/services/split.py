@@ -1,0 +1,102 @@
+"""Implements ``rollbook split``, which divides a service's traffic by percentage."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from rollbook.balance import eligible
+from rollbook.errors import Problem
+from rollbook.model import ServiceList
+from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings, replace_split
+from rollbook.model.traffic_split import Subset, check_split, divide_traffic
+from rollbook.net.http_client import service_url_path
+from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.output.formats import output_option, print_result
+from rollbook_cli.services.missing_service_hints import print_hints
+from rollbook_cli.services.settings import fetch_settings
+from rollbook_cli.subcommand_base import api_command
+from rollbook_common.program.tables import format_table, make_visible
+
+if TYPE_CHECKING:
+    from rollbook_cli.api_client import ApiClient
+
+
+@api_command("split")
+@click.argument("service", type=SERVICE_NAME)
+@click.argument("subsets", nargs=-1, metavar="[SELECTOR PERCENT]...")
+@click.option("--clear", is_flag=True, help="Remove the split.")
+@output_option
+async def split_traffic(
+    api: ApiClient, service: str, subsets: tuple[str, ...], output: str, *, clear: bool
+) -> None:
+    """Send a percentage of a service's traffic to some of its instances.
+
+    For example, `rollbook split orders version=v2 5%` sends 5% of the requests to the instances whose
+    metadata matches version=v2, and the remainder to the other instances. The arguments replace the current
+    split. Without them, the command shows the current split.
+    """
+    if clear and subsets:
+        raise click.UsageError("--clear cannot be combined with a selector")
+    split, path = _parse_split(subsets), service_url_path(service)
+    settings = await fetch_settings(api, f"{path}/settings")
+    await print_hints(api, service)
+    if (clear or split) and (changed := replace_split(settings, split)) != settings:
+        if policy := settings.metadata.get(RESOURCE_METADATA_KEY):
+            raise click.ClickException(
+                f"the operator would undo this change; set spec.balancing.split in ServicePolicy {policy}"
+            )
+        settings = msgspec.structs.replace(changed, made_by="")
+        if settings == ServiceSettings():
+            # Empty settings would keep the service from being removed after its last instance.
+            await api.send_json("DELETE", f"{path}/settings", type(None))
+        else:
+            await api.send_json("PUT", f"{path}/settings", ServiceSettings, settings)
+    rows = describe_split(settings, await api.fetch_json(path, ServiceList))
+    print_result(output, rows, lambda: format_split(rows) or f"Service {service} has no traffic split")
+
+
+def _parse_split(words: tuple[str, ...]) -> tuple[Subset, ...]:
+    if len(words) % 2:
+        raise click.UsageError("each selector must be followed by a percentage, as in version=v2 5%")
+    pairs = zip(words[::2], words[1::2], strict=True)
+    split = tuple(Subset(selector=selector, percent=_parse_percent(text)) for selector, text in pairs)
+    try:
+        check_split(split)
+    except Problem as problem:
+        raise click.UsageError(problem.detail) from None
+    return split
+
+
+def _parse_percent(text: str) -> float:
+    # The sign is required because other options take fractions, which would make 0.5 ambiguous.
+    if text.endswith("%"):
+        with contextlib.suppress(ValueError):
+            return float(text[:-1])
+    raise click.UsageError(f"invalid percentage {text!r}: must be a number followed by %, such as 5%")
+
+
+def describe_split(settings: ServiceSettings, listed: ServiceList) -> list[dict[str, Any]]:
+    split = (settings.balancing or DEFAULT_BALANCING).split
+    subsets = divide_traffic(split, eligible(listed.instances, listed.protect_threshold)) if split else []
+    return [
+        {"subset": name, "percent": percent, "expected": round(share * 100, 4), "eligible": len(instances)}
+        for name, percent, share, instances in subsets
+    ]
+
+
+def format_split(rows: list[dict[str, Any]]) -> str:
+    if not rows:
+        return ""
+    table: list[tuple[str, ...]] = [("SUBSET", "CONFIGURED", "EXPECTED", "ELIGIBLE")]
+    table += [(r["subset"], f"{r['percent']:g}%", f"{r['expected']:.4g}%", str(r["eligible"])) for r in rows]
+    notes = [
+        make_visible(f"Subset {r['subset']} has no eligible instance, so its share goes to the others.")
+        for r in rows
+        if r["percent"] and not r["eligible"] and any(other["eligible"] for other in rows)
+    ]
+    return "\n".join([format_table(table, width=0), *notes])

@@ -1,0 +1,135 @@
+"""Sets a traffic split through each interface of a registry, and reads it back through the others."""
+
+from __future__ import annotations
+
+import functools
+import json
+from urllib.parse import urlencode
+
+import pytest
+import yaml
+from tests.support.console.html_client import visitor
+from tests.support.kubernetes.crd_validation import admit_spec
+from tests.support.registry.servers import until
+
+from rollbook_registry.api.http import list_cache
+
+SETTINGS = "/services/orders/settings"
+PAGE = "/console/services/public/DEFAULT_GROUP/orders"
+FIVE_PERCENT = [{"selector": "version=v2", "percent": 5}]
+
+
+async def write_instance(registry, method, port, **fields):
+    if "metadata" in fields:
+        fields["metadata"] = json.dumps(fields["metadata"])
+    query = urlencode({"serviceName": "orders", "ip": "127.0.0.1", "port": port, **fields})
+    assert (await registry.exchange(method, f"/nacos/v1/ns/instance?{query}"))[0] == 200
+
+
+async def get(registry, path):
+    return (await registry.request("GET", path))[1]
+
+
+async def nacos_hosts(registry):
+    return (await get(registry, "/nacos/v1/ns/instance/list?serviceName=orders"))["hosts"]
+
+
+@pytest.fixture
+async def rollbook(cli, registry):
+    for port, version in enumerate(["v1", "v1", "v2"], 1):
+        await write_instance(registry, "POST", port, weight=2, metadata={"version": version})
+    return functools.partial(cli, "--at", registry.url)
+
+
+async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
+    orders = await (await registry.client()).subscribe("orders")
+    for arguments, expected in [("version=v2 0%", 0), ("version=v2 5%", 30), ("--clear", 200)]:
+        before = orders.view.balancing
+        await rollbook("split", "orders", *arguments.split())
+        await until(lambda before=before: orders.view.balancing != before)
+        assert [orders.pick().port for _ in range(600)].count(3) == pytest.approx(expected, rel=0.15)
+        assert orders.where(selector="version=v2").pick().port == 3
+    assert (await registry.problem("GET", SETTINGS))["code"] == "not_found"
+    assert "no traffic split" in (await rollbook("split", "orders", "--clear")).stdout
+
+
+async def test_empty_subset_is_reported(rollbook, registry):
+    await rollbook("split", "orders", "version='<b>'", "5%")
+    assert "its share goes to the others" in (await rollbook("describe", "orders")).stdout
+    rows = json.loads((await rollbook("split", "orders", "-o", "json")).stdout)
+    assert [(row["percent"], row["expected"]) for row in rows] == [(5, 0), (95, 100)]
+    async with visitor(registry) as browser:
+        assert "its share goes to the others" in await browser.open(PAGE)
+        assert "&lt;b&gt;" in browser.text
+
+
+async def test_split_from_the_console_survives_other_edits_and_an_export(rollbook, registry):
+    async with visitor(registry) as browser:
+        await browser.open(f"{PAGE}/settings/split")
+        assert "between 0 and 100" in await browser.submit(
+            split__0__selector="version=v2", split__0__percent="105"
+        )
+        assert "Traffic split saved" in await browser.submit(split__0__percent="5%")
+        await browser.open(f"{PAGE}/settings")
+        await browser.submit(balancing__strategy="random")
+    await rollbook("settings", "set", "orders", "--slow-start", "1s")
+    exported = (await rollbook("export")).stdout
+    (policy,) = (each for each in yaml.safe_load_all(exported) if each["kind"] == "ServicePolicy")
+    assert admit_spec("ServicePolicy", policy["spec"])["balancing"]["split"] == FIVE_PERCENT
+    await rollbook("split", "orders", "--clear")
+    assert (await get(registry, SETTINGS))["balancing"] == {"strategy": "random", "slow_start": 1}
+    await rollbook("apply", "-f", "-", input=exported)
+    assert (await get(registry, SETTINGS))["balancing"]["split"] == FIVE_PERCENT
+
+
+async def test_invalid_split_is_rejected_and_changes_nothing(rollbook, registry):
+    for arguments, message in {
+        "v=2": "followed by a percentage",
+        "v=2 0.5": "such as 5%",
+        "v=2 nan%": "between 0 and 100",
+        "v=2 60% v=3 60%": "120% in total",
+        "v=2 1% v==2 1%": "no other subset",
+        "v=2 5% --clear": "cannot be combined",
+    }.items():
+        assert message in (await rollbook("split", "orders", *arguments.split(), status=2)).stderr
+    for split, field in [
+        ([{"selector": "v=(", "percent": 5}], "[0].selector"),
+        ([{"selector": " ", "percent": 5}], "[0].selector"),
+        ([{"selector": "v", "percent": -1}], "[0].percent"),
+        ([{"selector": "v", "percent": 1, "weight": 1}], "[0].weight"),
+        (FIVE_PERCENT * 9, ""),
+    ]:
+        problem = await registry.problem("PUT", SETTINGS, json={"balancing": {"split": split}})
+        assert problem["field"] == f"balancing.split{field}"
+    assert (await registry.problem("GET", SETTINGS))["code"] == "not_found"
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_only_nacos_lookups_contain_derived_weights(rollbook, registry, monkeypatch, is_large):
+    monkeypatch.setattr(list_cache.EncodedListCache, "is_large_list", lambda *_: is_large)
+    assert [host["weight"] for host in await nacos_hosts(registry)] == [2, 2, 2]
+    await rollbook("split", "orders", "version=v2", "20%")
+    v3 = await get(registry, "/nacos/v3/client/ns/instance/list?serviceName=orders")
+    for hosts in (await nacos_hosts(registry), v3["data"]):
+        assert [host["weight"] for host in hosts] == [10000, 10000, 5000]
+    path = "/nacos/v1/ns/catalog/instances?serviceName=orders&clusterName=DEFAULT&pageNo=1&pageSize=9"
+    assert [host["weight"] for host in (await get(registry, path))["list"]] == [2, 2, 2]
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT", "PATCH"])
+async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbook, registry, method):
+    async def stored():
+        (found,) = (await get(registry, "/services/orders?selector=version%3Dv2"))["instances"]
+        return found["weight"], found["metadata"]
+
+    for percent in ("0%", "5%"):
+        await rollbook("split", "orders", "version=v2", percent)
+        host = (await nacos_hosts(registry))[2]
+        await rollbook("split", "orders", "version=v2", "20%")
+        await write_instance(registry, method, 3, weight=host["weight"], metadata=host["metadata"])
+        assert await stored() == (2, {"version": "v2"})
+    if method != "POST":
+        await write_instance(registry, method, 3, weight=5000)
+        assert await stored() == (2, {"version": "v2"})
+    await write_instance(registry, method, 3, weight=7, metadata=host["metadata"])
+    assert await stored() == (7, {"version": "v2"})

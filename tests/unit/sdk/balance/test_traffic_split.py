@@ -1,0 +1,176 @@
+"""Tests the calculation of a traffic split, and that every kind of caller arrives at the same shares."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rollbook import balance
+from rollbook.model import Instance
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.traffic_split import Subset, check_split, compute_shares, divide_traffic, list_percentages
+from rollbook_common.nacos.split_weights import SplitWeights, restore_weight
+from rollbook_registry.console.views.traffic_shares import compute_request_shares
+from rollbook_registry.naming.durable_records import SubscriberSettings
+from rollbook_sidecar.xds.core.endpoints import TOTAL_WEIGHT, group_into_localities
+
+KEYS = [f"user-{n}" for n in range(2000)]
+
+
+def instance(port, version, **fields):
+    return Instance(key=str(port), ip="127.0.0.1", port=port, metadata={"version": version}, **fields)
+
+
+def fleet(**counts):
+    return tuple(instance(n, version) for n, version in enumerate(Counter(counts).elements(), 1))
+
+
+def split_of(**percentages):
+    return tuple(Subset(selector=f"version={name}", percent=value) for name, value in percentages.items())
+
+
+def make_balancer(split, *, feedback=None, custom=None, **settings):
+    context = balance.Surroundings(random.Random(1), lambda: 0.0, feedback, zone=lambda: "a")
+    balancer = balance.Balancer(context, strategy=custom)
+    balancer.apply_service_settings(Balancing(split=split, **settings))
+    return balancer
+
+
+def pick_versions(balancer, instances, keys=KEYS, **options):
+    eligible = balance.eligible(instances)
+    return [balancer.pick(eligible, instances, key, **options).metadata["version"] for key in keys]
+
+
+@st.composite
+def splits(draw):
+    cuts = [
+        0,
+        *sorted(draw(st.lists(st.sampled_from([0, 1000]) | st.integers(0, 1000), min_size=1, max_size=4))),
+    ]
+    return split_of(**{f"v{n}": (cuts[n] - cuts[n - 1]) / 10 for n in range(1, len(cuts))})
+
+
+@st.composite
+def fleets(draw):
+    row = st.tuples(
+        st.integers(0, 4), st.just(0.0) | st.floats(0.01, 10000), st.booleans(), st.sampled_from("ab")
+    )
+    return tuple(
+        instance(n, f"v{version}", weight=weight, healthy=healthy, cluster=zone)
+        for n, (version, weight, healthy, zone) in enumerate(draw(st.lists(row, max_size=12)), 1)
+    )
+
+
+@given(splits(), st.lists(st.booleans(), min_size=5, max_size=5))
+def test_available_subsets_receive_all_traffic_in_proportion(split, flags):
+    check_split(split)
+    available = flags[: len(split) + 1]
+    rows = list(zip(available, list_percentages(split), compute_shares(split, available), strict=True))
+    total = sum(percent for is_up, percent, _ in rows if is_up)
+    assert sum(share for *_, share in rows) == pytest.approx(int(any(available)))
+    for is_up, percent, share in rows:
+        if not is_up:
+            assert share == 0
+        elif total:
+            assert share == pytest.approx(percent / total)
+
+
+@given(splits(), fleets())
+def test_nacos_weights_express_the_split_and_can_be_restored(split, instances):
+    weights = SplitWeights(split, protected=False)
+    weights.count(instances)
+    shown = {i.key: i for i in weights.apply(instances)}
+    total = sum(i.weight for i in shown.values() if i.healthy)
+    for subset in divide_traffic(split, balance.eligible(instances)):
+        for i in subset.instances:
+            expected = subset.share * i.weight / sum(each.weight for each in subset.instances)
+            assert shown[i.key].weight / total == pytest.approx(expected, abs=1e-4)
+    for i in instances:
+        assert 0 <= shown[i.key].weight <= 10000
+        assert restore_weight(shown[i.key].weight, shown[i.key].metadata) == (i.weight, i.metadata)
+
+
+@given(splits(), fleets(), st.sampled_from([0.0, 0.7]))
+def test_picks_and_xds_match_the_shares_in_the_console(split, instances, prefer_zone):
+    settings = SubscriberSettings(balancing=Balancing(split=split, prefer_zone=prefer_zone))
+    expected = compute_request_shares(instances, settings, "a").of
+    localities = group_into_localities(
+        instances,
+        protect_threshold=None,
+        zone="a" if prefer_zone else "",
+        prefer_zone=prefer_zone,
+        split=split,
+    )
+    assert len({each[:3] for each in localities}) == len(localities)
+    assert expected == pytest.approx(
+        {
+            str(port): each.weight / TOTAL_WEIGHT / len(each.addresses)
+            for each in localities
+            for _, port in each.addresses
+            if each.priority == 0
+        },
+        abs=1e-6,
+    )
+    if eligible := balance.eligible(instances):
+        balancer = make_balancer(split, prefer_zone=prefer_zone)
+        picks = Counter(balancer.pick(eligible, instances).key for _ in range(500))
+        assert picks.keys() <= expected.keys()
+        assert {key: picks[key] / 500 for key in expected} == pytest.approx(expected, abs=0.015)
+
+
+@pytest.mark.parametrize("strategy", balance.STRATEGIES)
+def test_every_strategy_keeps_the_percentage_while_subsets_scale(strategy):
+    balancer = make_balancer(split_of(v2=5), strategy=strategy, slow_start=30)
+    keys = KEYS if strategy == "consistent-hash" else ["same"] * len(KEYS)
+    assert pick_versions(balancer, fleet(v1=3), keys).count("v2") == 0
+    for instances in (fleet(v1=3, v2=1), fleet(v1=1, v2=9)):
+        assert 75 <= pick_versions(balancer, instances, keys).count("v2") <= 125
+    assert balancer.pick((), (), "key") is None
+
+
+def test_strategy_object_keeps_a_rotation_for_each_subset():
+    custom = balance.Weighed(balance.SmoothWeightedRoundRobin(), lambda i: i.port)
+    balancer, instances = make_balancer(split_of(v2=70), custom=custom), fleet(v1=2, v2=2)
+    picks = Counter(balancer.pick(instances, instances).port for _ in range(1000))
+    assert dict(picks) == pytest.approx({1: 100, 2: 200, 3: 300, 4: 400}, abs=4)
+
+
+def test_hash_keys_move_only_to_a_growing_subset_or_from_a_failed_subset():
+    def assign(instances, **percentages):
+        return pick_versions(make_balancer(split_of(**percentages), strategy="consistent-hash"), instances)
+
+    def moves(after):
+        return {(old, new) for old, new in zip(before, after, strict=True) if old != new}
+
+    instances = fleet(v1=3, v2=1, v3=1)
+    before = assign(instances, v2=5, v3=10)
+    assert moves(assign(fleet(v1=1, v2=4, v3=2), v2=5, v3=10)) == set()
+    assert moves(assign(instances, v2=25, v3=10)) == {("v1", "v2")}
+    assert moves(assign(instances, v2=5, v3=50)) == {("v1", "v3")}
+    assert moves(assign(fleet(v1=3, v2=1), v2=5, v3=10)) == {("v3", "v1"), ("v3", "v2")}
+
+
+def test_subset_at_zero_percent_is_only_a_last_resort():
+    balancer, instances = make_balancer(split_of(v2=0, v3=5)), fleet(v1=1, v2=1, v3=1)
+    assert set(pick_versions(balancer, instances)) == {"v1", "v3"}
+    assert set(pick_versions(balancer, instances, tried={"1"})) == {"v3"}
+    assert set(pick_versions(balancer, instances, tried={"1", "3"})) == {"v2"}
+    assert set(pick_versions(balancer, fleet(v2=1))) == {"v2"}
+    assert set(pick_versions(make_balancer(split_of(v2=0, v3=100)), fleet(v1=1, v2=1))) == {"v1"}
+
+
+@pytest.mark.parametrize(("percent", "ejected"), [(50, "2"), (0, "1")])
+def test_ejection_moves_traffic_only_to_subsets_with_a_share(percent, ejected):
+    feedback = balance.Feedback(lambda: 0.0, balance.Outliers(balance.Rules(failures=1)))
+    feedback.reported(ejected, 0.0, failed=True)
+    balancer = make_balancer(split_of(v2=percent), feedback=feedback)
+    assert set(pick_versions(balancer, fleet(v1=1, v2=1))) == {"v1"}
+
+
+def test_instance_belongs_to_the_first_subset_that_it_matches():
+    split = (*split_of(v2=5), Subset(selector="version", percent=20))
+    assert [len(each.instances) for each in divide_traffic(split, fleet(v1=3, v2=1))] == [1, 3, 0]
