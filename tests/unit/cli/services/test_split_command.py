@@ -6,12 +6,16 @@ import functools
 import json
 from urllib.parse import urlencode
 
+import msgspec
 import pytest
 import yaml
 from tests.support.console.html_client import visitor
 from tests.support.kubernetes.crd_validation import admit_spec
 from tests.support.registry.servers import until
 
+from rollbook.model.records import RESOURCE_METADATA_KEY
+from rollbook_bridge.services.remote_connection_pool import decode_instance
+from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_registry.api.http import list_cache
 
 SETTINGS = "/services/orders/settings"
@@ -41,6 +45,7 @@ async def rollbook(cli, registry):
     return functools.partial(cli, "--at", registry.url)
 
 
+@pytest.mark.slow
 async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
     orders = await (await registry.client()).subscribe("orders")
     for arguments, expected in [("version=v2 0%", 0), ("version=v2 5%", 30), ("--clear", 200)]:
@@ -53,6 +58,7 @@ async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
     assert "no traffic split" in (await rollbook("split", "orders", "--clear")).stdout
 
 
+@pytest.mark.slow
 async def test_empty_subset_is_reported(rollbook, registry):
     await rollbook("split", "orders", "version='<b>'", "5%")
     assert "its share goes to the others" in (await rollbook("describe", "orders")).stdout
@@ -63,6 +69,7 @@ async def test_empty_subset_is_reported(rollbook, registry):
         assert "&lt;b&gt;" in browser.text
 
 
+@pytest.mark.slow
 async def test_split_from_the_console_survives_other_edits_and_an_export(rollbook, registry):
     async with visitor(registry) as browser:
         await browser.open(f"{PAGE}/settings/split")
@@ -116,6 +123,7 @@ async def test_only_nacos_lookups_contain_derived_weights(rollbook, registry, mo
     assert [host["weight"] for host in (await get(registry, path))["list"]] == [2, 2, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH"])
 async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbook, registry, method):
     async def stored():
@@ -133,3 +141,21 @@ async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbo
         assert await stored() == (2, {"version": "v2"})
     await write_instance(registry, method, 3, weight=7, metadata=host["metadata"])
     assert await stored() == (7, {"version": "v2"})
+
+
+async def test_bridge_imports_the_registered_weights(rollbook, registry):
+    await rollbook("split", "orders", "version=v2", "0%")
+    hosts = msgspec.convert(await nacos_hosts(registry), list[GrpcInstance])
+    assert [host.weight for host in hosts] == [10000, 10000, 0]
+    imported = [(i.weight, i.metadata) for i in map(decode_instance, hosts)]
+    assert imported == [(2, {"version": version}) for version in ("v1", "v1", "v2")]
+
+
+async def test_split_from_a_service_policy_can_be_shown_but_not_changed(rollbook, registry):
+    managed = {"metadata": {RESOURCE_METADATA_KEY: "shop/orders"}, "balancing": {"split": FIVE_PERCENT}}
+    await registry.request("PUT", SETTINGS, json=managed)
+    for arguments in ("version=v2 25%", "--clear"):
+        result = await rollbook("split", "orders", *arguments.split(), status=1)
+        assert "ServicePolicy shop/orders" in result.stderr
+    assert (await get(registry, SETTINGS))["balancing"]["split"] == FIVE_PERCENT
+    assert "version=v2" in (await rollbook("split", "orders")).stdout

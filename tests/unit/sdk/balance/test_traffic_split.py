@@ -65,6 +65,7 @@ def fleets(draw):
     )
 
 
+@pytest.mark.slow
 @given(splits(), st.lists(st.booleans(), min_size=5, max_size=5))
 def test_available_subsets_receive_all_traffic_in_proportion(split, flags):
     check_split(split)
@@ -79,6 +80,7 @@ def test_available_subsets_receive_all_traffic_in_proportion(split, flags):
             assert share == pytest.approx(percent / total)
 
 
+@pytest.mark.slow
 @given(splits(), fleets())
 def test_nacos_weights_express_the_split_and_can_be_restored(split, instances):
     weights = SplitWeights(split, protected=False)
@@ -94,6 +96,7 @@ def test_nacos_weights_express_the_split_and_can_be_restored(split, instances):
         assert restore_weight(shown[i.key].weight, shown[i.key].metadata) == (i.weight, i.metadata)
 
 
+@pytest.mark.slow
 @given(splits(), fleets(), st.sampled_from([0.0, 0.7]))
 def test_picks_and_xds_match_the_shares_in_the_console(split, instances, prefer_zone):
     settings = SubscriberSettings(balancing=Balancing(split=split, prefer_zone=prefer_zone))

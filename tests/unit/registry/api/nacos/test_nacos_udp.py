@@ -102,6 +102,20 @@ async def test_client_with_udp_port_gets_pushes(start, listen, form):
     await until(lambda: client.ports == set())
 
 
+async def test_changing_only_the_traffic_split_causes_a_push(registry, listen):
+    def pushed_weights():
+        return client.raw and [host["weight"] for host in json.loads(client.pushes[-1]["data"])["hosts"]]
+
+    client = await listen()
+    for n in (1, 2):
+        await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=n, metadata=f"version=v{n}")
+    await subscribe(registry, client)
+    for percent, weights in [(20, [10000, 2500]), (0, [10000, 0]), (None, [1, 1])]:
+        split = [] if percent is None else [{"selector": "version=v2", "percent": percent}]
+        await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
+        await until(lambda weights=weights: pushed_weights() == weights)
+
+
 async def test_udp_clients_are_listed_as_subscribers(start, listen):
     registry = await start(udp_retry=60.0)
     client = await listen(None)

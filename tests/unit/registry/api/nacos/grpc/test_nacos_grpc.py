@@ -571,6 +571,18 @@ async def test_changes_during_an_unacknowledged_push_are_coalesced(connect):
     assert ports(await raw.pushed()) == [5]
 
 
+@pytest.mark.slow
+async def test_changing_only_the_traffic_split_causes_a_push(registry, connect):
+    raw, other = await connect(), await connect()
+    await raw.register(1)
+    await other.register(2, metadata={"version": "v2"})
+    await raw.subscribe()
+    for percent, weights in [(20, [10000, 2500]), (0, [10000, 0]), (None, [1, 1])]:
+        split = [] if percent is None else [{"selector": "version=v2", "percent": percent}]
+        await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
+        assert [host["weight"] for host in (await raw.pushed())["hosts"]] == weights
+
+
 async def test_subscribers_get_lists_of_their_clusters(connect):
     raw, other = await connect(), await connect()
     await raw.subscribe(clusters="B")

@@ -1,0 +1,148 @@
+"""Tests how the proxy follows a traffic split, and what it reports about each subset."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from prometheus_client import CollectorRegistry
+from prometheus_client.parser import text_string_to_metric_families
+from tests.support.programs.processes import LoggedProcess
+from tests.support.sidecar.proxy_peers import GET, Backend, answer, at, connected, port_of
+
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.traffic_split import REMAINDER, Subset
+from rollbook_sidecar.proxy import metrics
+
+LOOPS = ("uvloop",)
+CANARY = "version=v2"
+COMMIT_WITHOUT_SPLITS = "b870da41"
+
+
+def split(percent):
+    return Balancing(split=(Subset(selector=CANARY, percent=percent),))
+
+
+def with_versions(*backends):
+    return [at(backend.port, metadata={"version": f"v{n}"}) for n, backend in enumerate(backends, 1)]
+
+
+@pytest.fixture
+async def instances():
+    async with Backend(answer(b"v1")) as stable, Backend(answer(b"v2")) as canary:
+        yield with_versions(stable, canary)
+
+
+async def call(port, times, request=GET):
+    async with connected(port) as client:
+        return Counter([(await client.ask(request))[1].decode() for _ in range(times)])
+
+
+async def read_metric(caller, suffix, *labels):
+    return {
+        tuple(sample.labels[label] for label in labels): sample.value
+        for family in text_string_to_metric_families((await caller.get("/metrics"))[1])
+        for sample in family.samples
+        if sample.name == f"rollbook_sidecar_proxy_subset_{suffix}" and sample.value
+    }
+
+
+@pytest.mark.slow
+async def test_proxy_follows_the_percentage_and_counts_each_subset(proxy, registry, instances):
+    registry.balancing = split(10)
+    async with proxy(*instances) as caller:
+        calls = await call(port_of(caller), 55)
+        assert calls["v2"] in range(4, 8)
+        expected = {("orders", CANARY): calls["v2"], ("orders", REMAINDER): calls["v1"]}
+        for name in ("attempts_total", "seconds_count"):
+            assert await read_metric(caller, name, "service", "subset") == expected
+
+
+@pytest.mark.slow
+async def test_selector_header_reaches_a_subset_at_zero_percent(proxy, registry, instances):
+    registry.balancing = split(0)
+    selecting = GET.replace(b"\r\n\r\n", f"\r\nX-Rollbook-Selector: {CANARY}\r\n\r\n".encode())
+    async with proxy(*instances) as caller:
+        assert await call(port_of(caller), 5, selecting) == {"v2": 5}
+        assert await call(port_of(caller), 20) == {"v1": 20}
+
+
+@pytest.mark.parametrize("outcome", ["5xx", "none"])
+@pytest.mark.slow
+async def test_retried_failure_counts_against_its_subset(proxy, registry, outcome):
+    registry.balancing = split(100)
+    async with (
+        Backend(answer(b"v1")) as stable,
+        Backend(answer(b"", status="503 Unavailable") if outcome == "5xx" else None) as canary,
+        proxy(*with_versions(stable, canary)) as caller,
+    ):
+        assert await call(port_of(caller), 1) == {"v1": 1}
+        attempts = await read_metric(caller, "attempts_total", "subset", "answer")
+        assert attempts == {(CANARY, outcome): 1, (REMAINDER, "2xx"): 1}
+        assert ((CANARY,) in await read_metric(caller, "seconds_count", "subset")) == (outcome == "5xx")
+
+
+async def test_service_without_a_split_has_no_subset_metrics(proxy, instances):
+    async with proxy(*instances) as caller:
+        assert await call(port_of(caller), 2) == {"v1": 1, "v2": 1}
+        assert "subset=" not in (await caller.get("/metrics"))[1]
+
+
+def test_series_of_the_least_recently_used_subsets_are_dropped(monkeypatch):
+    monkeypatch.setattr(metrics, "MAX_SUBSET_LABELS", 3)
+    collectors = CollectorRegistry()
+    proxy_metrics = metrics.ProxyMetrics(collectors)
+    for n, status in enumerate([200, None, 404, 503, 200]):
+        proxy_metrics.count_attempt("orders", REMAINDER, 200, 0.1)
+        proxy_metrics.count_attempt("orders", f"v={n}", status, 0.1)
+    kept = [{s.labels["subset"] for s in f.samples} for f in collectors.collect() if "subset" in f.name]
+    assert kept == [{REMAINDER, "v=3", "v=4"}] * 2
+    labels = {"service": "orders", "subset": REMAINDER}
+    assert collectors.get_sample_value("rollbook_sidecar_proxy_subset_seconds_count", labels) == 5
+
+
+@pytest.mark.slow
+async def test_split_survives_a_restart_during_a_registry_outage(
+    proxy, registry, instances, free_port, tmp_path
+):
+    registry.balancing = split(100)
+    settings = {"cache_dir": tmp_path, "lookup_port": free_port(), "first_lookup_timeout": 5.0}
+    for _ in range(2):
+        async with proxy(*instances, **settings) as caller:
+            assert await call(port_of(caller), 10) == {"v2": 10}
+        await registry.stop()
+
+
+@pytest.mark.slow
+async def test_older_sidecar_ignores_the_split(registry, instances, free_port, eventually, tmp_path):
+    archive, packages = tmp_path / "old.zip", ("sdk", "common", "sidecar")
+    command = ["git", "archive", f"--output={archive}", COMMIT_WITHOUT_SPLITS, *packages]
+    done = await asyncio.to_thread(subprocess.run, command, cwd=Path(__file__).parents[4], check=False)
+    if done.returncode:
+        pytest.skip(f"this checkout does not contain commit {COMMIT_WITHOUT_SPLITS}")
+    program = "import rollbook, rollbook_sidecar.cli as m; assert 'old.zip' in rollbook.__file__; m.main()"
+    port = free_port()
+    registry.balancing = split(0)
+    await registry.push("orders", instances[0])
+
+    async def receives(expected):
+        try:
+            return await call(port, 10) == expected
+        except ConnectionRefusedError:
+            return False
+
+    async with LoggedProcess(
+        *(sys.executable, "-c", program),
+        *(f"--registry={registry.address}", f"--lookup-port={port}", f"--hooks-port={free_port()}"),
+        "--linger=0",
+        PYTHONPATH=os.pathsep.join(f"{archive}/{name}" for name in packages),
+    ) as sidecar:
+        await eventually(lambda: receives({"v1": 10}), 60)
+        await registry.push("orders", *instances)
+        await eventually(lambda: receives({"v1": 5, "v2": 5}), 60)
+        assert [entry for entry in sidecar.log if entry["level"] == "error"] == []
