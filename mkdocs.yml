@@ -74,6 +74,7 @@ nav:
       - guides/proxy.md
       - guides/kubernetes-services.md
       - guides/grpc.md
+      - guides/canary-releases.md
       - guides/take-offline.md
       - guides/outside-kubernetes.md
   - Configurations:
