@@ -154,11 +154,11 @@ class Push:
 
 
 class GrpcRegistry(Registry):
-    def __init__(self) -> None:
+    def __init__(self, **environment: str) -> None:
         self.grpc_port = free_port()
         # Keep idle clients connected while the baseline is measured.
         settings = {"ROLLBOOK_GRPC_PORT": str(self.grpc_port), "ROLLBOOK_NACOS_DETECT_AFTER": "10m"}
-        super().__init__({**sample_instances.LONG_TIMEOUTS, **settings})
+        super().__init__({**sample_instances.LONG_TIMEOUTS, **settings, **environment})
 
 
 class BaselineGrpcServer(Process):

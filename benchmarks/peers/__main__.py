@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import uvloop
 
-from benchmarks.clients.http_load import CONNECTIONS, HttpLoad
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get
 from benchmarks.harness import machine, process
 from benchmarks.harness.comparison import Options, Round, Side, measure_round
 from benchmarks.harness.report import Spread, number
 from benchmarks.nacos.nacos_grpc import GrpcRegistry
-from benchmarks.peers import servers
+from benchmarks.peers import million, servers
 from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_native_requests
 from benchmarks.peers.subscribers import ConfigListener, Subscribers
 from rollbook_common.program.system_resources import raise_descriptor_limit
@@ -69,6 +69,8 @@ class Scale(NamedTuple):
         fleet: The number of instances for measuring deregistrations and heartbeats that overflow caches.
         instances: The peak number of instances in the memory measurement.
         quiet: Seconds between the last deregistration and the final memory measurement.
+        services: The number of services in the ``million`` part.
+        lookup_seconds: How long that part looks up services.
     """
 
     rounds: int = 4
@@ -79,10 +81,21 @@ class Scale(NamedTuple):
     fleet: int = 20_000
     instances: int = 100_000
     quiet: float = 120.0
+    services: int = 1_000_000
+    lookup_seconds: float = 60.0
 
 
 QUICK: Final = Scale(
-    rounds=1, seconds=0.3, warm_up=0.5, subscribers=100, changes=2, fleet=2000, instances=10_000, quiet=1.0
+    rounds=1,
+    seconds=0.3,
+    warm_up=0.5,
+    subscribers=100,
+    changes=2,
+    fleet=2000,
+    instances=10_000,
+    quiet=1.0,
+    services=10_000,
+    lookup_seconds=1.0,
 )
 
 
@@ -290,6 +303,28 @@ async def _register_waves(port: int, requests: Requests, most: int) -> AsyncIter
     yield ""
 
 
+async def _measure_million(peer: Peer, scale: Scale, figures: Figures) -> None:
+    def register(number: int) -> bytes:
+        return peer.requests.register(number, million.name_service(number))
+
+    def note(row: str, unit: str, value: float) -> None:
+        figures.add(f"{scale.services:,} services: {row}", unit, peer.name, [value])
+
+    with peer.start() as server:
+        began = time.perf_counter()
+        await _send_all(server.port, register, range(scale.services), peer.requests.registered)
+        note("registrations", "/s", scale.services / (time.perf_counter() - began))
+        durations = await million.look_up_services(
+            server.port, peer.requests, services=scale.services, seconds=scale.lookup_seconds
+        )
+        oldest = get(server.port, f"/nacos/v1/ns/instance/list?serviceName={million.name_service(0)}")
+        if not json.loads(oldest)["hosts"]:
+            raise RuntimeError(f"{peer.name} expired instances during the measurement")
+        note("lookups", "/s", len(durations) / scale.lookup_seconds)
+        note("longest lookup", "ms", max(durations) * 1000)
+        note("peak memory", "MiB", machine.resident_mib(server.pid, peak=True))
+
+
 async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Figures:
     figures = Figures()
     raise_descriptor_limit(len(peers) * scale.subscribers)
@@ -305,6 +340,11 @@ async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Fi
                 await _RequestRows(started, scale, figures).measure_all()
     if "memory" in parts:
         await _measure_memory([peer for peer in peers if peer.name != NATIVE_API], scale, figures)
+    if "million" in parts:
+        for peer in peers:
+            # The default heap of Nacos is far too small for this part.
+            if peer.name != NATIVE_API and not peer.compiles:
+                await _measure_million(peer, scale, figures)
     return figures
 
 
@@ -316,7 +356,11 @@ def _parse() -> argparse.Namespace:
     )
     parser.add_argument("--quick", action="store_true", help="do a short trial run without saving results")
     parser.add_argument(
-        "--parts", nargs="+", choices=PARTS, default=PARTS, help="parts to run (default: all)"
+        "--parts",
+        nargs="+",
+        choices=(*PARTS, "million"),
+        default=PARTS,
+        help="parts to run (default: all except million, which needs 3 GiB of memory)",
     )
     parser.add_argument(
         "--r-nacos",
@@ -347,7 +391,7 @@ def main() -> None:
     nacos_requests = make_nacos_requests()
     peers = [
         Peer(NATIVE_API, GrpcRegistry, make_native_requests()),
-        Peer("Rollbook", GrpcRegistry, nacos_requests),
+        Peer("Rollbook", lambda: GrpcRegistry(**million.LIMITS), nacos_requests),
         Peer(
             f"r-nacos {servers.R_NACOS_VERSION}",
             lambda: servers.RNacos(given.r_nacos),

@@ -1,0 +1,58 @@
+"""Registers a million services with one instance each, and then looks up random services.
+
+The scenario follows the capacity test that Nacos published for version 2.0. No heartbeats are sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from typing import TYPE_CHECKING, Final
+
+from benchmarks.clients.http_load import HttpLoad
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from benchmarks.peers.requests import Requests
+
+LIMITS: Final = {
+    "ROLLBOOK_MAX_INSTANCES": "2000000",
+    "ROLLBOOK_MAX_SERVICES": "2000000",
+    "ROLLBOOK_MAX_METADATA_BYTES": str(4 * 1024**3),
+}
+CONNECTIONS: Final = 8
+
+
+def name_service(number: int) -> str:
+    return f"orders-{number:07}"
+
+
+async def look_up_services(port: int, requests: Requests, *, services: int, seconds: float) -> list[float]:
+    """Return the duration of every lookup in seconds."""
+    placeholder, rng = name_service(0), random.Random(0)
+    head, _, tail = requests.list_instances(placeholder).partition(placeholder.encode())
+    durations: list[float] = []
+    deadline = time.perf_counter() + seconds
+    running = CONNECTIONS
+
+    def time_lookups() -> Iterator[bytes]:
+        # A connection takes its next request as soon as it has received the previous response.
+        nonlocal running
+        while (began := time.perf_counter()) < deadline:
+            yield head + name_service(rng.randrange(services)).encode() + tail
+            durations.append(time.perf_counter() - began)
+        running -= 1
+
+    loads = [HttpLoad(port, time_lookups(), connections=1) for _ in range(CONNECTIONS)]
+    try:
+        await asyncio.gather(*(load.start() for load in loads))
+        async with asyncio.timeout(seconds + 60):
+            while running:
+                await asyncio.sleep(0.1)
+                for load in loads:
+                    load.done()  # Raises an error if a lookup has failed.
+    finally:
+        await asyncio.gather(*(load.stop() for load in loads))
+    return durations
