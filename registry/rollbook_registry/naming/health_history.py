@@ -8,6 +8,7 @@ keeps even a brief failure visible.
 
 from __future__ import annotations
 
+import functools
 from array import array
 from collections import OrderedDict
 from itertools import accumulate
@@ -32,12 +33,18 @@ _RECORD: Final = 5
 _NO_DIP: Final = 2**32 - 1
 
 
+@functools.lru_cache(maxsize=64)
+def _share_record(*record: int) -> tuple[int, ...]:
+    """Return one shared tuple for equal records. A service needs its own array only when it changes."""
+    return record
+
+
 class HealthHistory:
     def __init__(self, services: ServiceIndex, clock: Callable[[], float]) -> None:
         self._services = services
         self._clock = clock
         self._started = clock()
-        self._records: dict[ServiceKey, array[int]] = {}
+        self._records: dict[ServiceKey, array[int] | tuple[int, ...]] = {}
         self._pending: dict[ServiceKey, int] = {}
         self._removed_in: OrderedDict[ServiceKey, int] = OrderedDict()
 
@@ -62,10 +69,14 @@ class HealthHistory:
         unhealthy = len(service.instances) - healthy
         records = self._records.get(service.key)
         if records is None:
-            records = self._records[service.key] = array("I", (self._read_minute(), _NO_DIP, 0, 0, 0))
+            dip = (healthy, unhealthy) if healthy < pending_healthy else (_NO_DIP, 0)
+            self._records[service.key] = _share_record(self._read_minute(), *dip, healthy, unhealthy)
+            return
         before = max(records[-2], pending_healthy)
         if healthy == before == records[-2] and unhealthy == records[-1]:
             return
+        if isinstance(records, tuple):
+            records = self._records[service.key] = array("I", records)
         minute = self._read_minute()
         if records[-_RECORD] != minute:
             records.extend((minute, _NO_DIP, 0, 0, 0))

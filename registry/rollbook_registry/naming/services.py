@@ -7,7 +7,6 @@ deltas instead of full lists.
 
 from __future__ import annotations
 
-from array import array
 from collections import Counter
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -65,8 +64,8 @@ class Service:
     """
 
     __slots__ = (
-        "_changed_keys",
-        "_changed_versions",
+        "_change_count",
+        "_change_log",
         "_clusters",
         "_digest",
         "_totals",
@@ -96,11 +95,10 @@ class Service:
         self._digest: int | None = None
         self._clusters: Counter[str] | None = None
         self.empty_since: float | None = now
-        # The change log records the previous version and the affected keys for each change. It could easily
-        # account for much of the memory per instance, so it is stored compactly: versions go in an array, a
-        # single key is not wrapped in a tuple, and an empty service packs all its keys into one string.
-        self._changed_versions = array("Q")
-        self._changed_keys: list[InstanceKey | tuple[InstanceKey, ...]] | str = []
+        # Each change starts a new line with the previous version, followed by the affected keys. Text takes
+        # much less memory than objects, and it does not keep the keys of removed instances alive.
+        self._change_log = bytearray()
+        self._change_count = 0
 
     @property
     def digest(self) -> int:
@@ -153,29 +151,20 @@ class Service:
         elif ORIGIN_KEY in metadata:
             self.copies += sign
 
-    def log_change(self, version: int, keys: InstanceKey | tuple[InstanceKey, ...], now: float) -> None:
-        """Record a change by its keys alone, so that the log does not keep replaced instances alive."""
-        changed_keys = self._changed_keys
-        if isinstance(changed_keys, str):
-            changed_keys = self._read_changed_keys()
-        self._changed_versions.append(self.version)
+    def log_change(self, version: int, keys: str, now: float) -> None:
+        """Record a change. ``keys`` lists the keys of the affected instances, separated by spaces."""
+        log = self._change_log
+        log += f"\n{self.version} {keys}".encode()
         self.version = version
-        changed_keys.append(keys)
-        if len(changed_keys) > MAX_LOGGED_CHANGES:
-            del self._changed_versions[0], changed_keys[0]
+        if self._change_count < MAX_LOGGED_CHANGES:
+            self._change_count += 1
+        else:
+            del log[: log.index(b"\n", 1)]
         if self.instances:
             self.empty_since = None
-            self._changed_keys = changed_keys
         else:
             self.empty_since = now
             self.instances.clear()  # shrinks the dictionary's hash table
-            self._changed_keys = "\n".join(k if isinstance(k, str) else " ".join(k) for k in changed_keys)
-
-    def _read_changed_keys(self) -> list[InstanceKey | tuple[InstanceKey, ...]]:
-        if isinstance(self._changed_keys, list):
-            return self._changed_keys
-        logged = [tuple(map(InstanceKey, line.split())) for line in self._changed_keys.split("\n")]
-        return [keys[0] if len(keys) == 1 else keys for keys in logged]
 
     def changes_since(self, version: int) -> tuple[list[Instance], list[InstanceKey]] | None:
         """Return the instances changed and the keys removed since ``version``.
@@ -184,15 +173,11 @@ class Service:
         """
         if version == self.version:
             return [], []
-        changed_keys: dict[InstanceKey, None] = {}
-        for base, keys in zip(
-            reversed(self._changed_versions), reversed(self._read_changed_keys()), strict=True
-        ):
-            changed_keys.update(dict.fromkeys(keys if isinstance(keys, tuple) else (keys,)))
-            if base == version:
-                break
-        else:
+        start = self._change_log.rfind(b"\n%d " % version)
+        if start < 0:
             return None
+        lines = reversed(self._change_log[start:].decode().split("\n"))
+        changed_keys = dict.fromkeys(InstanceKey(key) for line in lines for key in line.split()[1:])
         put = [self.instances[k] for k in changed_keys if k in self.instances]
         return put, [k for k in changed_keys if k not in self.instances]
 

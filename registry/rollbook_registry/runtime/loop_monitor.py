@@ -53,6 +53,7 @@ class EventLoopMonitor:
         self._collector_seconds = collector_seconds
         self._slow_frames = ""
         self._logged_at: float | None = None
+        self._logged_seconds = 0.0
         self._unlogged = 0
         self._can_trace = (
             hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
@@ -97,7 +98,9 @@ class EventLoopMonitor:
     def _log_slow_step(self, late: float, *, cpu: float, collector: float) -> None:
         self._metrics.slow_callbacks.inc()
         now = time.monotonic()
-        if self._logged_at is not None and now - self._logged_at < SLOW_STEP_LOG_INTERVAL:
+        is_recent = self._logged_at is not None and now - self._logged_at < SLOW_STEP_LOG_INTERVAL
+        # A short pause must not keep a much longer pause out of the log.
+        if is_recent and late < 2 * self._logged_seconds:
             self._unlogged += 1
             return
         log.warning(
@@ -110,7 +113,7 @@ class EventLoopMonitor:
             remedy="if cpu is much lower than seconds, give the registry more CPU; if collector is close to "
             "seconds, the cause was garbage collection (see --collect-interval); otherwise, report a bug",
         )
-        self._logged_at, self._unlogged = now, 0
+        self._logged_at, self._logged_seconds, self._unlogged = now, late, 0
 
 
 def _format_frames(frame: FrameType | None) -> str:

@@ -30,7 +30,6 @@ class ServicePersistence:
         self._find_service = registry.catalog.services.get
         self._ephemeral_by_service: dict[ServiceKey, bool] = {}
         """The kind that each service was claimed as, which still applies after its last instance is gone."""
-        self._cleanup_size = MIN_CLEANUP_SIZE
         self._pending_persistent: Counter[ServiceKey] = Counter()
         """The number of persistent registrations that are waiting for the store, per service."""
 
@@ -56,7 +55,8 @@ class ServicePersistence:
         """
         known = self.is_ephemeral_service(key)
         if known is None:
-            if len(self._ephemeral_by_service) >= self._cleanup_size:
+            # Only failed registrations leave a claim without a service, so mere growth needs no scan.
+            if len(self._ephemeral_by_service) >= max(MIN_CLEANUP_SIZE, 2 * len(self._catalog.services)):
                 self._forget_removed_services()
             self._ephemeral_by_service[key] = ephemeral
         elif known is not ephemeral:
@@ -87,5 +87,3 @@ class ServicePersistence:
     def _forget_removed_services(self) -> None:
         for key in [k for k in self._ephemeral_by_service if self._find_service(k) is None]:
             del self._ephemeral_by_service[key]
-        # Raise the threshold so that a large catalog is not rescanned for every new service.
-        self._cleanup_size = max(MIN_CLEANUP_SIZE, 2 * len(self._ephemeral_by_service))

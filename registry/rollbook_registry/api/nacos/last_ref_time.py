@@ -11,7 +11,9 @@ a restart, an upper bound is written to disk before a timestamp is used (see
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
 
 
-class _RefTime(NamedTuple):
+class _RefTime(msgspec.Struct, frozen=True, gc=False):
     version: int
     at: int
 

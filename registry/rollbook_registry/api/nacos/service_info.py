@@ -171,7 +171,9 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             clusters=query.clusters,
             cache_millis=CACHE_MILLIS,
             hosts=hosts,
-            last_ref_time=self._ref_times.last_ref_time(key, service.version if service else 0),
+            last_ref_time=self._ref_times.last_ref_time(service.key, service.version)
+            if service
+            else self._ref_times.last_ref_time(key, 0),
             checksum="",
             all_ips=False,
             reach_protection_threshold=protected,

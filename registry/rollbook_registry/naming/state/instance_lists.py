@@ -86,8 +86,7 @@ class InstanceLists:
         services.mark_service_changed(service, len(service.instances) - old_count)
         self.last_version += 1
         change = ServiceChanged(service_key, service.version, self.last_version, tuple(put), tuple(drop))
-        keys = (*map(_get_key, put), *drop)
-        service.log_change(self.last_version, keys[0] if len(keys) == 1 else keys, now)
+        service.log_change(self.last_version, " ".join([*map(_get_key, put), *drop]), now)
         if not service.instances:
             self._empty_services[service_key] = None
         self._events.append(change)

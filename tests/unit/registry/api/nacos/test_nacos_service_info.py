@@ -146,7 +146,7 @@ def test_persistence_of_removed_services_is_forgotten(monkeypatch):
     assert len(persistence._ephemeral_by_service) <= 10
 
 
-def test_persistence_cleanup_is_amortized(monkeypatch):
+def test_growing_catalog_is_not_scanned_for_removed_services(monkeypatch):
     monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
     registry = make_registry()
     persistence, swept = ServicePersistence(registry), []
@@ -156,7 +156,7 @@ def test_persistence_cleanup_is_amortized(monkeypatch):
         persistence.claim_service(key_of(f"s{number}"), ephemeral=True)
         register(registry, an_entry(service=f"s{number}"))
     assert len(persistence._ephemeral_by_service) == 200
-    assert len(swept) == 5
+    assert swept == []
 
 
 # --- lastRefTime -------------------------------------------------------------------------------------------
