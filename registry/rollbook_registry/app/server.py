@@ -466,7 +466,11 @@ class RegistryServer:
             record_rejection=self.api.metrics.rejections.record_rejection,
         )
         return await self._ports.open_http_port(
-            self.application, HttpPortKind.HTTP, self.settings.http_port, fast_path.try_handle_request
+            self.application,
+            HttpPortKind.HTTP,
+            self.settings.http_port,
+            fast_path.try_handle_request,
+            self.registry.commit,
         )
 
     async def _open_session_port(self, authenticator: Authenticator | None) -> int:

@@ -48,7 +48,7 @@ from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
+    from collections.abc import Callable, Collection
     from typing import Protocol
 
     from rollbook.model import Entry, EntryRef
@@ -270,21 +270,20 @@ class Registry:
         for listener in self.listeners[ChangeNotice]:
             listener(notice)
 
-    def deregister_http_instance(self, lease: LeaseId, ref: EntryRef, reply: T) -> Awaitable[T] | None:
-        """Call :meth:`.SingleEntryCommands.deregister_single_entry`, returning ``None`` if it does not apply.
+    def deregister_http_instance(self, lease: LeaseId, ref: EntryRef) -> bool:
+        """Call :meth:`.SingleEntryCommands.deregister_single_entry`, and return whether it applied.
 
-        Otherwise, return an awaitable that resolves to ``reply`` once the removal is journaled. Deferring the
-        write lets all removals from one event loop iteration share it.
+        The removal is not journaled until :meth:`commit`, so that the removals of one event loop iteration
+        share a write. The HTTP fast path commits before it sends any response.
         """
         if not self.catalog.single_entries.deregister_single_entry(lease, ref, self.now()):
-            return None
+            return False
         self._dispatch_events(commit=False)
-        return self._commit_and_return(reply)
+        return True
 
-    async def _commit_and_return(self, reply: T) -> T:
+    def commit(self) -> None:
         for flush in self.commit_listeners:
             flush()
-        return reply
 
     async def deregister_everywhere(
         self, ref: EntryRef, *, include_operators: bool, reason: EventReason = EventReason.DEREGISTERED

@@ -52,6 +52,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     Args:
         batch: The connections that received a request in this iteration. All connections on a port share this
             list.
+        commit: Journals the changes that fast-path requests have made. It runs before responses are sent.
 
     Attributes:
         on_lost: Called when the connection closes.
@@ -61,6 +62,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
     __slots__ = (
         "_batch",
         "_cancel_handshake",
+        "_commit",
         "_create_aiohttp_protocol",
         "_head_expected",
         "_idle_timeout",
@@ -91,6 +93,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         create_aiohttp_protocol: Callable[[RegistryHttpConnection], RegistryAiohttpConnection],
         *,
         batch: list[RegistryHttpConnection],
+        commit: Callable[[], None],
         monitor: ConnectionMonitor,
         port_kind: HttpPortKind,
         idle_timeout: float,
@@ -100,6 +103,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._try_handle_request = try_handle_request
         self._create_aiohttp_protocol = create_aiohttp_protocol
         self._batch = batch
+        self._commit = commit
         self._loop = asyncio.get_running_loop()
         self._idle_timeout = idle_timeout
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -120,7 +124,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if not self._batch:
             # Schedule the responses ahead of any pushes that this request triggers, so that the publisher
             # doesn't wait for subscribers.
-            self._loop.call_soon(_send_responses, self._batch)
+            self._loop.call_soon(_send_responses, self._batch, self._commit)
         self._batch.append(self)
         response = self._try_handle_request(request)
         if response is not None:
@@ -134,7 +138,12 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if len(response) <= MAX_BATCHED_RESPONSE:
             self.unsent_response = response
         else:
+            self._commit()
             transport.write(response)
+
+    def send_unsent_response(self) -> None:
+        self._commit()
+        super().send_unsent_response()
 
     def create_aiohttp_protocol(self) -> RegistryAiohttpConnection:
         return self._create_aiohttp_protocol(self)
@@ -244,11 +253,13 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self.transport.close()
 
 
-def _send_responses(batch: list[RegistryHttpConnection]) -> None:
+def _send_responses(batch: list[RegistryHttpConnection], commit: Callable[[], None]) -> None:
     connections = batch.copy()
     batch.clear()
+    commit()
+    send = FastPathConnection.send_unsent_response  # The override would commit again for each connection.
     for connection in connections:
-        connection.send_unsent_response()
+        send(connection)
 
 
 class RegistryAiohttpConnection(AiohttpConnection):

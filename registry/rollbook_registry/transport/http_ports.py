@@ -56,6 +56,7 @@ class HttpPorts:
         port_kind: HttpPortKind,
         port: int,
         fast_path: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
+        commit: Callable[[], None] = lambda: None,
     ) -> int:
         """Open a port and return its number. If ``port`` is 0, the operating system chooses one."""
         host = self._settings.host
@@ -64,7 +65,7 @@ class HttpPorts:
         self._stack.push_async_callback(runner.cleanup)
         self._stack.push_async_callback(self._close_connections)
         make_connection = self.connections[port_kind] = self._make_connection_factory(
-            cast("web.Server", runner.server), port_kind, fast_path
+            cast("web.Server", runner.server), port_kind, fast_path, commit
         )
         with name_port_flag(host, port, f"--{port_kind.value}-port"):
             listeners = await open_listeners(host, port, LISTEN_BACKLOG)
@@ -79,6 +80,7 @@ class HttpPorts:
         server: web.Server,
         port_kind: HttpPortKind,
         try_handle_request: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
+        commit: Callable[[], None] = lambda: None,
     ) -> Callable[[], RegistryHttpConnection]:
         settings, loop = self._settings, asyncio.get_running_loop()
         hosts = settings.known_host_names
@@ -111,6 +113,7 @@ class HttpPorts:
             try_handle_request or (lambda _: None),
             create_aiohttp_protocol,
             batch=[],
+            commit=commit,
             monitor=self._monitor,
             port_kind=port_kind,
             # On the session port, quickly close idle connections that have not become sessions.

@@ -568,7 +568,8 @@ class InstancesApi:
             if force or not self._is_own_instance(identity, request.peer, ref):
                 return None
             permissions.check_can_act_for_owner(identity, ref.owner)
-            return self._registry.deregister_http_instance(http_lease_id(ref), ref, _DEREGISTERED_REPLY)
+            is_removed = self._registry.deregister_http_instance(http_lease_id(ref), ref)
+            return _DEREGISTERED_REPLY if is_removed else None
 
         return handle
 

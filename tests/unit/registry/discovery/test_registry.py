@@ -196,7 +196,7 @@ def test_all_events_of_a_command_are_dispatched_before_its_commit(make_registry)
     assert events == ["PodsEnded", "LeaseWritten", "flush"]
 
 
-async def test_deregistrations_are_flushed_together_before_any_response(make_registry):
+def test_deregistrations_share_one_flush(make_registry):
     registry = make_registry()
     entries = [an_entry(port) for port in (1, 2)]
     for entry in entries:
@@ -204,11 +204,10 @@ async def test_deregistrations_are_flushed_together_before_any_response(make_reg
     events = []
     registry.listeners[LeaseWritten].append(lambda event: events.append(event.write.ended))
     registry.commit_listeners.append(lambda: events.append("flush"))
-    first, second = (registry.deregister_http_instance(http_lease_id(e), e.ref, "ok") for e in entries)
-    assert events == [True, True]
-    assert (await first, events) == ("ok", [True, True, "flush"])
-    assert await second == "ok"
-    assert registry.deregister_http_instance(http_lease_id(entries[0]), entries[0].ref, "ok") is None
+    assert all(registry.deregister_http_instance(http_lease_id(e), e.ref) for e in entries)
+    registry.commit()
+    assert events == [True, True, "flush"]
+    assert not registry.deregister_http_instance(http_lease_id(entries[0]), entries[0].ref)
 
 
 def event_count(registry, reason):

@@ -183,6 +183,14 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
     assert any("naming/timer_wheel.py:" in step and " turn" in step for step in steps), steps
 
 
+def test_short_pause_does_not_hide_a_much_longer_pause(runtime_metrics):
+    monitor = EventLoopMonitor(runtime_metrics, max_step=0.1)
+    with capture_logs() as logs:
+        for seconds in (0.15, 0.2, 1.6, 1.7):
+            monitor._log_slow_step(seconds, cpu=seconds, collector=0.0)
+    assert [entry["seconds"] for entry in logs] == [0.15, 1.6]
+
+
 def test_blocking_steps_are_logged_once_a_minute_with_a_suppressed_count(runtime_metrics, monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])

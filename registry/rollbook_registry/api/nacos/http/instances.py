@@ -41,7 +41,7 @@ from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
     from rollbook.model import Entry, Instance
     from rollbook.model.identifiers import LeaseId
@@ -156,12 +156,12 @@ class InstanceHandlers:
         with self._service_persistence.persistent_registration(entry.service_key):
             await self._record_writer.write_persistent_entry(entry)
 
-    def deregister_entry(self, entry: Entry, codec: V1Codec, client: str) -> Awaitable[HttpReply] | None:
+    def deregister_entry(self, entry: Entry, codec: V1Codec, client: str) -> HttpReply | None:
         """Deregister an ephemeral instance that only ``client`` publishes. Return ``None`` in other cases."""
         lease, ref = http_lease_id(entry), entry.ref
         if not (entry.ephemeral and self._registry.is_own_instance(lease, ref, client)):
             return None
-        return self._registry.deregister_http_instance(lease, ref, codec.ok)
+        return codec.ok if self._registry.deregister_http_instance(lease, ref) else None
 
     async def deregister_instance(self, request: RequestContext) -> None:
         """Deregister an instance, whichever cluster it is in. Succeeds even if it does not exist."""
