@@ -106,6 +106,7 @@ def _make_compaction(registry: Registry, settings: RegistrySettings) -> MemoryCo
         registry.remembered_past(),
         lambda: registry.catalog.services.instance_count,
         delay=settings.empty_service_after + SERVICE_CLEANUP,
+        indexes=registry.instance_indexes(),
     )
 
 

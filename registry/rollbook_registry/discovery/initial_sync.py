@@ -13,9 +13,10 @@ import structlog
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.events import PodsEnded
+    from rollbook_registry.naming.events import PodsEnded, ServiceRemoved
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -32,6 +33,7 @@ class InitialSync:
     ) -> None:
         self._catalog = catalog
         self._subscriptions = subscriptions
+        self.removed_services: dict[ServiceKey, None] = {}
         self._started = started
         self._duration = duration
         self.on_complete: Callable[[], None] = lambda: None
@@ -49,6 +51,7 @@ class InitialSync:
             return
         self._subscriptions.end_initial_sync()
         self.recently_ended_pods.clear()
+        self.removed_services.clear()
         log.info("settled", services=len(self._catalog.services), leases=self._catalog.lease_count)
         self.on_complete()
 
@@ -57,3 +60,11 @@ class InitialSync:
             self.recently_ended_pods.update(
                 dict.fromkeys(p.uid for p in event.pods if p.age <= MAX_ENDED_POD_AGE)
             )
+
+    def remember_removed_service(self, event: ServiceRemoved) -> None:
+        if not self._subscriptions.initial_sync_complete:
+            self.removed_services[event.service] = None
+
+    def may_still_appear(self, key: ServiceKey) -> bool:
+        """Return whether a service may be missing only because its clients have not reconnected yet."""
+        return not (self._subscriptions.initial_sync_complete or key in self.removed_services)

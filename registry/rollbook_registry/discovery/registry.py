@@ -195,7 +195,11 @@ class Registry:
                 self.subscriptions.queue_service_change,
                 self.health_history.record_change,
             ],
-            ServiceRemoved: [self.subscriptions.handle_service_removal, self.health_history.record_removal],
+            ServiceRemoved: [
+                self.subscriptions.handle_service_removal,
+                self.health_history.record_removal,
+                self.initial_sync.remember_removed_service,
+            ],
             LeaseDeadline: [self.expiry.schedule_lease_check],
             EntryEvent: [self._record_entry_event],
             LeaseChanged: [self.expiry.cancel_lease_check, self._log_lease_change],
@@ -220,7 +224,12 @@ class Registry:
             *self.history.containers(),
             *self.health_history.containers(),
             *self.catalog.ended_leases.ended_containers(),
+            self.initial_sync.removed_services,
         ]
+
+    def instance_indexes(self) -> list[dict[Any, Any]]:
+        """Return the dictionaries that have a key for every instance."""
+        return [self.catalog.leases.by_id, *self.catalog.groups.indexes(), self.expiry.timers.slot_of]
 
     def apply(self, command: Callable[[Catalog, float], T]) -> T:
         try:

@@ -132,16 +132,16 @@ class LeaseExpiry:
         self, commands: ExpiryCommands, timers: TimerWheel[LeaseId], self_preservation: SelfPreservation
     ) -> None:
         self._commands = commands
-        self._timers = timers
+        self.timers = timers
         self.self_preservation = self_preservation
 
     def schedule_lease_check(self, deadline: LeaseDeadline | InstanceRegistered) -> None:
-        self._timers.schedule_key(deadline.lease, deadline.at)
+        self.timers.schedule_key(deadline.lease, deadline.at)
 
     def cancel_lease_check(self, change: LeaseChanged) -> None:
         """Cancel the timer of an ended lease, which could otherwise occupy memory for up to a day."""
         if self._commands.get_lease(change.lease) is None:
-            self._timers.cancel_key(change.lease)
+            self.timers.cancel_key(change.lease)
 
     def expiry_steps(self, now: float) -> Iterator[None]:
         """Expire the leases that are due, yielding between batches so that other tasks can run."""
@@ -151,7 +151,7 @@ class LeaseExpiry:
         for leases in self._split_leases(kept_before):
             overdue.update((lease, None) for lease in leases if commands.is_lease_overdue(lease, now))
             yield
-        for leases in self._split_leases(self._timers.pop_due_keys(now)):
+        for leases in self._split_leases(self.timers.pop_due_keys(now)):
             overdue.update(dict.fromkeys(commands.find_overdue_leases(leases, now)))
             yield
         if not overdue and not kept_before:

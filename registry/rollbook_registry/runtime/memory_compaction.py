@@ -44,6 +44,7 @@ class MemoryCompaction:
         containers: The containers whose content outlives removed instances.
         count_instances: Returns the current number of instances.
         delay: Seconds to wait after the removals, so that the emptied services are removed as well.
+        indexes: Dictionaries to shrink, because deleting keys never frees any of their capacity.
     """
 
     def __init__(
@@ -52,7 +53,9 @@ class MemoryCompaction:
         count_instances: Callable[[], int],
         *,
         delay: float,
+        indexes: Sequence[dict[Any, Any]] = (),
     ) -> None:
+        self._indexes = indexes
         self._containers = containers
         self._delay = delay
         self._count_instances = count_instances
@@ -77,6 +80,11 @@ class MemoryCompaction:
         began = time.perf_counter()
         for function in self._cached_functions:
             function.cache_clear()
+        for index in self._indexes:
+            if len(index) <= self._most_instances // 4:  # Copying a fuller index would prolong the pause.
+                remaining = index.copy()
+                index.clear()
+                index.update(remaining)
         self._rebuild_containers()
         trim_heap()
         self._most_instances = 0

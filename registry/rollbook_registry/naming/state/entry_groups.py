@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rollbook_registry.naming.leases import LeaseEntry
 from rollbook_registry.naming.merge import (
@@ -65,6 +65,9 @@ class EntryGroups:
         self._at_address: dict[str, GroupKey | set[GroupKey]] = {}
         self.pending_merges: dict[GroupKey, None] = {}
         self.silent_pods: dict[str, float] = {}
+
+    def indexes(self) -> list[dict[Any, Any]]:
+        return [self._groups, self._at_address]
 
     def __contains__(self, key: GroupKey) -> bool:
         return key in self._groups

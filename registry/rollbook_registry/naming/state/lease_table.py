@@ -75,8 +75,14 @@ class LeaseTable:
         """
         for id_ in list(self.by_id):
             first = self.by_id.get(id_)
-            refs = list(first.entries) if first is not None else []
-            for start in range(0, len(refs) or 1, max_entries):
+            if first is None or not first.replicated:
+                continue
+            entries = first.entries
+            if len(entries) <= max_entries:
+                yield first.origin, make_lease_write(first, put=[*map(make_entry_record, entries.values())])
+                continue
+            refs = list(entries)
+            for start in range(0, len(refs), max_entries):
                 # Look the lease up again, because it may have ended since the previous piece.
                 lease = self.by_id.get(id_)
                 if lease is None or not lease.replicated:

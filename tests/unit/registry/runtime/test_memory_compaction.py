@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import functools
+import gc
+import sys
 
 import pytest
 from tests.support.registry.catalog import a_ref, key_of
 
 from rollbook.model.identifiers import LeaseId
+from rollbook_registry.app.cli import _make_compaction
 from rollbook_registry.naming.event_history import EventHistory
 from rollbook_registry.naming.events import EntryEvent, EventReason
 from rollbook_registry.runtime.memory_compaction import MIN_DEPARTED, MemoryCompaction
@@ -62,3 +65,20 @@ def test_compaction_preserves_events_and_clears_caches():
     assert history.recent.maxlen == 5
     assert len(history) == 5
     assert cached() is not first
+
+
+async def test_compaction_releases_everything_that_refers_to_a_removed_service(start):
+    """A single surviving key would pin a whole page of memory for each removed service."""
+    registry = await start(nacos_grpc=True, grpc_port=0, remove_after=600.0)
+    core = registry.core
+    instance = "/nacos/v1/ns/instance?serviceName=short-lived&ip=127.0.0.1&port=80"
+    await registry.exchange("POST", instance)
+    (key,) = (service.key for service in core.catalog.services)
+    await registry.exchange("DELETE", instance)
+    core.apply(lambda catalog, now: catalog.clean_up(now + 100))
+
+    gc.unfreeze()  # The compaction cannot find the caches among frozen objects.
+    _make_compaction(core, core.settings).compact_memory()
+    references = sys.getrefcount(key)
+    assert references == 2  # The variable and the argument of getrefcount.
+    assert {sys.getsizeof(index) for index in core.instance_indexes()} == {sys.getsizeof({})}

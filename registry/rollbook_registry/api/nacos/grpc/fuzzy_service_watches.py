@@ -35,7 +35,6 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
         super().__init__(max_patterns=context.settings.max_patterns)
         self._access = context.configs.access.services
         self._access.change_listeners.append(self.recheck_names)
-        self._removed_during_sync: set[ServiceKey] = set()
         registry.listeners[ServiceChanged].append(self._note_new_service)
         registry.listeners[ServiceRemoved].append(self._note_removal)
         # No service has this key, so the callback runs only when the initial sync ends.
@@ -65,8 +64,6 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
             self._note_changes([change.service])
 
     def _note_removal(self, event: ServiceRemoved) -> None:
-        if not self._registry.subscriptions.initial_sync_complete:
-            self._removed_during_sync.add(event.service)
         self._note_changes([event.service])
 
     def recheck_names(self) -> None:
@@ -80,8 +77,7 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
         service = self._registry.catalog.get_service(key)
         if service is not None and service.version:
             return True
-        # During the initial sync, a service may be missing only because its clients have not reconnected.
-        return not (self._registry.subscriptions.initial_sync_complete or key in self._removed_during_sync)
+        return self._registry.initial_sync.may_still_appear(key)
 
     def make_change(self, key: ServiceKey, *, exists: bool) -> messages.FuzzyWatchPush:
         return messages.NamingFuzzyWatchChangeNotify(
