@@ -39,7 +39,7 @@ class SubsetStrategy:
     ) -> None:
         self._split = split
         self._rng = context.rng
-        self._layout = [0, *range(len(split), 0, -1)]
+        self._layout: list[int] = [0, *range(len(split), 0, -1)]
         separated = [_separate(make_strategy(), context) for _ in self._layout]
         self._strategies = [strategy for strategy, _ in separated]
         self._uses_keys = separated[0][1]
