@@ -203,17 +203,22 @@ class ServiceIndex:
         self._digest = 0
         self._service_digests: dict[ServiceKey, int] = {}
         self._outdated_digests: dict[ServiceKey, None] = {}
+        # A standalone registry rarely needs digests, so changes are tracked only after their first use.
+        self._tracks_digests = False
 
     @property
     def combined_digest(self) -> int:
-        self.update_digests(len(self._outdated_digests))
+        self.update_digests(None)
         return self._digest
 
-    def update_digests(self, limit: int) -> int:
+    def update_digests(self, limit: int | None) -> int:
         """Fold up to ``limit`` changed services into the combined digest, and return how many remain.
 
         The limit lets callers spread the work over several steps instead of blocking the event loop.
         """
+        if not self._tracks_digests:
+            self._tracks_digests = True
+            self._outdated_digests = dict.fromkeys(self._services)
         for key in list(islice(self._outdated_digests, limit)):
             del self._outdated_digests[key]
             service = self.get(key)
@@ -230,7 +235,8 @@ class ServiceIndex:
         yield from self._namespaces
 
     def mark_service_changed(self, service: Service, added_instances: int) -> None:
-        self._outdated_digests[service.key] = None
+        if self._tracks_digests:
+            self._outdated_digests[service.key] = None
         if added_instances:
             self.instance_count += added_instances
             self._instance_counts[service.key.namespace] += added_instances
