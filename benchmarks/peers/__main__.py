@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import uvloop
 
-from benchmarks.clients.http_load import CONNECTIONS, HttpLoad, get
+from benchmarks.clients.http_load import CONNECTIONS, HttpLoad
 from benchmarks.harness import machine, process
 from benchmarks.harness.comparison import Options, Round, Side, measure_round
 from benchmarks.harness.report import Spread, number
@@ -34,7 +34,7 @@ from rollbook_common.program.system_resources import raise_descriptor_limit
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
-OUT: Final = process.ROOT / "build" / "benchmarks" / "peers.json"
+OUT: Final = process.ROOT / "build" / "benchmarks"
 PARTS: Final = ("grpc", "http", "memory")
 PUBLISHES: Final = "configurations of 5 KB: publishes, one at a time"
 """Publishes are sequential because lock contention in the embedded Nacos database fails concurrent ones."""
@@ -312,16 +312,17 @@ async def _measure_million(peer: Peer, scale: Scale, figures: Figures) -> None:
 
     with peer.start() as server:
         began = time.perf_counter()
-        await _send_all(server.port, register, range(scale.services), peer.requests.registered)
+        registering = _send_all(server.port, register, range(scale.services), peer.requests.registered)
+        longest = await million.find_longest_lookup(server.port, asyncio.create_task(registering))
         note("registrations", "/s", scale.services / (time.perf_counter() - began))
+        note("longest lookup during registration", "ms", longest * 1000)
         durations = await million.look_up_services(
             server.port, peer.requests, services=scale.services, seconds=scale.lookup_seconds
         )
-        oldest = get(server.port, f"/nacos/v1/ns/instance/list?serviceName={million.name_service(0)}")
-        if not json.loads(oldest)["hosts"]:
+        if not json.loads(million.look_up_oldest(server.port))["hosts"]:
             raise RuntimeError(f"{peer.name} expired instances during the measurement")
         note("lookups", "/s", len(durations) / scale.lookup_seconds)
-        note("longest lookup", "ms", max(durations) * 1000)
+        note("longest lookup afterward", "ms", max(durations) * 1000)
         note("peak memory", "MiB", machine.resident_mib(server.pid, peak=True))
 
 
@@ -405,8 +406,14 @@ def main() -> None:
     figures = uvloop.run(compare_peers(peers, given.parts, QUICK if given.quick else Scale()))
     others = watch.others()
     print(f"took {time.monotonic() - began:.0f} s; other processes used {others or 0:.2f} cores")
-    if not given.quick and set(given.parts) == set(PARTS):
-        _save([peer.name for peer in peers], figures, others)
+    if given.quick:
+        return
+    large = [row for row in figures.rows.values() if " services: " in row["name"]]
+    if large:
+        _save("million", list(large[0]["figures"]), large, others)
+    if set(PARTS) <= set(given.parts):
+        rows = [row for row in figures.rows.values() if row not in large]
+        _save("peers", [peer.name for peer in peers], rows, others)
 
 
 def _enter_private_network(*arguments: str) -> None:
@@ -432,17 +439,17 @@ def _enter_private_network(*arguments: str) -> None:
     os.execvp(command[0], command)
 
 
-def _save(columns: list[str], figures: Figures, others: float | None) -> None:
+def _save(name: str, columns: list[str], rows: list[dict[str, Any]], others: float | None) -> None:
     document = {
-        "benchmark": "peers",
+        "benchmark": name,
         "machine": machine.describe(),
         "others": others,
         "columns": columns,
-        "rows": list(figures.rows.values()),
+        "rows": rows,
     }
-    OUT.parent.mkdir(parents=True, exist_ok=True)
-    OUT.write_text(json.dumps(document, indent=2, ensure_ascii=False) + "\n")
-    print(f"saved in {OUT}")
+    OUT.mkdir(parents=True, exist_ok=True)
+    (OUT / f"{name}.json").write_text(json.dumps(document, indent=2, ensure_ascii=False) + "\n")
+    print(f"saved in {OUT / name}.json")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ import random
 import time
 from typing import TYPE_CHECKING, Final
 
-from benchmarks.clients.http_load import HttpLoad
+from benchmarks.clients.http_load import HttpLoad, get
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,6 +27,22 @@ CONNECTIONS: Final = 8
 
 def name_service(number: int) -> str:
     return f"orders-{number:07}"
+
+
+def look_up_oldest(port: int) -> bytes:
+    return get(port, f"/nacos/v1/ns/instance/list?serviceName={name_service(0)}")
+
+
+async def find_longest_lookup(port: int, work: asyncio.Task[None]) -> float:
+    """Look up a service 20 times per second until ``work`` is done, and return the longest duration."""
+    longest = 0.0
+    while not work.done():
+        began = time.perf_counter()
+        await asyncio.to_thread(look_up_oldest, port)
+        longest = max(longest, time.perf_counter() - began)
+        await asyncio.wait([work], timeout=0.05)
+    await work
+    return longest
 
 
 async def look_up_services(port: int, requests: Requests, *, services: int, seconds: float) -> list[float]:
