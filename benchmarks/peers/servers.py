@@ -22,7 +22,7 @@ R_NACOS_VERSION: Final = "0.8.8"
 NACOS_JAR: Final = "target/nacos-server.jar"
 NACOS_PORT: Final = 18_848
 
-HEARTBEAT_TIMEOUT_SECONDS: Final = "600"
+HEARTBEAT_TIMEOUT_SECONDS: Final = "3600"
 
 
 def install_r_nacos() -> Path:
