@@ -50,6 +50,8 @@ class InstanceRow(NamedTuple):
         why: The reason for the instance's health status.
         since: The Unix time of registration, or ``None`` if it predates the retained history.
         share: The instance's expected fraction of the service's requests, from 0 to 1.
+        taken_offline: Whether an override keeps the instance offline.
+        offline_reason: The reason that was given for that override.
     """
 
     instance: Instance
@@ -57,6 +59,8 @@ class InstanceRow(NamedTuple):
     publisher: Publisher
     since: float | None
     share: float
+    taken_offline: bool
+    offline_reason: str
 
 
 class MissingInstance(NamedTuple):
@@ -224,12 +228,14 @@ def _make_instance_row(
 ) -> InstanceRow:
     ref = instance_ref(key, instance)
     group = catalog.groups.get(group_key(ref))
+    explanation = explain_instance(catalog, ref, now, with_authors=with_authors)
+    override = explanation.override
+    taken_offline = override is not None and override.enabled is False
     return InstanceRow(
         instance=instance,
-        why=put_decisive_reason_first(
-            instance,
-            explain_instance(catalog, ref, now, with_authors=with_authors).because.partition(": ")[2],
-        ),
+        why=put_decisive_reason_first(instance, explanation.because.partition(": ")[2]),
+        taken_offline=taken_offline,
+        offline_reason=override.reason if override and taken_offline else "",
         publisher=describe_publisher(instance, group.entries if group is not None else ()),
         since=registered_at.get(ref.key),
         share=shares.of.get(instance.key, 0.0),

@@ -213,3 +213,16 @@ async def test_service_and_cluster_settings_can_be_set_for_a_new_service(registr
     await ann.open(f"{SERVICE}/settings/clusters/zone-a")
     await ann.submit(check__type="")
     assert registry.server.registry.catalog.durable_records.service_settings[ORDERS].clusters == {}
+
+
+async def test_an_instance_row_offers_offline_or_online_and_explains_only_problems(registry, ann):
+    key = await register(registry, "orders")
+    page = await ann.open(SERVICE)
+    assert '/offline">Take offline<' in page
+    assert re.search(r'data-label="Reason"[^>]*></td>', page)
+
+    await ann.open(f"{SERVICE}/instances/{key}/offline")
+    await ann.submit(reason="disk <b>swap</b>")
+    row = (await ann.open(SERVICE)).partition("<tbody>")[2].partition("</tr>")[0]
+    assert '/online">Bring online<' in row
+    assert row.count("disk &lt;b&gt;swap&lt;/b&gt;") == 1
