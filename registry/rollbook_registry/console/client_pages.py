@@ -15,9 +15,18 @@ if TYPE_CHECKING:
     from rollbook_registry.console.context import ConsoleContext
     from rollbook_registry.console.page_types import PageRequest
     from rollbook_registry.console.rendering import Renderer
+    from rollbook_registry.replication.client_reports import ClientReport
 
 MAX_ITEMS: Final = 500
 """Maximum number of configurations, and of services, to request from each replica."""
+
+
+async def collect_client_reports(context: ConsoleContext, ip: str) -> dict[int, ClientReport | None]:
+    return await collect_reports(
+        context.replication,
+        lambda others: others.ask_client(ip, limit=MAX_ITEMS, timeout=REPLICA_TIMEOUT),
+        lambda: context.describe_client(ip, MAX_ITEMS),
+    )
 
 
 class ClientPages:
@@ -31,11 +40,7 @@ class ClientPages:
     async def show_client(self, request: PageRequest) -> web.Response:
         ip = check_ip(request.path["ip"])
         context, configs = self._context, self._context.configs
-        reports = await collect_reports(
-            context.replication,
-            lambda others: others.ask_client(ip, limit=MAX_ITEMS, timeout=REPLICA_TIMEOUT),
-            lambda: context.describe_client(ip, MAX_ITEMS),
-        )
+        reports = await collect_client_reports(context, ip)
         if configs.enabled:
             await configs.confirm_current()
         view = build_client_view(

@@ -16,6 +16,7 @@ from rollbook_registry.console.action_form import (
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.rendering import format_namespace
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.naming.record_kinds import Namespace
 
@@ -100,7 +101,7 @@ class NamespacePages:
         name = check_namespace(request.path["namespace"])
         record = self._records.namespaces.get(name, Namespace())
         return Action(
-            title=f"Edit namespace {name}",
+            title=f"Edit namespace {format_namespace(name)}",
             effect=(
                 "Quotas apply only to new services and instances. Lowering a quota does not remove anything."
             ),
@@ -122,7 +123,7 @@ class NamespacePages:
         }
         contents = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)
         return Action(
-            title=f"Delete record for namespace {name}",
+            title=f"Delete record for namespace {format_namespace(name)}",
             effect="The namespace's title, description, and quotas will be deleted. "
             + (
                 f"The namespace itself will remain, because it contains {contents}."
@@ -132,7 +133,7 @@ class NamespacePages:
             button="Delete record",
             make_call=lambda _: ApiCall("delete_namespace", {"namespace": name}),
             check_permission=require_administrator(_CHANGE),
-            result=f"Record deleted for namespace {name}.",
+            result=f"Record deleted for namespace {format_namespace(name)}.",
             back=NAMESPACES_PATH,
             is_destructive=True,
         )

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.context import ConsoleContext
+    from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 NAMESPACE_COOKIE: Final = "rollbook-namespace"
@@ -33,6 +34,7 @@ class NamespaceSwitcher(NamedTuple):
 
     Attributes:
         current: The selected namespace, or an empty string for all namespaces.
+        titles: The display name of each namespace that has a title, by namespace ID.
         down: The number of services that are down in each namespace.
         link: A URL prefix. Appending a namespace produces the link that selects it.
         is_new: Whether this request selected the namespace, so that the cookie must be updated.
@@ -40,13 +42,27 @@ class NamespaceSwitcher(NamedTuple):
 
     current: str
     choices: list[str]
+    titles: dict[str, str]
     down: Counter[str]
     link: str
     is_new: bool
 
+    def search_namespaces(self, text: str) -> list[str]:
+        """Return the namespaces whose ID or title contains the text, ignoring case."""
+        wanted = text.lower()
+        return [n for n in self.choices if wanted in n.lower() or wanted in self.titles.get(n, "").lower()]
+
     def remember_choice(self, response: web.StreamResponse) -> None:
         if self.is_new:
             response.set_cookie(NAMESPACE_COOKIE, quote(self.current), httponly=True, samesite="Lax")
+
+
+def _make_titles(catalog: Catalog, namespaces: set[str]) -> dict[str, str]:
+    """Return the titles by ID, appending the ID to any title that could also refer to another namespace."""
+    records = catalog.durable_records.namespaces
+    titles = {name: title for name, r in records.items() if (title := r.title.strip()) not in {"", name}}
+    uses = Counter([*titles.values(), *namespaces])
+    return {name: title if uses[title] == 1 else f"{title} ({name})" for name, title in titles.items()}
 
 
 async def build_switcher(
@@ -72,9 +88,11 @@ async def build_switcher(
     else:
         current = unquote(request.headers.get(REFRESH_HEADER, request.cookies.get(NAMESPACE_COOKIE, "")))
         current = current if current in choices else ""
+    titles = _make_titles(registry.catalog, choices)
     return NamespaceSwitcher(
         current=current,
-        choices=sorted(choices),
+        choices=sorted(choices, key=lambda name: (titles.get(name, name).lower(), name)),
+        titles=titles,
         down=down,
         link=f"{path}?{urlencode({**query, 'namespace': ''})}",
         is_new=chosen is not None and not is_refresh and (not current or current in choices),

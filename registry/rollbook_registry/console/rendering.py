@@ -96,6 +96,7 @@ class Renderer:
             clock_of_day=format_clock_of_day,
             duration=format_duration,
             iso=format_iso_time,
+            namespace_title=format_namespace,
             number=format_number,
             percent=format_percent,
             plural=format_count,
@@ -170,6 +171,17 @@ class Renderer:
 def _spans_namespaces() -> bool:
     switcher = SWITCHER.get()
     return switcher is not None and not switcher.current and len(switcher.choices) > 1
+
+
+def format_namespace(namespace: str) -> str:
+    """Return a namespace's title, or its ID if it has no title."""
+    switcher = SWITCHER.get()
+    return switcher.titles.get(namespace, namespace) if switcher is not None else namespace
+
+
+def format_config_key(key: ConfigKey) -> str:
+    """Format a configuration's full name with the title of its namespace."""
+    return str(key._replace(namespace=format_namespace(key.namespace)))
 
 
 def format_duration(seconds: float) -> str:

@@ -6,7 +6,8 @@ instance, so they yield to the event loop between batches.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohttp import web
 
@@ -28,9 +29,11 @@ from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.console.client_pages import collect_client_reports
 from rollbook_registry.console.configs.search_and_activity import ConfigSearch, list_recent_changes
+from rollbook_registry.console.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import format_address, make_service_url
+from rollbook_registry.console.rendering import format_address, format_namespace, make_service_url
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
 from rollbook_registry.console.views.nodes import NodeScan
@@ -47,6 +50,7 @@ from rollbook_registry.console.views.service_list import (
     list_services,
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
+from rollbook_registry.console.views.topology import build_topology, sample_addresses
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
@@ -62,6 +66,9 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.event_history import PastEvent
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
+
+DEPENDENCIES_MAX_AGE: Final = 30.0
+"""Seconds for which live updates reuse the dependencies of a service. Their health is never cached."""
 
 
 class SearchResults(NamedTuple):
@@ -97,6 +104,7 @@ class ServicePages:
         self._configs = context.configs
         self._config_search = ConfigSearch(context.configs)
         self._renderer = renderer
+        self._dependencies: dict[ServiceKey, tuple[float, set[ServiceKey]]] = {}
 
     def pages(self) -> list[Page]:
         return [
@@ -131,6 +139,7 @@ class ServicePages:
             request.can_read,
             rejected.rejections,
             request.namespace,
+            namespace_title=format_namespace(request.namespace),
             with_authors=can_see_authors(request.viewer),
         )
         activity: list[EventGroup | RecentChange] = [*overview.changes, *changes]
@@ -173,22 +182,49 @@ class ServicePages:
 
     async def show_service(self, request: PageRequest) -> web.Response:
         key = parse_service_path(request)
+        subscribers, dependencies = await asyncio.gather(
+            self._describe_subscribers(key),
+            self._find_dependencies(key, use_cache=REFRESH_HEADER in request.http.headers),
+        )
         view = build_service_view(
             self._registry,
             key,
             self._registry.now(),
-            subscribers=await self._describe_subscribers(key),
+            subscribers=subscribers,
             page=request.get_page_number(),
             zone=request.get_text("zone"),
             wanted=_read_instance_search(request),
             with_authors=can_see_authors(request.viewer),
         )
-        callers = [caller for caller in view.subscribers.callers if request.can_read(caller.service)]
+        callers = [caller.service for caller in view.subscribers.callers]
         view = view._replace(
-            subscribers=view.subscribers._replace(callers=callers),
+            topology=build_topology(
+                self._registry, key, callers=callers, dependencies=dependencies, can_read=request.can_read
+            ),
             elsewhere=list(filter(request.can_read, view.elsewhere)),
         )
         return self._renderer.render_page("service.html", view, viewer=request.viewer, path=request.http.path)
+
+    async def _find_dependencies(self, key: ServiceKey, *, use_cache: bool) -> set[ServiceKey]:
+        """Return the services that a sample of the service's instances subscribe to.
+
+        Each address requires a scan of every replica's subscriptions, so live updates use a cache. A client
+        that connects from an address other than the one that it registered is not found.
+        """
+        now = self._registry.now()
+        self._dependencies = {k: cached for k, cached in self._dependencies.items() if cached[0] > now}
+        if use_cache and key in self._dependencies:
+            return self._dependencies[key][1]
+        addresses = sample_addresses(self._registry.catalog, key)
+        if not addresses:
+            return set()
+        by_address = await asyncio.gather(*(collect_client_reports(self._context, ip) for ip in addresses))
+        reports = [report for found in by_address for report in found.values() if report is not None]
+        dependencies = {
+            s.service for report in reports for s in report.services if key in s.progress.registers
+        }
+        self._dependencies[key] = (now + DEPENDENCIES_MAX_AGE, dependencies)
+        return dependencies
 
     async def _describe_subscribers(self, key: ServiceKey) -> dict[int, SubscriberReport | None]:
         return await collect_reports(

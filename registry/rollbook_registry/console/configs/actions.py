@@ -19,7 +19,7 @@ from rollbook_registry.console.configs.pages import (
     get_config_key,
 )
 from rollbook_registry.console.forms import FormField
-from rollbook_registry.console.rendering import make_config_url
+from rollbook_registry.console.rendering import format_config_key, make_config_url
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,7 +61,8 @@ class ConfigActions:
         return Action(
             title=f"Delete {key.data_id}",
             effect=(
-                f"{key} and its gray releases will be deleted, and clients will be notified "
+                f"{format_config_key(key)} and its gray releases will be deleted, "
+                "and clients will be notified "
                 f"({count} currently watching on this replica). You can restore it from its history for 30 "
                 "days."
             ),
@@ -90,7 +91,8 @@ class ConfigActions:
         return Action(
             title=f"Roll back {key.data_id} to version {number}",
             effect=(
-                f"This content will be published as a new regular version of {key}, so you can undo the "
+                "This content will be published as a new regular version of "
+                f"{format_config_key(key)}, so you can undo the "
                 "rollback later. "
                 "Clients in a gray release are not affected."
             ),
@@ -114,7 +116,8 @@ class ConfigActions:
         return Action(
             title=f"Promote gray release {name} of {key.data_id}",
             effect=(
-                f"The content of this gray release will become the regular version of {key}, and the release "
+                "The content of this gray release will become the regular version of "
+                f"{format_config_key(key)}, and the release "
                 "will end. Both changes are applied atomically."
             ),
             button="Promote",
@@ -135,7 +138,8 @@ class ConfigActions:
         call = make_config_call("delete_gray_config", key, path={"gray": name})
         return Action(
             title=f"Stop gray release {name} of {key.data_id}",
-            effect=f"Clients in this gray release will return to the regular version of {key}.",
+            effect="Clients in this gray release will return to the regular version of "
+            f"{format_config_key(key)}.",
             button="Stop gray release",
             make_call=lambda _: call._replace(if_match=_make_etag(gray)),
             check_permission=self._make_check(key),

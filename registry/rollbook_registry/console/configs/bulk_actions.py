@@ -16,6 +16,7 @@ from rollbook_registry.console.action_form import Action, compute_version
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import find_selected
 from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.rendering import format_config_key
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -58,7 +59,7 @@ class ConfigSelection:
             title=f"Delete {len(names)} configurations" if len(names) > 1 else f"Delete {names[0]}",
             effect=(
                 "The following will be deleted atomically, along with any gray releases: "
-                f"{', '.join(str(config.key.config) for config in configs[:MAX_NAMES])}{more}. "
+                f"{', '.join(format_config_key(config.key.config) for config in configs[:MAX_NAMES])}{more}. "
                 "Clients will be notified. You can restore a deleted "
                 "configuration from its history for 30 days."
             ),

@@ -40,7 +40,7 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
 from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import make_query_url
+from rollbook_registry.console.rendering import format_namespace, make_query_url
 from rollbook_registry.console.secret_masking import guess_format
 from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD
 from rollbook_registry.console.views.config_text import compare_texts
@@ -265,7 +265,7 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, published: int, skipped: int
     ) -> web.Response:
         address = make_query_url(CONFIGS_PATH, {"namespace": namespace})
-        notice = f"Published {format_count(published, 'configuration')} to {namespace}."
+        notice = f"Published {format_count(published, 'configuration')} to {format_namespace(namespace)}."
         if skipped:
             notice += f" Skipped {format_count(skipped, 'item')}, as shown in the preview."
         return self._sessions.redirect_with_notice(request.http, address, notice)

@@ -30,7 +30,7 @@ from rollbook_registry.configs.gray_and_corrupted_search import search_gray_rele
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import SECURITY_HEADERS
+from rollbook_registry.console.rendering import SECURITY_HEADERS, format_config_key, format_namespace
 from rollbook_registry.console.secret_masking import guess_format
 from rollbook_registry.console.views.config_text import (
     DiffLine,
@@ -149,8 +149,8 @@ class NamespaceComparison(NamedTuple):
         start, end = self.pages.first - 1, self.pages.last
         for title, keys in (
             ("Different", self.different),
-            (f"Only in {self.old}", self.only_old),
-            (f"Only in {self.new}", self.only_new),
+            (f"Only in {format_namespace(self.old)}", self.only_old),
+            (f"Only in {format_namespace(self.new)}", self.only_new),
         ):
             if shown := keys[max(0, start) : max(0, end)]:
                 yield title, shown
@@ -437,7 +437,7 @@ def _make_download_headers(name: str, content_type: str) -> dict[str, str]:
 def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
     key, gray = config.key
     name = f"regular version {config.record.version}" if gray == FORMAL else f"gray release {gray}"
-    return f"{name} of {key}" if with_key else name
+    return f"{name} of {format_config_key(key)}" if with_key else name
 
 
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:

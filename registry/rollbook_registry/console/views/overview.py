@@ -77,6 +77,7 @@ def build_overview(
     rejections: Sequence[Rejection] = (),
     namespace: str = "",
     *,
+    namespace_title: str = "",
     with_authors: bool = False,
 ) -> Overview:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
@@ -105,7 +106,7 @@ def build_overview(
     kept = registry.expiry.self_preservation.kept_count
     settled = registry.subscriptions.initial_sync_complete
     verdict, tone = _summarize(
-        namespace=namespace,
+        namespace=namespace_title or namespace,
         down=len(down),
         down_elsewhere=len(everywhere) - len(down),
         failing=sum(not s.healthy for s in partly),

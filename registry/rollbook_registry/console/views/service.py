@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.console.views.service_list import PageNumbers
     from rollbook_registry.console.views.subscribers import SubscriberView
+    from rollbook_registry.console.views.topology import Topology
     from rollbook_registry.console.views.traffic_shares import RequestShares
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
@@ -99,6 +100,7 @@ class ServiceView(NamedTuple):
     protect_threshold: float | None
     elsewhere: list[ServiceKey]
     counts: list[tuple[int, int]]
+    topology: Topology | None = None
 
 
 def build_service_view(
