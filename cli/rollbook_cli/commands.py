@@ -15,6 +15,7 @@ from rollbook_cli.admin.users import user_commands
 from rollbook_cli.completion import NAMESPACE_NAME, complete_context_name, print_completion
 from rollbook_cli.configs.clients import list_config_clients
 from rollbook_cli.configs.delete import delete_config
+from rollbook_cli.configs.describe import describe_configs
 from rollbook_cli.configs.detach import detach_configs
 from rollbook_cli.configs.diff import diff_config
 from rollbook_cli.configs.edit import edit_config
@@ -28,7 +29,7 @@ from rollbook_cli.dev.command import run_dev
 from rollbook_cli.diagnose.diff_and_drift import compare_with_kubernetes, list_drift
 from rollbook_cli.diagnose.doctor import run_doctor
 from rollbook_cli.diagnose.top import show_top
-from rollbook_cli.login import context_commands, log_in, log_out
+from rollbook_cli.login import context_commands, log_in, log_out, show_identity
 from rollbook_cli.manifests.apply import apply_manifests
 from rollbook_cli.manifests.delete import delete_manifests
 from rollbook_cli.manifests.export import export_manifests
@@ -47,7 +48,7 @@ from rollbook_cli.services.settings import settings_commands
 from rollbook_cli.services.split import split_traffic
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances
-from rollbook_cli.subcommand_base import GroupWithGlobalOptions
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
 from rollbook_cli.version import show_version
 
 
@@ -57,6 +58,7 @@ from rollbook_cli.version import show_version
     commands=[
         get_config,
         list_configs,
+        describe_configs,
         gray_commands,
         put_config,
         edit_config,
@@ -79,43 +81,50 @@ def config_commands() -> None:
 
 
 @click.group(
-    cls=GroupWithGlobalOptions,
-    commands=[
-        list_instances,
-        describe_services,
-        dismiss_outage,
-        watch_instances,
-        wait_for_instances,
-        show_top,
-        explain_instances,
-        list_events,
-        disable_instance,
-        enable_instance,
-        compare_with_kubernetes,
-        list_drift,
-        show_cluster,
-        config_commands,
-        role_commands,
-        run_dev,
-        run_doctor,
-        register_instances,
-        deregister_instance,
-        settings_commands,
-        split_traffic,
-        override_commands,
-        namespace_commands,
-        user_commands,
-        apply_manifests,
-        delete_manifests,
-        export_manifests,
-        migration_commands,
-        log_in,
-        log_out,
-        context_commands,
-        show_version,
-        print_completion,
-        *OLD_COMMANDS,
-    ],
+    cls=RootGroup,
+    sections={
+        "Basic commands": [list_instances, describe_services, watch_instances, wait_for_instances, run_dev],
+        "Service and traffic commands": [
+            register_instances,
+            deregister_instance,
+            disable_instance,
+            enable_instance,
+            override_commands,
+            split_traffic,
+            settings_commands,
+        ],
+        "Configuration and manifest commands": [
+            config_commands,
+            apply_manifests,
+            compare_with_kubernetes,
+            delete_manifests,
+            export_manifests,
+        ],
+        "Troubleshooting commands": [
+            run_doctor,
+            explain_instances,
+            list_events,
+            show_top,
+            list_drift,
+            dismiss_outage,
+        ],
+        "Administration commands": [
+            namespace_commands,
+            user_commands,
+            role_commands,
+            show_cluster,
+            migration_commands,
+        ],
+        "Login and setup commands": [
+            log_in,
+            log_out,
+            show_identity,
+            context_commands,
+            print_completion,
+            show_version,
+        ],
+    },
+    commands=OLD_COMMANDS,
 )
 @click.version_option(__version__)
 @click.option(
@@ -142,7 +151,7 @@ def config_commands() -> None:
     default=DEFAULT_NAMESPACE,
     show_default=True,
     type=NAMESPACE_NAME,
-    help="Rollbook namespace of the services or configurations.",
+    help="Rollbook namespace of the services or configurations, as an ID or as title:TITLE.",
 )
 @click.option(
     "--group",

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import re
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import click
@@ -29,8 +30,8 @@ from rollbook.net.http_client import MAX_PAGE_SIZE, service_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.api_client import ApiClient, open_http
 from rollbook_cli.context_file import read_contexts
+from rollbook_cli.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace
 from rollbook_cli.server_choice import choose_server, load_client_settings
-from rollbook_common.api.responses import Namespaces
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -56,7 +57,7 @@ class RegistryName(click.ParamType[str]):
     name = "text"
 
     def __init__(self, fetch_names: NameFetcher) -> None:
-        self._fetch_names = fetch_names
+        self.fetch_names = fetch_names
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         return click.STRING.convert(value, param, ctx)
@@ -84,7 +85,8 @@ class RegistryName(click.ParamType[str]):
                     if address is None
                     else ApiClient(address, http, **settings)
                 )
-                return await self._fetch_names(api, context, incomplete)
+                api.scope["namespace"] = await resolve_namespace(api, api.scope["namespace"])
+                return await self.fetch_names(api, context, incomplete)
 
 
 def complete_context_name(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:
@@ -106,8 +108,9 @@ async def _fetch_service_names(api: ApiClient, _: click.Context, incomplete: str
 
 
 async def _fetch_namespace_names(api: ApiClient, _: click.Context, __: str) -> Iterable[str]:
-    found = await api.fetch_json("/namespaces", Namespaces, scoped=False)
-    return [each.namespace for each in found.namespaces]
+    titles = await fetch_titles(api)
+    # Bash inserts completions without quoting them, so omit the titles that a shell would interpret.
+    return [*titles, *(TITLE_PREFIX + title for title in titles.values() if re.fullmatch(r"[\w.-]+", title))]
 
 
 async def _fetch_config_names(api: ApiClient, _: click.Context, incomplete: str) -> Iterable[str]:

@@ -1,4 +1,4 @@
-"""Implements ``rollbook login``, ``rollbook logout`` and ``rollbook context``."""
+"""Implements ``rollbook login``, ``rollbook logout``, ``rollbook whoami`` and ``rollbook context``."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import click
+import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model import ServicePage
@@ -18,6 +19,12 @@ from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook_cli.api_client import ApiClient, RefusedError, open_http, parse_at_option
 from rollbook_cli.completion import complete_context_name
 from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
+from rollbook_cli.namespace_titles import (
+    TITLE_PREFIX,
+    describe_namespace,
+    resolve_namespace,
+    warn_of_unknown_namespace,
+)
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.passwords import read_password
 from rollbook_cli.server_choice import (
@@ -26,9 +33,15 @@ from rollbook_cli.server_choice import (
     is_same_address,
     make_client_settings,
 )
-from rollbook_cli.subcommand_base import GroupWithGlobalOptions, LocalCommand, handle_interrupts
+from rollbook_cli.subcommand_base import (
+    GroupWithGlobalOptions,
+    LocalCommand,
+    api_command,
+    handle_interrupts,
+    run_with_api_client,
+)
 from rollbook_common.files.text_encoding import decode_text
-from rollbook_common.program.tables import format_table
+from rollbook_common.program.tables import format_table, make_visible
 
 
 @click.command("login", cls=LocalCommand)
@@ -88,10 +101,8 @@ def log_in(
         token=token,
         token_file=str(Path(token_file).absolute()) if token_file else "",
     )
-    try:
-        check_namespace(saved.namespace or DEFAULT_NAMESPACE, "--namespace")
-    except Problem as problem:
-        raise click.UsageError(problem.detail) from None
+    if not saved.namespace.startswith(TITLE_PREFIX):
+        _check_namespace_option(saved.namespace or DEFAULT_NAMESPACE)
     asyncio.run(_authenticate(saved, password_file))
     with edit_contexts() as contexts:
         contexts.contexts[name], contexts.current = saved, name
@@ -100,6 +111,19 @@ def log_in(
     else:
         result = f"Connected to {url} without credentials"
     click.echo(f"{result}. The current context is now {name}.")
+
+
+def _check_namespace_option(namespace: str) -> str:
+    try:
+        return check_namespace(namespace, "--namespace")
+    except Problem as problem:
+        raise click.UsageError(problem.detail) from None
+
+
+def _make_saved_settings(saved: SavedContext) -> dict[str, Any]:
+    token_file = Path(saved.token_file) if saved.token_file else None
+    settings = make_client_settings(at=saved.url, token_file=token_file, registry_ca=saved.registry_ca)
+    return settings | {"token": saved.token or settings["token"]}
 
 
 def _read_token(option: str) -> str:
@@ -114,16 +138,15 @@ def _read_token(option: str) -> str:
 
 async def _authenticate(saved: SavedContext, password_file: Path | None) -> None:
     """Verify the address and credentials of a context. If it needs a user, obtain a token for that user."""
-    token_file = Path(saved.token_file) if saved.token_file else None
-    settings = make_client_settings(at=saved.url, token_file=token_file, registry_ca=saved.registry_ca)
+    settings = _make_saved_settings(saved)
     async with open_http(settings["tls"]) as http:
-        api = ApiClient(saved.url, http, saved.token or settings["token"])
+        api = ApiClient(saved.url, http, settings["token"])
         needs_user = password_file is not None
         try:
             await api.get("/services", ServicePage, {"size": "1"})
             await api.send("GET", "/permissions")
         except RefusedError as error:
-            if error.code in {"unauthenticated", "token_expired"} and (token_file or saved.token):
+            if error.code in {"unauthenticated", "token_expired"} and (saved.token_file or saved.token):
                 raise
             needs_user |= error.code == "unauthenticated"
         if needs_user and not saved.user:
@@ -134,6 +157,8 @@ async def _authenticate(saved: SavedContext, password_file: Path | None) -> None
         if saved.user:
             password = read_password(f"Password for {saved.user}", password_file, confirm=False)
             saved.token = await api.log_in(saved.user, password)
+            api = ApiClient(saved.url, http, saved.token)
+        saved.namespace = await resolve_namespace(api, saved.namespace)
 
 
 @click.command("logout", cls=LocalCommand)
@@ -151,6 +176,37 @@ def log_out(context: click.Context, name: str | None) -> None:
         saved = contexts.find(name)
         saved.token = saved.token_file = ""
     click.echo(f"Logged out of context {name}")
+
+
+class _Identity(msgspec.Struct):
+    client: str
+    client_type: str = ""  # older registries omit it
+
+
+@api_command("whoami")
+@output_option
+async def show_identity(api: ApiClient, output: str) -> None:
+    """Show who you are logged in as, and where.
+
+    The registry verifies your credentials, so the command exits with code 1 if your login has expired. To see
+    your permissions, run `rollbook roles check`.
+    """
+    found = await api.get("/permissions", _Identity)
+    contexts = read_contexts()
+    name = collect_global_options(click.get_current_context())["context_name"] or contexts.current
+    if name not in contexts.contexts or not is_same_address(contexts.contexts[name].url, api.url):
+        name = ""
+    fields = {
+        "User": found.client,
+        "Type": "unrestricted (authentication is off)" if found.client_type == "local" else found.client_type,
+        "Registry": api.url,
+        "Context": name,
+        "Namespace": await describe_namespace(api),
+    }
+    lines = [make_visible(f"{label + ':':<11} {value}") for label, value in fields.items() if value]
+    place = {"url": api.url, "context": name, "namespace": api.scope["namespace"]}
+    result = msgspec.structs.asdict(found) | place
+    print_result(output, result, lambda: "\n".join(lines), names=lambda: [found.client])
 
 
 @click.command("get")
@@ -203,6 +259,33 @@ def use_context(name: str) -> None:
     click.echo(f"Switched to context {name} ({url})")
 
 
+@click.command("set", cls=LocalCommand)
+@click.argument("name", required=False, shell_complete=complete_context_name)
+@click.pass_context
+def set_context(context: click.Context, name: str | None) -> None:
+    """Set a context's default namespace to the value of --namespace.
+
+    NAME defaults to the current context. If you select the namespace by title, its ID is saved.
+    """
+    options = collect_global_options(context)
+    if options["namespace"] is None:
+        raise click.UsageError("no namespace specified; run `rollbook context set --namespace NAMESPACE`")
+    if any(is_on_command_line(context, each) for each in ("at", "group", "token_file", "registry_ca")):
+        raise click.UsageError("only --namespace can be set; to change the connection, run `rollbook login`")
+    selected = name or options["context_name"] or _get_current_name()
+    saved = read_contexts().find(selected)
+
+    async def save(api: ApiClient) -> None:
+        namespace = _check_namespace_option(api.scope["namespace"])
+        with edit_contexts() as contexts:
+            contexts.find(selected).namespace = namespace
+        click.echo(f"Context {selected} now uses namespace {await describe_namespace(api)}")
+        await warn_of_unknown_namespace(api)
+
+    context.obj = _make_saved_settings(saved) | {"namespace": options["namespace"]}
+    asyncio.run(run_with_api_client(save))
+
+
 @click.command("delete")
 @click.argument("name", shell_complete=complete_context_name)
 def delete_context(name: str) -> None:
@@ -218,10 +301,10 @@ def delete_context(name: str) -> None:
 @click.group(
     "context",
     cls=GroupWithGlobalOptions,
-    commands=[list_contexts, show_current_context, use_context, delete_context],
+    commands=[list_contexts, show_current_context, use_context, set_context, delete_context],
 )
 def context_commands() -> None:
-    """List and switch the contexts that `rollbook login` saves.
+    """Manage the contexts that `rollbook login` saves.
 
     Commands use the current context, unless you select another one with --context or ROLLBOOK_CONTEXT. Other
     options and their environment variables take precedence over the context. Its credentials are sent only to

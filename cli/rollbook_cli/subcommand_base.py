@@ -19,7 +19,8 @@ import click
 from click.core import ParameterSource
 
 from rollbook_cli import exit_codes, server_choice
-from rollbook_cli.api_client import ApiClient, UnreachableError, open_http
+from rollbook_cli.api_client import ApiClient, RefusedError, UnreachableError, open_http
+from rollbook_cli.namespace_titles import resolve_namespace, warn_of_unknown_namespace
 from rollbook_cli.server_choice import choose_server, load_client_settings
 from rollbook_common.program.terminal_output import sanitize_output
 from rollbook_common.settings.command_group import CommandGroup
@@ -81,6 +82,26 @@ class GroupWithGlobalOptions(_TakesGlobalOptions, CommandGroup):
         return super().resolve_command(ctx, [name, *rest])
 
 
+class RootGroup(GroupWithGlobalOptions):
+    """The root command, whose help lists the subcommands by task, followed by the options."""
+
+    def __init__(self, *args: Any, sections: dict[str, list[click.Command]], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._sections = sections
+        for commands in sections.values():
+            for command in commands:
+                self.add_command(command)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(len(name) for name, command in self.commands.items() if not command.hidden)
+        for title, commands in self._sections.items():
+            with formatter.section(title):
+                formatter.write_dl(
+                    [(f"{c.name:{width}}", c.get_short_help_str(sys.maxsize)) for c in commands]
+                )
+        click.Command.format_options(self, ctx, formatter)
+
+
 def _global_options(context: click.Context) -> list[click.Parameter]:
     if context.parent is None:
         return []
@@ -127,7 +148,13 @@ async def run_with_api_client(
                 if needs_server:
                     raise
                 api = ApiClient(server_choice.LOCAL_REGISTRY, http, **settings)
-        await function(api)
+        api.scope["namespace"] = await resolve_namespace(api, api.scope["namespace"])
+        try:
+            await function(api)
+        except RefusedError as error:
+            if error.code == "not_found" and error.field == "dataId":
+                await warn_of_unknown_namespace(api)
+            raise
 
 
 def is_option_given(name: str) -> bool:

@@ -9,8 +9,10 @@ import click
 import msgspec
 
 from rollbook.model.records import Namespace
+from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli import exit_codes
 from rollbook_cli.completion import NAMESPACE_NAME
+from rollbook_cli.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace, suggest_namespaces
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import Namespaces, NamespaceShown
@@ -39,9 +41,12 @@ def namespace_url_path(name: str) -> str:
 async def get_namespaces(api: ApiClient, name: str | None, output: str) -> None:
     """List or show Rollbook namespaces.
 
-    Exits with code 1 if NAME does not exist.
+    NAME is an ID, title:TITLE, or a pattern with the wildcard '*', which searches IDs and titles without
+    regard to case. Exits with code 1 if no namespace matches NAME.
     """
-    found = [each for each in await fetch_namespaces(api) if name in {None, each.namespace}]
+    if name and WILDCARD not in name:
+        name = await resolve_namespace(api, name)
+    found = [each for each in await fetch_namespaces(api) if name is None or _matches(name, each)]
     rows = [("NAMESPACE", "SERVICES", "INSTANCES", "TITLE", "DESCRIPTION")]
     for each in found:
         record = each.record or Namespace()
@@ -56,7 +61,15 @@ async def get_namespaces(api: ApiClient, name: str | None, output: str) -> None:
         names=lambda: [each.namespace for each in found],
     )
     if name and not found:
+        click.echo(suggest_namespaces(name, await fetch_titles(api)), err=True)
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
+
+
+def _matches(name: str, shown: NamespaceShown) -> bool:
+    if WILDCARD not in name:
+        return name == shown.namespace
+    words = shown.namespace, shown.record.title if shown.record else ""
+    return any(matches_wildcards(name.removeprefix(TITLE_PREFIX).casefold(), w.casefold()) for w in words)
 
 
 def _format_share(used: int, quota: int | None) -> str:
@@ -78,6 +91,7 @@ async def set_namespace(api: ApiClient, name: str, **fields: str | int | None) -
 
     Options that you omit keep their current values.
     """
+    name = await resolve_namespace(api, name)
     (present,) = [each.record for each in await fetch_namespaces(api) if each.namespace == name] or [None]
     given = {field: value for field, value in fields.items() if value is not None}
     record = msgspec.structs.replace(present or Namespace(), **given)
@@ -92,6 +106,7 @@ async def delete_namespace(api: ApiClient, name: str) -> None:
 
     Services and configurations are not deleted, and the namespace continues to exist until it is empty.
     """
+    name = await resolve_namespace(api, name)
     await api.send_json("DELETE", namespace_url_path(name), type(None), scoped=False)
     click.echo(f"Deleted the title, description and quotas of namespace {name}")
     if any(each.namespace == name for each in await fetch_namespaces(api)):

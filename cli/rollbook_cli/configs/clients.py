@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -30,6 +30,14 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
     mounts the configuration is up to date once it has written the file and reloaded the application. Exits
     with 1 if any client is not up to date.
     """
+    result, text = await fetch_client_report(api, data_id)
+    print_result(output, result, lambda: text)
+    if result["delivered"] < result["total"]:
+        raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
+
+
+async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, Any], str]:
+    """Return the state of a configuration's clients, both for JSON output and as text."""
     found = await api.fetch_json(f"{config_url_path(data_id)}/clients", ConfigClients)
     # Older registries report only whether a client has received the content.
     delivered = found.current if found.delivered is None else found.delivered
@@ -64,11 +72,9 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
         ],
     }
     table = format_table(rows, width=0 if has_reasons else None)  # never cut off a reason
-    print_result(output, result, lambda: f"{table}\n\n{verdict}" if found.clients else verdict)
     if found.silent_replicas:
         replicas = ", ".join(map(str, found.silent_replicas))
         click.echo(
             f"Warning: the list is incomplete because these replicas did not respond: {replicas}", err=True
         )
-    if delivered < found.total:
-        raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
+    return result, f"{table}\n\n{verdict}" if found.clients else verdict

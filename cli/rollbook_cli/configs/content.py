@@ -27,6 +27,7 @@ from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.subcommand_base import handle_interrupts
 from rollbook_common.files.text_encoding import UTF_8, convert_to_utf8, detect_content_encoding
+from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -161,18 +162,19 @@ async def write_config(
 
 
 async def change_after_question(
-    changes: dict[str, Callable[[], Awaitable[object]]], *, question: str, result: str
+    changes: dict[str, Callable[[], Awaitable[object]]], *, question: str, activity: str, result: str
 ) -> None:
     """Ask for confirmation, then apply the changes in order. ``changes`` is keyed by configuration name.
 
     An empty ``question`` skips the prompt. A failed change does not stop the remaining changes, but it is
-    reported and makes the command exit with 1. ``result`` is the verb for the summary, such as "deleted".
+    reported and makes the command exit with 1. ``result`` is the verb for the summary, such as "deleted",
+    and ``activity`` labels the progress bar.
     """
     if question:
         with handle_interrupts(signal.default_int_handler):
             click.confirm(question, abort=True)
     refused = 0
-    for name, change in changes.items():
+    for name, change in track_progress(changes.items(), activity):
         try:
             await change()
         except click.ClickException as error:

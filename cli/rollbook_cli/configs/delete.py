@@ -15,6 +15,7 @@ from rollbook.model.configs import make_precondition
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.configs.content import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.namespace_titles import describe_namespace
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.wording import format_count
 
@@ -49,11 +50,13 @@ async def delete_config(api: ApiClient, data_id: str, *, yes: bool) -> None:
         raise click.ClickException(f"no configurations match {data_id}")
     for info in found:
         click.echo(f"{info.group}/{info.data_id}")
+    namespace = await describe_namespace(api)
     await change_after_question(
         {f"{info.group}/{info.data_id}": partial(_delete_unchanged, api, info) for info in found},
         question=""
         if yes
-        else f"Delete {format_count(len(found), 'configuration')} from namespace {api.scope['namespace']}?",
+        else f"Delete {format_count(len(found), 'configuration')} from namespace {namespace}?",
+        activity="Deleting",
         result="deleted",
     )
 

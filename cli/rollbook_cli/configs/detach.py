@@ -11,6 +11,7 @@ from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, IF_VERSION_HEADER
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.configs.content import change_after_question, data_id_pattern_argument, fetch_config_pages
+from rollbook_cli.namespace_titles import describe_namespace
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.wording import format_count
 
@@ -37,9 +38,11 @@ async def detach_configs(api: ApiClient, data_id: str, *, yes: bool) -> None:
     for name, info in found.items():
         click.echo(f"{name} ({info.source})")
     count = format_count(len(found), "configuration")
+    namespace = await describe_namespace(api)
     await change_after_question(
         {name: partial(_detach, api, info) for name, info in found.items()},
-        question="" if yes or not found else f"Make {count} in namespace {api.scope['namespace']} writable?",
+        question="" if yes or not found else f"Make {count} in namespace {namespace} writable?",
+        activity="Detaching",
         result="detached",
     )
 

@@ -14,7 +14,13 @@ from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
 from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument, fetch_config_pages
-from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
+from rollbook_cli.namespace_titles import (
+    add_title_column,
+    describe_namespace,
+    fetch_titles,
+    warn_of_unknown_namespace,
+)
+from rollbook_cli.output.formats import TABLE, WIDE, format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.tables import format_table
 
@@ -60,15 +66,18 @@ async def list_configs(api: ApiClient, data_id: str, output: str, *, all_namespa
         result.append(
             select_fields(info, *PRINTED_FIELDS) | {"version": version, "gray_release": key in gray}
         )
-    nothing = "No configurations found" + (
-        "." if all_namespaces else f" in namespace {filters['namespace']}."
-    )
-    print_result(
-        output,
-        result,
-        lambda: format_table([row if all_namespaces else row[1:] for row in rows]) if result else nothing,
-        names=lambda: [config["data_id"] for config in result],
-    )
+    if not result:
+        await _print_empty_list(api, output, all_namespaces=all_namespaces)
+        return
+    table = add_title_column(rows, await fetch_titles(api)) if all_namespaces else [row[1:] for row in rows]
+    print_result(output, result, lambda: format_table(table), names=lambda: [c["data_id"] for c in result])
+
+
+async def _print_empty_list(api: ApiClient, output: str, *, all_namespaces: bool = False) -> None:
+    place = "" if all_namespaces else f" in namespace {await describe_namespace(api)}"
+    print_result(output, [], lambda: f"No configurations found{place}.", names=list)
+    if not all_namespaces:
+        await warn_of_unknown_namespace(api)
 
 
 def _index(configs: list[ConfigInfo]) -> dict[tuple[str, str, str], ConfigInfo]:
@@ -90,8 +99,8 @@ def _index(configs: list[ConfigInfo]) -> dict[tuple[str, str, str], ConfigInfo]:
 async def get_config(api: ApiClient, data_id: str, tag: str, search: str, output: str) -> None:
     """Print a configuration, or list configurations.
 
-    With DATAID, print the content exactly as it was published. Exits with 1 if the configuration does not
-    exist.
+    With DATAID, print the content exactly as it was published. With `-o json` or `-o yaml`, print a document
+    that contains the content and its version. Exits with 1 if the configuration does not exist.
 
     If DATAID is omitted or contains the wildcard '*', list the matching configurations instead.
     """
@@ -99,7 +108,7 @@ async def get_config(api: ApiClient, data_id: str, tag: str, search: str, output
         await _list_configs(api, data_id or search, output)
         return
     answer = await api.fetch_text(config_url_path(data_id), {"tag": tag} if tag else {})
-    if output == "json":
+    if output not in {TABLE, WIDE}:
         details = {
             "data_id": data_id,
             "version": int(answer.headers.get("Config-Version", 0)),
@@ -107,7 +116,7 @@ async def get_config(api: ApiClient, data_id: str, tag: str, search: str, output
             "md5": compute_md5(answer.body),
             "text": answer.body.decode(),
         }
-        print_result(output, details, str)
+        print_result(output, details, str, names=lambda: [data_id])
     else:
         click.echo(answer.body, nl=False)
     api.warn_if_stale("this configuration")
@@ -115,6 +124,9 @@ async def get_config(api: ApiClient, data_id: str, tag: str, search: str, output
 
 async def _list_configs(api: ApiClient, search: str, output: str) -> None:
     found = await fetch_config_pages(api, search=search)
+    if not found:
+        await _print_empty_list(api, output)
+        return
     rows = [("GROUP", "NAME", "TYPE", "BYTES", "VERSION", "CHANGED (UTC)", "BY")]
     rows += [
         (c.group, c.data_id, c.type, str(c.size), str(c.version), format_time(c.changed_at), c.changed_by)
@@ -124,6 +136,6 @@ async def _list_configs(api: ApiClient, search: str, output: str) -> None:
     print_result(
         output,
         result,
-        lambda: format_table(rows) if found else "No configurations found.",
+        lambda: format_table(rows),
         names=lambda: [c.data_id for c in found],
     )

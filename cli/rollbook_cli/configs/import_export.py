@@ -31,6 +31,7 @@ from rollbook_cli.configs.content import (
     write_config,
 )
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files
+from rollbook_cli.namespace_titles import describe_namespace
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.archive import (
@@ -42,6 +43,7 @@ from rollbook_common.configs.archive import (
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.durable_files import AtomicFile
+from rollbook_common.program.progress import track_progress
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
@@ -53,6 +55,8 @@ if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient
 
 ALL_GROUPS: Final = "*"
+
+MAX_PLAN_ROWS: Final = 20
 
 
 class _PlannedImport(NamedTuple):
@@ -90,7 +94,7 @@ async def export_configs(api: ApiClient, target: Path, groups: str, search: str)
     listed = await fetch_config_pages(api, group=groups, search=search)
     count = 0
     with _report_file_errors(target), _open_writer(target) as writer:
-        for info in listed:
+        for info in track_progress(listed, "Exporting"):
             present = await fetch_formal_text(api, info.data_id, group=info.group)
             if present.text:  # It may have been deleted since it was listed.
                 details: dict[str, Any] = {name: getattr(info, name, "") for name in DETAIL_FIELDS}
@@ -149,10 +153,18 @@ async def _warn_of_gray_releases(api: ApiClient, **filters: str) -> None:
     help="Skip files that are too large or corrupt instead of aborting the import.",
 )
 @click.option("--yes", "-y", is_flag=True, help="Import without asking for confirmation.")
+@click.option("--verbose", "-v", is_flag=True, help="List every change, even in a large import.")
 @note_option
 @no_headers_option
 async def import_configs(
-    api: ApiClient, source: Path, *, skip_existing: bool, skip_unreadable: bool, yes: bool, note: str | None
+    api: ApiClient,
+    source: Path,
+    *,
+    skip_existing: bool,
+    skip_unreadable: bool,
+    yes: bool,
+    verbose: bool,
+    note: str | None,
 ) -> None:
     """Import configurations from a directory or zip file.
 
@@ -160,8 +172,8 @@ async def import_configs(
     GROUP/DATAID. Files at the top level of a directory, and the files of a zip file without folders, are
     imported into the group given by --group.
 
-    Lists the new and changed configurations, warns about syntax errors, and asks for confirmation. Exits with
-    1 if any file or metadata cannot be imported, unless an option asks to skip it.
+    Summarizes the changes, warns about syntax errors, and asks for confirmation. Exits with 1 if any file or
+    metadata cannot be imported, unless an option asks to skip it.
 
     An existing configuration is overwritten unless you pass --skip-existing. A type in the metadata replaces
     the stored type, but a type inferred from the file's extension does not.
@@ -181,6 +193,7 @@ async def import_configs(
             _warn(f"skipping {name}: {reason}")
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if planned:
+            _print_plan(planned, len(readable), verbose=verbose)
             await _publish_all(api, archive, planned, yes=yes, note=note)
         elif readable or not archive.losses:
             click.echo("No changes to publish.")
@@ -210,7 +223,7 @@ def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
 
 def _examine_files(archive: ConfigArchive, *, skip_unreadable: bool) -> list[_PlannedImport]:
     readable, faults = [], []
-    for config in archive.configs:
+    for config in track_progress(archive.configs, "Reading"):
         try:
             text = _read_text(archive, config)
         except Problem as problem:
@@ -230,7 +243,7 @@ async def _plan_imports(
 ) -> list[_PlannedImport]:
     present = {(c.group, c.data_id): c for c in await fetch_config_pages(api, group=ALL_GROUPS)}
     planned = []
-    for item in readable:
+    for item in track_progress(readable, "Comparing"):
         info = present.get((item.config.group, item.config.data_id))
         if info is None:
             planned.append(item)
@@ -250,20 +263,36 @@ async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bo
     return present.encrypted_data_key != config.encrypted_data_key
 
 
-async def _publish_all(
-    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool, note: str | None
-) -> None:
+def _print_plan(planned: list[_PlannedImport], total: int, *, verbose: bool) -> None:
+    is_long = len(planned) > MAX_PLAN_ROWS
+    shown = planned
+    if is_long and not verbose:
+        # Overwritten configurations come first, because they need the closest review.
+        shown = sorted(planned, key=lambda item: not item.present_md5)[:MAX_PLAN_ROWS]
     rows = [("CHANGE", "GROUP", "NAME", "BYTES")]
     rows += [
         ("changed" if present_md5 else "new", config.group, config.data_id, str(size))
-        for config, _, size, present_md5, _ in planned
+        for config, _, size, present_md5, _ in shown
     ]
     click.echo(format_table(rows))
-    for item in planned:
+    if hidden := len(planned) - len(shown):
+        click.echo(f"... and {hidden:,} more. Use --verbose to list them all.")
+    if is_long:
+        changed = sum(bool(item.present_md5) for item in planned)
+        click.echo(
+            f"Plan: {len(planned) - changed:,} new, {changed:,} changed, {total - len(planned):,} unchanged"
+        )
+
+
+async def _publish_all(
+    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool, note: str | None
+) -> None:
+    for item in track_progress(planned, "Checking syntax"):
         _check_syntax(archive, item)
     await change_after_question(
         {item.config.name: partial(_publish, api, archive, item, note) for item in planned},
-        question="" if yes else f"Publish these configurations to namespace {api.scope['namespace']}?",
+        question="" if yes else f"Publish these configurations to namespace {await describe_namespace(api)}?",
+        activity="Publishing",
         result="published",
     )
 

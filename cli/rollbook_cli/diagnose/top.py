@@ -15,6 +15,7 @@ import click
 
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.diagnose.top_view import TopState, describe_replicas, parse_totals
+from rollbook_cli.namespace_titles import fetch_titles
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.output.terminal import FullScreen, has_full_screen
 from rollbook_cli.services.fetching import fetch_selected_services
@@ -81,6 +82,8 @@ async def _update(api: ApiClient, state: TopState) -> None:
     if totals is None:
         raise click.ClickException(f"{api.url} is a sidecar; connect to a registry with --at HOST:8848")
     services = await fetch_selected_services(api, all_namespaces=True) if state.is_outdated(totals) else None
+    if services is not None:
+        state.titles = await fetch_titles(api)
     cluster = None
     with contextlib.suppress(RefusedError):
         cluster = await api.fetch_json("/cluster", ClusterView, scoped=False)

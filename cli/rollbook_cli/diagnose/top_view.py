@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 
 from rollbook.patterns import WILDCARD, matches_wildcards
+from rollbook_cli.namespace_titles import add_title_column
 from rollbook_cli.services.tables_and_states import format_service_state
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.terminal_output import style
@@ -109,6 +110,7 @@ class TopState:
     Attributes:
         order: the selected sort order, which is a key of :data:`ORDERS`.
         search: the filter, which matches any part of ``NAMESPACE/SERVICE`` and may contain ``*`` wildcards.
+            The namespace can be an ID or a title.
         is_typing: whether key presses currently edit the filter.
         problem: the error from the last refresh, if it failed.
     """
@@ -123,6 +125,7 @@ class TopState:
         self.problem = ""
         self.replicas = ""
         self.outages: Mapping[ServiceId, Outage] = {}
+        self.titles: Mapping[str, str] = {}
         self._totals: Totals | None = None
         self._rows: dict[ServiceId, ServiceRow] = {}
         self._events: deque[tuple[float, int]] = deque()
@@ -222,7 +225,7 @@ class TopState:
         )
         lines.append(self.problem or protection or self._describe_selection(len(rows), len(shown)))
         state = ("STATE",) if self.outages or any(row.offline for row in rows) else ()
-        table = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED", *state)]
+        table: list[tuple[str, ...]] = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED", *state)]
         for row in shown:
             namespace, _, service = row.id
             changed = f"{now - row.changed_at:.0f} s ago" if row.changed_at else ""
@@ -230,6 +233,7 @@ class TopState:
             summary = format_service_state(row.healthy, row.instances, row.offline)
             summary = f"down: {row.down_because}" if row.down_because else summary
             table.append((*cells, summary) if state else cells)
+        table = [tuple(row) for row in add_title_column(table, self.titles)]
         if not has_summary:
             return click.unstyle(format_table(table)).splitlines()
         lines += (
@@ -260,7 +264,14 @@ class TopState:
         for key, outage in self.outages.items():
             # A service that is down may already have been removed from the catalog.
             rows[key] = rows.get(key, ServiceRow(key, 0, 0, 0.0))._replace(down_because=outage.because)
-        found = [row for row in rows.values() if matches_wildcards(pattern, f"{row.id[0]}/{row.id[2]}")]
+        found = [
+            row
+            for row in rows.values()
+            if any(
+                matches_wildcards(pattern, f"{namespace}/{row.id[2]}")
+                for namespace in (row.id[0], self.titles.get(row.id[0], ""))
+            )
+        ]
         return sorted(found, key=ORDERS[self.order])  # type: ignore[arg-type]  # keys within one order are comparable
 
     def _count_changes(self) -> int:

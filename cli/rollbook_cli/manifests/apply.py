@@ -21,6 +21,7 @@ from rollbook_cli.manifests.schema import (
 )
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ async def apply_manifests(
 
 
 def _warn_of_syntax_errors(writes: Sequence[Change], wanted: dict[str, Record]) -> None:
-    for record in (change.new for change in writes):
+    for record in (change.new for change in track_progress(writes, "Checking syntax")):
         if isinstance(record, Configuration):
             warn_of_syntax_error(record.data_id, record.text.encode(), record.effective_type)
         elif isinstance(record, GrayRelease):

@@ -30,6 +30,7 @@ from rollbook_cli.manifests.schema import (
     ServicePolicy,
     record_id,
 )
+from rollbook_common.program.progress import track_progress
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -134,7 +135,7 @@ async def _find_refusals(api: ApiClient, changes: Sequence[Change]) -> dict[str,
             return "" if is_raised or error.field == "query" else error.message
         return ""
 
-    reasons = await map_in_parallel(find_refusal, changes)
+    reasons = await map_in_parallel(find_refusal, changes, label="Validating")
     return {change.identity: reason for change, reason in zip(changes, reasons, strict=True) if reason}
 
 
@@ -184,7 +185,7 @@ async def write_changes(api: ApiClient, changes: Sequence[Change], *, later: Seq
     Raises:
         ClickException: the registry rejected a change despite the dry run, or became unreachable.
     """
-    for n, change in enumerate(changes):
+    for n, change in enumerate(track_progress(changes, "Applying")):
         try:
             await write_change(api, change)
         except (click.ClickException, asyncio.CancelledError) as error:

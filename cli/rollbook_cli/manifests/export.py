@@ -39,6 +39,7 @@ from rollbook_cli.manifests.validation import check_record
 from rollbook_cli.output.formats import JSON, YAML, print_json
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.program.progress import track_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -158,5 +159,5 @@ def print_manifests(records: list[Record], output: str) -> None:
         whole = {"apiVersion": "v1", "kind": "List", "items": manifests}
         print_json(whole)
         return
-    for n, manifest in enumerate(manifests):
+    for n, manifest in enumerate(track_progress(manifests, "Exporting")):
         click.echo((("---\n" if n else "") + format_yaml(manifest)).encode(), nl=False)

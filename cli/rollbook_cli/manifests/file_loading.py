@@ -23,6 +23,7 @@ from rollbook_cli.manifests.schema import Configuration, GrayRelease, Record, Se
 from rollbook_cli.manifests.validation import parse_manifest
 from rollbook_cli.services.unknown_strategy_warning import describe_unknown_strategy
 from rollbook_common.files.text_encoding import convert_to_utf8, decode_text
+from rollbook_common.program.progress import track_progress
 from rollbook_common.program.terminal_output import make_visible
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ def _parse_files(files: dict[str, Path]) -> dict[Path, list[Document]]:
     """
     parsed: dict[str, list[Document]] = {}
     errors: dict[str, ManifestError] = {}
-    for real, path in files.items():
+    for real, path in track_progress(files.items(), "Reading"):
         try:
             text = _read_file(path)
             # Most content files can be ruled out as manifests without the cost of parsing them.

@@ -52,6 +52,7 @@ from rollbook_cli.manifests.schema import (
 from rollbook_cli.output.formats import select_fields
 from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_common.api.record_specs import parse_instance_spec
+from rollbook_common.program.progress import Progress
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
@@ -91,18 +92,23 @@ class _GrayRules(msgspec.Struct):
     gray: list[_GrayRule]
 
 
-async def map_in_parallel(function: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+async def map_in_parallel(
+    function: Callable[[T], Awaitable[R]], items: Sequence[T], *, label: str = "Fetching"
+) -> list[R]:
     """Call a function for each item with limited concurrency. The first error cancels the other calls."""
     results: dict[int, R] = {}
     pending = enumerate(items)
+    progress = Progress(label, len(items))
 
     async def work() -> None:
         for n, item in pending:
             results[n] = await function(item)
+            progress.advance()
 
     workers = [asyncio.create_task(work()) for _ in range(MAX_PARALLEL_REQUESTS)]
     try:
-        await asyncio.gather(*workers)
+        with progress:
+            await asyncio.gather(*workers)
     finally:
         for worker in workers:
             worker.cancel()

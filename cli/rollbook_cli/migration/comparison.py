@@ -96,13 +96,15 @@ class _Comparison:
                 # The listing comes from one node, which may lag behind the node that a client uses.
                 registered = (key for key in clients.registered if key.namespace == name)
                 services = {*await self._nacos.list_services(name), *registered}
-                await map_in_parallel(self._compare_service, [*services])
+                await map_in_parallel(self._compare_service, [*services], label="Comparing services")
             with report.checking(name, "configs"):
                 md5s = {
                     (c.group, c.data_id): c.md5 for c in await self._api.list_configs({"namespace": local})
                 }
                 keys = [*await self._nacos.list_configs(name)]
-                await map_in_parallel(functools.partial(self._compare_config, md5s), keys)
+                await map_in_parallel(
+                    functools.partial(self._compare_config, md5s), keys, label="Comparing configurations"
+                )
 
     async def compare_users(self, ignored: Collection[str]) -> None:
         missing = {*await self._nacos.read_users()}.difference(ignored)

@@ -17,6 +17,7 @@ from rollbook.net.http_client import instance_url_path, service_url_path
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.namespace_titles import describe_namespace
 from rollbook_cli.output.formats import WIDE, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import resource_type_argument
@@ -40,17 +41,22 @@ MAX_DETAILS: Final = 10
 
 
 @api_command("describe")
-@click.argument("service", type=SERVICE_NAME, nargs=-1, required=True)
+@click.argument(
+    "service", type=resource_type_argument.RESOURCE_NAME, nargs=-1, required=True, metavar="[TYPE] NAME..."
+)
 @output_option
 async def describe_services(api: ApiClient, service: tuple[str, ...], output: str) -> None:
-    """Show a service's state, instances, settings and recent events.
+    """Show the details of a service or configuration.
 
-    The output explains why the service is down and why instances receive no traffic. The command accepts the
-    same types as `rollbook get`, as in `rollbook describe service orders`.
+    For a service, the output shows its instances, settings and recent events, and explains why it is down or
+    why instances receive no traffic. The command accepts the same types as `rollbook get`, as in
+    `rollbook describe config orders.yaml`.
 
     Exits with code 1 if the registry knows nothing about a service.
     """
     noun, names = await resource_type_argument.split_noun(api, service)
+    if noun == resource_type_argument.CONFIGS and names:
+        noun = "config describe"
     if noun not in {resource_type_argument.SERVICES, resource_type_argument.INSTANCES}:
         await resource_type_argument.run_list_command(noun, names, output, all_namespaces=False)
         return
@@ -59,7 +65,8 @@ async def describe_services(api: ApiClient, service: tuple[str, ...], output: st
     found = {name: await _fetch_description(api, name) for name in names}
     unknown = [name for name, each in found.items() if each is None]
     known = [each for each in found.values() if each is not None]
-    print_result(output, known, lambda: "\n\n".join(map(_format_description, known)))
+    namespace = await describe_namespace(api)
+    print_result(output, known, lambda: "\n\n".join(_format_description(each, namespace) for each in known))
     api.warn_if_stale()
     if unknown:
         click.echo(make_visible(f"Service {', '.join(unknown)} not found"), err=True)
@@ -90,12 +97,12 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
     return msgspec.structs.asdict(listed) | more if listed.instances or any(more.values()) else None
 
 
-def _format_description(found: dict[str, Any]) -> str:
+def _format_description(found: dict[str, Any], namespace: str) -> str:
     instances, outage = found["instances"], found["outage"]
     key = ServiceKey(found["namespace"], found["group"], found["service"])
     count = ServiceCount.from_instances(key, instances)
     state = format_service_state(count.healthy, count.instances, count.offline)
-    lines = [f"{title + ':':<11} {found[title.lower()]}" for title in ("Service", "Namespace", "Group")]
+    lines = [f"Service:    {key.name}", f"Namespace:  {namespace}", f"Group:      {key.group}"]
     lines.append(f"State:      {describe_outage(outage) if outage else state}")
     if outage and outage.instances and not instances:
         lines.append(f"Last known: {', '.join(outage.instances)}")

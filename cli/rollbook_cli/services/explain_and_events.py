@@ -10,12 +10,19 @@ import click
 from rollbook.model import ServiceList
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path, service_url_path
+from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
+from rollbook_cli.namespace_titles import (
+    add_title_column,
+    fetch_titles,
+    format_namespace,
+    warn_of_unknown_namespace,
+)
 from rollbook_cli.output.formats import TABLE, WIDE, output_option, print_result, select_fields
 from rollbook_cli.services.instance_selection import is_named_instance
 from rollbook_cli.services.missing_service_hints import print_hints
-from rollbook_cli.subcommand_base import api_command
-from rollbook_common.api.responses import ExplainedInstance, ServiceEvent, ServiceEvents
+from rollbook_cli.subcommand_base import api_command, is_option_given
+from rollbook_common.api.responses import ExplainedInstance, RecentEvents, ServiceEvent, ServiceEvents
 from rollbook_common.program.tables import format_table, make_visible
 from rollbook_common.settings.declarations import option_type
 
@@ -59,7 +66,10 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
 
 
 @api_command("events")
-@click.argument("service", type=SERVICE_NAME)
+@click.argument("service", type=SERVICE_NAME, required=False)
+@click.option(
+    "--all-namespaces", "-A", is_flag=True, help="Include events from all Rollbook namespaces and groups."
+)
 @click.option(
     "--limit",
     default=20,
@@ -68,13 +78,23 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
     help="Maximum number of events to show.",
 )
 @output_option
-async def list_events(api: ApiClient, service: str, limit: int, output: str) -> None:
-    """List a service's recent events, newest first.
+async def list_events(
+    api: ApiClient, service: str | None, limit: int, output: str, *, all_namespaces: bool
+) -> None:
+    """List recent service events, newest first.
+
+    Without SERVICE, the command lists the events of all services in the namespace. It searches only the
+    registry's latest 500 events, so name a service to go back further.
 
     If you are logged in, the output also shows who made each administrative change.
 
     This command requires a registry (--at).
     """
+    if service is None:
+        await _list_recent_events(api, limit, output, all_namespaces=all_namespaces)
+        return
+    if all_namespaces:
+        raise click.UsageError("--all-namespaces cannot be combined with SERVICE")
     path = f"{service_url_path(service)}/events"
     events = (await api.fetch_json(path, ServiceEvents, query={"limit": str(limit)})).events
     nothing = f"No events found for service {service}"
@@ -84,6 +104,31 @@ async def list_events(api: ApiClient, service: str, limit: int, output: str) -> 
         await print_hints(api, service)
 
 
+async def _list_recent_events(api: ApiClient, limit: int, output: str, *, all_namespaces: bool) -> None:
+    query = {"limit": str(limit)}
+    if not all_namespaces:
+        query |= api.scope if is_option_given("group") else {"namespace": api.scope["namespace"]}
+    try:
+        events = (await api.get("/events", RecentEvents, query)).events
+    except RefusedError as error:
+        if error.code != "not_found":
+            raise
+        raise click.ClickException(
+            f"{api.url} is a sidecar or an older registry, which cannot list the events of all services; "
+            "run `rollbook events SERVICE` against a registry"
+        ) from None
+    columns = ["namespace"] if all_namespaces or output == WIDE else []
+    columns += ["group", "service"] if len({e.group for e in events}) > 1 or output == WIDE else ["service"]
+    titles = await fetch_titles(api)
+    table = add_title_column(_make_event_rows(events, columns), titles if "namespace" in columns else {})
+    place = "" if all_namespaces else f" in namespace {format_namespace(api.scope['namespace'], titles)}"
+    fields = "namespace", "group", "service", "at", "key", "reason"
+    result = [select_fields(event, *fields, *["by"] * bool(event.by)) for event in events]
+    print_result(output, result, lambda: format_table(table) if events else f"No recent events found{place}")
+    if not events and not all_namespaces:
+        await warn_of_unknown_namespace(api)
+
+
 def format_override(override: Override) -> str:
     values = [] if override.enabled is None else ["enabled" if override.enabled else "offline"]
     values += [] if override.weight is None else [f"weight {override.weight:g}"]
@@ -91,12 +136,17 @@ def format_override(override: Override) -> str:
 
 
 def format_events(events: Sequence[ServiceEvent], width: int | None = None) -> str:
-    rows = [("TIME (UTC)", "INSTANCE", "EVENT", "BY")]
+    return format_table(_make_event_rows(events), width=width)
+
+
+def _make_event_rows(events: Sequence[ServiceEvent], columns: Sequence[str] = ()) -> list[tuple[str, ...]]:
+    rows: list[tuple[str, ...]] = [(*map(str.upper, columns), "TIME (UTC)", "INSTANCE", "EVENT", "BY")]
     for event in events:
         time = datetime.fromtimestamp(event.at, UTC).isoformat(sep=" ", timespec="milliseconds")
-        rows.append((time.removesuffix("+00:00"), event.key or "-", event.reason, event.by or ""))
+        place = select_fields(event, *columns).values()
+        rows.append((*place, time.removesuffix("+00:00"), event.key or "-", event.reason, event.by or ""))
     has_authors = any(event.by for event in events)
-    return format_table(rows if has_authors else [row[:-1] for row in rows], width=width)
+    return rows if has_authors else [row[:-1] for row in rows]
 
 
 def _format_explanation(answer: ExplainedInstance) -> str:

@@ -18,8 +18,13 @@ from rollbook.model import ServiceCount, ServiceList
 from rollbook.net.http_client import service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli import exit_codes
-from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.long_poll import repeat_request
+from rollbook_cli.namespace_titles import (
+    TITLE_COLUMN,
+    describe_namespace,
+    fetch_titles,
+    warn_of_unknown_namespace,
+)
 from rollbook_cli.output.formats import (
     JSON,
     NAME,
@@ -37,7 +42,7 @@ from rollbook_cli.services.fetching import (
 )
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.tables_and_states import format_instances, format_service_state, make_instance_rows
-from rollbook_cli.subcommand_base import api_command
+from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.program.tables import format_table, make_visible, measure_text, shows_headers, use_colors
 
 if TYPE_CHECKING:
@@ -78,7 +83,7 @@ class Listing(NamedTuple):
 
 
 @api_command("get")
-@click.argument("service", type=SERVICE_NAME, nargs=-1, metavar="[TYPE] [SERVICE]...")
+@click.argument("service", type=resource_type_argument.RESOURCE_NAME, nargs=-1, metavar="[TYPE] [SERVICE]...")
 @click.option(
     "--all-namespaces", "-A", is_flag=True, help="Include services from all Rollbook namespaces and groups."
 )
@@ -137,8 +142,7 @@ async def list_instances(
     Exits with code 1 if a named service has no instances, or if a pattern or filter matches nothing.
     """
     query = {"selector": selector} if selector else {}
-    if healthy is not None:
-        query["healthy"] = str(healthy).lower()
+    query |= {} if healthy is None else {"healthy": str(healthy).lower()}
     noun, names = await resource_type_argument.split_noun(api, service, all_namespaces=all_namespaces)
     if noun not in {resource_type_argument.SERVICES, resource_type_argument.INSTANCES}:
         if not query and not watch:
@@ -164,6 +168,8 @@ async def list_instances(
         await _print_changes(_watch_named(api, names, query, output) if is_named else _repeat(fetch), output)
     listing = await fetch()
     listing.print(output)
+    if not listing.rows and not all_namespaces:
+        await warn_of_unknown_namespace(api)
     if not listing.is_found:
         if not query:
             await print_hints(api, *(name for name in names if WILDCARD not in name))
@@ -186,9 +192,25 @@ async def _list_services(
     services.sort(key=SERVICE_ORDERS[sort])
     if sort == "unhealthy":
         services.sort(key=lambda service: get_service_key(service) not in outages)
-    return tabulate_services(
+    listing = tabulate_services(
         services, outages, output, all_namespaces=all_namespaces, shows_state=shows_state
     )
+    return await _name_namespaces(api, listing, all_namespaces=all_namespaces)
+
+
+async def _name_namespaces(api: ApiClient, listing: Listing, *, all_namespaces: bool) -> Listing:
+    """Add titles to the rows that show a namespace, or name the namespace in which nothing was found."""
+    rows = listing.rows.values()
+    if not rows and not all_namespaces:
+        group = f", group {api.scope['group']}" if is_option_given("group") else ""
+        place = f"namespace {await describe_namespace(api)}{group}"
+        return listing._replace(nothing=f"{listing.nothing} in {place}")
+    if any("NAMESPACE" in row for row in rows):
+        titles = await fetch_titles(api)
+        if any(titles.get(row["NAMESPACE"]) for row in rows):
+            for row in rows:
+                row[TITLE_COLUMN] = titles.get(row["NAMESPACE"], "")
+    return listing
 
 
 def tabulate_services(
@@ -257,6 +279,7 @@ async def _list_instances(
         ]
     # A down service is a match for --unhealthy, but it must not satisfy a script that checks for instances.
     listing = _tabulate_instances(lists, outages, output, all_namespaces=all_namespaces)
+    listing = await _name_namespaces(api, listing, all_namespaces=all_namespaces)
     return listing._replace(is_found=bool(lists) if query else is_found)
 
 

@@ -12,6 +12,7 @@ import click
 
 from rollbook_cli.admin.namespaces import fetch_namespaces
 from rollbook_cli.api_client import RefusedError
+from rollbook_cli.namespace_titles import format_namespace
 from rollbook_cli.services.fetching import (
     fetch_outages,
     fetch_service_pages,
@@ -48,6 +49,7 @@ async def _find_hints(api: ApiClient, *services: str) -> list[str]:
     namespace, group = api.scope["namespace"], api.scope["group"]
     known: set[tuple[str, str, str]] = set()
     unknown: list[str] = []
+    titles: dict[str, str] = {}
     with contextlib.suppress(click.ClickException, TimeoutError):
         async with asyncio.timeout(TIMEOUT):
             outages = await fetch_outages(api)
@@ -63,15 +65,17 @@ async def _find_hints(api: ApiClient, *services: str) -> list[str]:
                     found = await fetch_service_pages(api, {"namespace": each})
                     known |= {get_service_key(service) for service in found if service.instances}
                 if each == namespace:
-                    namespaces += [
-                        n.namespace for n in await fetch_namespaces(api) if n.services and n.namespace != each
-                    ]
+                    listed = await fetch_namespaces(api)
+                    titles = {n.namespace: n.record.title for n in listed if n.record}
+                    namespaces += [n.namespace for n in listed if n.services and n.namespace != each]
     for name in unknown:
-        hints += _suggest(name, namespace, group, known - {(namespace, group, name)})
+        hints += _suggest(name, namespace, group, known - {(namespace, group, name)}, titles)
     return hints
 
 
-def _suggest(name: str, namespace: str, group: str, known: set[tuple[str, str, str]]) -> list[str]:
+def _suggest(
+    name: str, namespace: str, group: str, known: set[tuple[str, str, str]], titles: dict[str, str]
+) -> list[str]:
     def rank(key: tuple[str, str, str]) -> tuple[object, ...]:
         return similar.index(key[2].lower()), key[2] != name, key[0] != namespace, key[1] != group, key
 
@@ -84,7 +88,9 @@ def _suggest(name: str, namespace: str, group: str, known: set[tuple[str, str, s
         ]
         flags = " ".join(f"--{kind} {shlex.quote(value)}" for kind, value in other)
         if key[2] == name:
-            place = ", ".join(f"{kind} {value}" for kind, value in other)
+            place = ", ".join(
+                f"{k} {format_namespace(v, titles) if k == 'namespace' else v}" for k, v in other
+            )
             hints.append(f"Service {name} exists in {place}; try {flags}")
         elif not any(each.partition(" ")[0] == key[2] for each in nearby):
             nearby.append(f"{key[2]} {flags}".strip())

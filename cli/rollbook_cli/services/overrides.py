@@ -15,6 +15,7 @@ import click
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.instance_selection import (
@@ -112,10 +113,11 @@ async def print_overrides(api: ApiClient, service: str | None, output: str, *, a
         | {"present": each.present}
         for each in found
     ]
+    table = add_title_column(rows, await fetch_titles(api))
     print_result(
         output,
         result,
-        lambda: format_table(rows) if found else "No overrides found",
+        lambda: format_table(table) if found else "No overrides found",
         names=lambda: [f"{each.service} {each.key}" for each in found],
     )
 

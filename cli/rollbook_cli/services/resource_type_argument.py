@@ -12,21 +12,25 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook_cli.admin.roles import fetch_roles
 from rollbook_cli.api_client import RefusedError
+from rollbook_cli.completion import CONFIG_NAME, NAMESPACE_NAME, SERVICE_NAME, RegistryName
 from rollbook_cli.services.fetching import fetch_selected_outages, fetch_selected_services, is_known_service
+from rollbook_common.api.responses import UserList
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from rollbook_cli.api_client import ApiClient
 
 SERVICES: Final = "services"
 INSTANCES: Final = "instances"
+CONFIGS: Final = "config get"
 
 _SINGULAR_NOUNS: Final = {
     **dict.fromkeys(("service", "svc"), SERVICES),
     **dict.fromkeys(("instance", "endpoint", "ep", "pod", "all"), INSTANCES),
-    **dict.fromkeys(("config", "configuration", "configmap", "cm"), "config get"),
+    **dict.fromkeys(("config", "configuration", "configmap", "cm"), CONFIGS),
     **dict.fromkeys(("namespace", "ns"), "namespace get"),
     **{noun: f"{noun} get" for noun in ("user", "role", "override", "setting", "context")},
     "event": "events",
@@ -67,9 +71,33 @@ async def _is_service(api: ApiClient, name: str, *, all_namespaces: bool) -> boo
     return False
 
 
+async def _fetch_resource_names(api: ApiClient, context: click.Context, incomplete: str) -> Iterable[str]:
+    """Return the completions for the type that the command line names, as ``TYPE NAME`` or ``TYPE/NAME``."""
+    kind, slash, start = incomplete.rpartition("/")
+    noun = _NOUNS.get(kind) if slash else (await split_noun(api, context.params.get("service") or ()))[0]
+    names: Iterable[str]
+    match noun:
+        case "config get":
+            names = await CONFIG_NAME.fetch_names(api, context, start)
+        case "namespace get":
+            names = await NAMESPACE_NAME.fetch_names(api, context, start)
+        case "user get":
+            names = [user.username for user in (await api.get("/users", UserList)).users]
+        case "role get":
+            names = [str(role.role) for role in await fetch_roles(api)]
+        case "context get" | None:
+            names = []
+        case _:
+            names = await SERVICE_NAME.fetch_names(api, context, start)
+    return [kind + slash + name for name in names]
+
+
+RESOURCE_NAME: Final = RegistryName(_fetch_resource_names)
+
+
 async def run_list_command(path: str, names: Sequence[str], output: str, *, all_namespaces: bool) -> None:
     """Run the command that lists another kind of object, with the global options of the current command."""
-    path = "config list" if path == "config get" and not names else path
+    path = "config list" if path == CONFIGS and not names else path
     context = click.get_current_context()
     command = context.find_root().command
     for word in path.split():

@@ -151,6 +151,20 @@ class ServiceEvent(msgspec.Struct, kw_only=True):
     by: str | msgspec.UnsetType = msgspec.UNSET
 
 
+class RecentEvent(ServiceEvent, kw_only=True):
+    """An event together with the service that it belongs to."""
+
+    namespace: str
+    group: str
+    service: str
+
+
+class RecentEvents(msgspec.Struct, kw_only=True):
+    """The recent events of several services, newest first."""
+
+    events: list[RecentEvent]
+
+
 class ServiceEvents(msgspec.Struct, kw_only=True):
     """A service's recent instance events, newest first."""
 

@@ -71,6 +71,24 @@ def sanitize_output() -> Iterator[None]:
                 setattr(sys, name, safe.stream)
 
 
+class _StatusLine:
+    """A temporary line on the terminal. Within `sanitize_output`, any other output erases it first."""
+
+    _is_shown = False
+
+    def show(self, text: str) -> None:
+        """Replace the line, or erase it if ``text`` is empty."""
+        if text or self._is_shown:
+            self._is_shown = bool(text)
+            stream = sys.stderr.stream if isinstance(sys.stderr, _SafeText) else sys.stderr
+            with contextlib.suppress(OSError):  # the terminal may have been closed
+                stream.write(f"\r{make_visible(text)}{_CSI}K")
+                stream.flush()
+
+
+STATUS_LINE: Final = _StatusLine()
+
+
 def _show_code(found: re.Match[str]) -> str:
     return f"<{ord(found[0]):02X}>"
 
@@ -85,6 +103,7 @@ class _SafeText:
         self.stream = stream
         self.encoding, self.errors = stream.encoding, stream.errors
         self.flush, self.isatty = stream.flush, stream.isatty
+        self._is_terminal = stream.isatty()
 
     @property
     def buffer(self) -> Any:
@@ -94,6 +113,8 @@ class _SafeText:
         raise io.UnsupportedOperation
 
     def write(self, text: str) -> int:
+        if self._is_terminal:
+            STATUS_LINE.show("")
         self.stream.write(sanitize(text))
         return len(text)
 

@@ -162,6 +162,7 @@ http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /
 http("GET /openapi.json")
 http(["GET /outages", "DELETE /outages/{service}"])
 http("GET /config-deliveries")
+http("GET /events", query={"limit": 200})
 http("GET /services", query={"size": 500, "page": 50})
 http(["GET /services/{service}{,/events}", "GET /services/{service}/instances/{key}/explain"])
 http("GET /services/{service}", "longest selector", {"selector": ",".join(f"!k{n}" for n in range(32))})

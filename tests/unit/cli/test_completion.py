@@ -87,3 +87,23 @@ def test_completion_script_is_printed_for_each_shell(shell):
     result = CliRunner().invoke(main, ["completion", shell])
     assert (result.exit_code, f"{shell}_complete" in result.output) == (0, True)
     assert f"_ROLLBOOK_COMPLETE={shell}_complete" in result.stdout
+
+
+@pytest.mark.slow
+async def test_names_are_completed_for_the_type_on_the_command_line(cli, registry):
+    await registry.request("PUT", "/configs/orders.yaml", data=b"a: 1")
+    await registry.request(
+        "POST", "/services/orders/instances?namespace=n1", json={"ip": "10.0.0.1", "port": 1}
+    )
+    await registry.request("PUT", "/namespaces/n1", json={"title": "生产"})
+    await registry.request("PUT", "/namespaces/n2", json={"title": "a; b"})
+    for line, names in {
+        "get cm ": ["orders.yaml"],
+        "describe cm/o": ["cm/orders.yaml"],
+        "get ns n": ["n1", "n2"],
+        "get -n t": ["title:生产"],
+        "get -n title:生产 svc ": ["orders"],
+    }.items():
+        variables = {"_ROLLBOOK_COMPLETE": "bash_complete", "COMP_WORDS": f"rollbook {line}"}
+        result = await cli(prog_name="rollbook", env=variables | {"ROLLBOOK_AT": registry.url})
+        assert result.stdout.split() == [f"plain,{name}" for name in names], line

@@ -35,6 +35,13 @@ def test_short_help_option_prints_complete_summaries(program, width):
             assert child.hidden or summary in "".join(result.output.split()), (path, child.name)
 
 
+def test_commands_are_grouped_by_task_above_the_options():
+    lines = CliRunner().invoke(main, ["--help"]).output.splitlines()
+    headings = [line for line in lines if line.endswith(":") and line[0] != " "]
+    assert (headings[0], headings[-1]) == ("Basic commands:", "Options:")
+    assert lines[lines.index("Troubleshooting commands:") + 1].split()[0] == "doctor"
+
+
 def test_groups_have_singular_and_plural_names():
     for path, command in walk(main):
         if path and isinstance(command, click.Group):

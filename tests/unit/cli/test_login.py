@@ -185,3 +185,37 @@ def test_concurrent_and_failed_writes_lose_nothing(monkeypatch):
         save("z")
     assert sorted(read_contexts().contexts) == [*"abcdefgh"]
     assert [*Path(get_contexts_path().parent).iterdir()] == [get_contexts_path()]
+
+
+@pytest.mark.slow
+async def test_whoami_reports_the_identity_that_the_registry_verified(cli, secured):
+    assert "rollbook login" in (await cli("whoami", "--at", secured.url, status=1)).stderr
+    await log_in(cli, secured.url, "-u", "root", "--context", "prod")
+    assert (await cli("whoami")).stdout.split()[1::2] == [
+        "root",
+        "administrator",
+        secured.url,
+        "prod",
+        "public",
+    ]
+    assert (await cli("whoami", "-o", "name")).stdout == "root\n"
+
+
+async def test_whoami_says_that_authentication_is_off(cli, registry):
+    assert "authentication is off" in (await cli("whoami", "--at", registry.url)).stdout
+
+
+@pytest.mark.slow
+async def test_context_namespace_changes_without_another_login(cli, secured):
+    await log_in(cli, secured.url, "-u", "root", "--context", "prod")
+    await cli("namespace", "set", "n1", "--title", "shop")
+    assert "now uses namespace n1 (shop)" in (await cli("context", "set", "-n", "title:shop")).stdout
+    for arguments in ((), ("-n", "a b"), ("-n", ""), ("-n", "a", "--group", "g")):
+        await cli("context", "set", *arguments, status=2)
+    await cli("context", "set", "missing", "-n", "a", status=1)
+    assert read_contexts().contexts["prod"].namespace == "n1"
+    await cli("logout")
+    await cli("context", "set", "prod", "-n", "other")
+    assert read_contexts().contexts["prod"].namespace == "other"
+    await log_in(cli, "-n", "title:shop")
+    assert read_contexts().contexts["prod"].namespace == "n1"

@@ -9,7 +9,14 @@ import msgspec
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.rejections import RejectionReport
-from rollbook_common.api.responses import DriftReport, ExplainedInstance, ServiceEvent, ServiceEvents
+from rollbook_common.api.responses import (
+    DriftReport,
+    ExplainedInstance,
+    RecentEvent,
+    RecentEvents,
+    ServiceEvent,
+    ServiceEvents,
+)
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.http import parameters
@@ -73,6 +80,13 @@ class DiagnosticsApi:
         return [
             Route(
                 "GET",
+                "/events",
+                handler=self.list_recent_events,
+                parameters=(parameters.NAMESPACE_FILTER, parameters.GROUP_FILTER, EVENT_LIMIT),
+                responses=(ResponseSpec(200, "The most recent events, newest first.", type=RecentEvents),),
+            ),
+            Route(
+                "GET",
                 "/services/{service}/events",
                 operation_id="events",
                 handler=self.list_events,
@@ -126,6 +140,25 @@ class DiagnosticsApi:
                 ),
             ),
         ]
+
+    async def list_recent_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the recent events of all services that the client can read.
+
+        The filters apply to the registry's latest 500 events, so the history of a single service can go back
+        further. Only authenticated clients receive the names of the authors.
+        """
+        can_read, with_authors = await find_service_filter(request), await request.can_see_authors()
+        events = []
+        async for past in paced(list(self._registry.history.recent_events(with_authors=with_authors))):
+            namespace, group, name = past.service
+            if (
+                values[parameters.NAMESPACE_FILTER] in {None, namespace}
+                and values[parameters.GROUP_FILTER] in {None, group}
+                and can_read(past.service)
+            ):
+                fields = msgspec.structs.asdict(self._make_service_event(past))
+                events.append(RecentEvent(namespace=namespace, group=group, service=name, **fields))
+        return make_json_response(RecentEvents(events=events[: values[EVENT_LIMIT]]))
 
     async def list_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the recent events of a service's instances and settings.

@@ -169,9 +169,13 @@ class ServiceGrantShown(ServiceGrantBody, frozen=True, kw_only=True, forbid_unkn
 
 
 class PermissionsShown(msgspec.Struct, kw_only=True):
-    """A client's effective permissions. `warning` is present while `services` is not enforced."""
+    """A client's effective permissions. `warning` is present while `services` is not enforced.
+
+    `client_type` is `administrator`, `user`, or `pod`, for example, or `local` if authentication is off.
+    """
 
     client: str
+    client_type: str
     configs: list[GrantShown]
     services: list[ServiceGrantShown]
     services_enforced: bool
@@ -391,6 +395,7 @@ class RolesApi:
         return make_json_response(
             PermissionsShown(
                 client=identity.name,
+                client_type=identity.role.value,
                 configs=grants,
                 services=services,
                 services_enforced=self._access.services.is_enforced,

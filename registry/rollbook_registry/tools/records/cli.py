@@ -19,9 +19,14 @@ import click
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook_common.program import logs
+from rollbook_common.program.progress import Progress
+from rollbook_common.program.terminal_output import STATUS_LINE
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
 from rollbook_common.settings.declarations import list_settings
+from rollbook_common.settings.password_input import read_password
+from rollbook_registry.auth.core.password_rules import check_new_password
+from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import (
@@ -47,6 +52,7 @@ from rollbook_registry.tools.records.export_format import ExportEncoder
 from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.import_plan import plan_import
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
+from rollbook_registry.tools.records.password_reset import replace_password
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
@@ -189,9 +195,12 @@ def export(place: str, **values: Any) -> None:
         _check_place_exists(place, settings)
         encoder = ExportEncoder()
         async with open_place(place, settings) as store, contextlib.aclosing(store.read_pages()) as pages:
-            async for page in pages:
-                # A slow reader must not block the event loop, or requests to etcd would time out.
-                await asyncio.to_thread(_export_page, page, encoder)
+            with Progress("Exporting records") as progress:
+                async for page in pages:
+                    # A slow reader must not block the event loop, or requests to etcd would time out.
+                    await asyncio.to_thread(_export_page, page, encoder)
+                    if not sys.stdout.isatty():
+                        progress.advance(len(page))
         sys.stdout.buffer.write(encoder.encode_closing_line())
         sys.stdout.buffer.flush()
         return f"{format_count(encoder.count, 'record')} exported"
@@ -206,6 +215,7 @@ def _export_page(page: Sequence[KeyChange], encoder: ExportEncoder) -> None:
         sys.stdout.buffer.write(encoder.encode_record(record.key, record.value or b""))
         # Decode one record at a time, because a page of compressed content can expand a hundredfold.
         if isinstance(found := RECORD_CODEC.decode_record(record), UnreadableRecord):
+            STATUS_LINE.show("")
             click.echo(
                 f"{found.key} was exported, but this version cannot parse it: {found.detail}", err=True
             )
@@ -363,6 +373,34 @@ def move_back(file: Path, place: str, *, prefer: Side | None, **values: Any) -> 
         if count is None:
             return f"the records are already in {file}; nothing to move"
         return f"{file} now contains {format_count(count, 'record')}"
+
+    click.echo(_run_records_command(work, values), err=True)
+
+
+@main.command("reset-password", epilog=_PLACE_HELP)
+@click.argument("place", default="")
+@click.option("--username", "-u", default="nacos", show_default=True, help="User whose password to reset.")
+@click.option(
+    "--password-file",
+    type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path),
+    help="File that contains the new password, or `-` to read it from standard input. Without this option, "
+    "the command prompts for the password.",
+)
+@_add_store_options
+def reset_password(place: str, *, username: str, password_file: Path | None, **values: Any) -> None:
+    """Reset a lost password without logging in.
+
+    Running registries accept the new password immediately and revoke the user's tokens. The user's
+    permissions do not change. Because the command writes directly to PLACE, it leaves no audit event.
+    """
+    password = read_password(f"New password for {username}", password_file, confirm=True)
+
+    async def work(settings: StorageSettings) -> str:
+        check_username(username, "--username")
+        checked = check_new_password(password)
+        async with _open_existing_records(place, settings) as records:
+            await replace_password(records, username=username, password=checked)
+        return f"The password of user {username} has been reset"
 
     click.echo(_run_records_command(work, values), err=True)
 

@@ -11,6 +11,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook_common.program.progress import Progress
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import (
     MAX_BATCH_BYTES,
@@ -61,19 +62,21 @@ class IndexedStore(NamedTuple):
         changes: list[KeyChange] = []
         expect: dict[str, bytes | None] = {}
         size = 0
-        async for key, old in self.read_values(keys):
-            change = KeyChange(key, await read_new(key))
-            added = measure_batch([change], {key: old})
-            if size + added > MAX_BATCH_BYTES:
-                await self._write_changes(changes, expect)
-                changes, expect, size = [], {}, 0
-            if added > MAX_BATCH_BYTES:
-                await self._replace_large_record(change, old)
-                continue
-            changes.append(change)
-            expect[key] = old
-            size += added
-        await self._write_changes(changes, expect)
+        with Progress("Writing records", len(keys)) as progress:
+            async for key, old in self.read_values(keys):
+                progress.advance()
+                change = KeyChange(key, await read_new(key))
+                added = measure_batch([change], {key: old})
+                if size + added > MAX_BATCH_BYTES:
+                    await self._write_changes(changes, expect)
+                    changes, expect, size = [], {}, 0
+                if added > MAX_BATCH_BYTES:
+                    await self._replace_large_record(change, old)
+                    continue
+                changes.append(change)
+                expect[key] = old
+                size += added
+            await self._write_changes(changes, expect)
 
     async def _write_changes(self, changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> None:
         for batch in split_into_batches(changes, expect):

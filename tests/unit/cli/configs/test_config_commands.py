@@ -253,7 +253,7 @@ async def test_all_configurations_are_listed(registry, run):
     line = output.decode().splitlines()[1]
     assert (status, line.split()[:5]) == (0, ["DEFAULT_GROUP", "app.yaml", "yaml", "5", "1"])
     assert (await run("get", "--group", "*"))[1] == output
-    assert (await run("get", "--search", "x*"))[1] == b"No configurations found.\n"
+    assert (await run("get", "--search", "x*"))[1] == b"No configurations found in namespace public.\n"
 
 
 def test_invisible_differences_are_visible_on_terminals(monkeypatch):

@@ -10,6 +10,7 @@ import sys
 import pytest
 import yaml
 from tests.support.registry.catalog import an_entry
+from tests.support.registry.logins import SECRET, start_with_users
 
 from rollbook_cli.services.get import Listing, _print_changes
 from rollbook_registry.api.http.outages import OutagesApi
@@ -52,8 +53,10 @@ async def test_nouns_list_other_kinds_of_objects(run, registry):
 
 async def test_usage_error_names_the_command_that_a_noun_stands_for(run):
     for command in ("get", "describe"):
-        usage, hint, *_ = (await run(command, "events", status=2, prog_name="rollbook")).stderr.splitlines()
-        assert usage == "Usage: rollbook events [OPTIONS] SERVICE"
+        usage, hint, *_ = (
+            await run(command, "events", "a", "b", status=2, prog_name="rollbook")
+        ).stderr.splitlines()
+        assert usage == "Usage: rollbook events [OPTIONS] [SERVICE]"
         assert "'rollbook events --help'" in hint
 
 
@@ -178,3 +181,54 @@ async def test_watch_aligns_every_row_with_the_latest_header(capsys):
         "long-name  removed         1",
         "b          healthy         1",
     ]
+
+
+@pytest.mark.slow
+async def test_describe_shows_a_configuration_without_its_content(run, registry):
+    for name, text in (
+        ("db.properties", "a=1"),
+        ("db.properties", "password=hunter2"),
+        ("old-db.properties", "a"),
+    ):
+        await run("config", "put", name, "-", input=text)
+    text = (await run("describe", "cm", "db.properties")).stdout
+    assert "Version:      2" in text
+    assert "No clients are watching" in text
+    document = (await run("describe", "cm/db.properties", "-o", "json")).stdout
+    assert [(c["version"], c["clients"]["total"]) for c in json.loads(document)] == [(2, 0)]
+    assert "hunter2" not in text + document
+    assert "db was not found in namespace public" in (await run("describe", "cm", "db", status=1)).stderr
+
+
+async def test_configuration_is_printed_in_the_selected_format(run, registry):
+    await registry.request("PUT", "/configs/x.properties", data=b"a=1\r\nb=2\n")
+    found = yaml.safe_load((await run("get", "cm", "x.properties", "-o", "yaml")).stdout)
+    assert (found["version"], found["text"]) == (1, "a=1\r\nb=2\n")
+    assert (await run("get", "cm", "x.properties", "-o", "name")).stdout == "x.properties\n"
+
+
+@pytest.mark.slow
+async def test_events_of_a_namespace_or_of_all_namespaces(run, registry):
+    await add(registry, "stock", "?namespace=shop")
+    assert [row[0] for row in cells(await run("events"))] == ["SERVICE", "orders"]
+    for command in (("events",), ("get", "events")):
+        rows = cells(await run(*command, "-A", "--no-headers"))
+        assert [row[:2] for row in rows] == [["shop", "stock"], ["public", "orders"]]
+    assert len(json.loads((await run("events", "-A", "--limit", 1, "-o", "json")).stdout)) == 1
+    assert "No recent events" in (await run("events", "--group", "other")).stdout
+    await run("events", "orders", "-A", status=2)
+
+
+@pytest.mark.slow
+async def test_events_include_only_readable_services(start):
+    registry = await start_with_users(lambda **more: start(service_roles=True, **more))
+    logins = registry.server.logins
+    root, ann = [(await logins.log_in(n, SECRET, peer="127.0.0.1")).access_token for n in ("root", "ann")]
+    role = {"users": ["ann"], "service_grants": [{"access": "read", "namespace": "shop"}]}
+    await registry.request("PUT", "/roles/team", json=role, token=root)
+    for namespace in ("shop", "bank"):
+        path = f"/services/orders/instances?namespace={namespace}"
+        await registry.request("POST", path, json={"ip": "10.0.0.1", "port": 1}, token=root)
+    for token, newest in ((root, "bank"), (ann, "shop")):
+        _, body, _ = await registry.request("GET", "/events?limit=1", token=token)
+        assert [event["namespace"] for event in body["events"]] == [newest]

@@ -125,6 +125,7 @@ async def test_client_can_list_its_own_permissions(registry):
     await registry.request("PUT", "/roles/a", json=READERS, headers=login())
     expected = {
         "client": "ann",
+        "client_type": "user",
         "configs": [
             {"access": "read", "namespace": "shop", "group": "*", "data_id": "orders-*", "source": "role a"}
         ],

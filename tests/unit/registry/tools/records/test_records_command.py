@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.network.ports import free_port
+from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.storage.record_exports import encode_export, parse_export
 
@@ -521,3 +522,33 @@ def test_a_file_in_use_without_a_socket_is_reported(tmp_path):
     path = tmp_path / "a.db"
     _, result = while_open(path, lambda: run("export", path, status=1), offer=False)
     assert "in use by another process" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["sqlite", "etcd"])
+async def test_reset_password_takes_effect_in_a_running_registry(start, server, tmp_path, store):
+    in_etcd = store == "etcd"
+    settings = {"etcd_endpoints": (server.url,)} if in_etcd else {}
+    registry = await start_with_users(lambda **more: start(data_dir=tmp_path, **settings, **more))
+    logins = registry.server.logins
+    old = (await logins.log_in("root", SECRET, peer="127.0.0.1")).access_token
+    place = ("--etcd-endpoints", server.url) if in_etcd else ("--data-dir", tmp_path)
+
+    async def reset(name, password, status):
+        arguments = "reset-password", *place, "-u", name, "--password-file", "-"
+        return (await asyncio.to_thread(run, *arguments, given=password, status=status)).stderr
+
+    assert "too short" in await reset("root", "short", 1)
+    assert "such as ann, root" in await reset("rot", "a-new-password", 1)
+    assert (await registry.request("GET", "/users", token=old))[0] == 200
+    await reset("root", "a-new-password\r\n", 0)
+    async with asyncio.timeout(10):
+        while (await registry.request("GET", "/users", token=old))[0] != 401:
+            pass
+    new = (await logins.log_in("root", "a-new-password", peer="127.0.0.1")).access_token
+    assert (await registry.request("GET", "/users", token=new))[0] == 200
+
+
+def test_reset_password_does_not_create_a_database(tmp_path):
+    run("reset-password", "--data-dir", tmp_path, "--password-file", "-", given="a-new-password", status=2)
+    assert not list(tmp_path.iterdir())
