@@ -74,7 +74,13 @@ async def _is_service(api: ApiClient, name: str, *, all_namespaces: bool) -> boo
 async def _fetch_resource_names(api: ApiClient, context: click.Context, incomplete: str) -> Iterable[str]:
     """Return the completions for the type that the command line names, as ``TYPE NAME`` or ``TYPE/NAME``."""
     kind, slash, start = incomplete.rpartition("/")
-    noun = _NOUNS.get(kind) if slash else (await split_noun(api, context.params.get("service") or ()))[0]
+    first, *_ = context.params.get("service") or [""]
+    noun = _NOUNS.get(kind) if slash else SERVICES
+    # Unlike split_noun, check only the selected group, because the user is waiting at the prompt.
+    if not slash and first in _NOUNS:
+        noun = _NOUNS[first]
+        with contextlib.suppress(RefusedError):
+            noun = SERVICES if await is_known_service(api, first) else noun
     names: Iterable[str]
     match noun:
         case "config get":

@@ -129,7 +129,10 @@ async def test_a_namespace_has_a_title_and_quotas(run):
         "test", "0", "of", "9", "0", "测试",
     ]  # fmt: skip
     assert (await run("namespace", "delete", "test"))[0] == 0
-    assert await run("namespace", "get", "test") == (1, "Namespace test not found\n")
+    assert await run("namespace", "get", "test") == (
+        1,
+        "Namespace test not found\nRun `rollbook get namespaces` to list the namespaces.\n",
+    )
 
 
 async def test_users_are_created_and_deleted_by_an_administrator(start, tmp_path):
