@@ -28,6 +28,12 @@ DEPLOYMENTS = {
     "data-platform": "clickstream feature-store ingest reports scheduler",
 }
 
+CALLS = {
+    "gateway": ["storefront", "orders"],
+    "checkout": ["storefront", "orders"],
+    "storefront": ["cart", "orders", "postgres", "invoices-pdf"],
+}
+
 LONG_NAME = "com.example.commerce.logistics.WarehouseReplenishmentForecastingServiceFacade:2.14.0"
 MARKUP_NAME = "<b>promo&amp;<b>"
 EMOJI_NAME = "gift-cards-🎁"
@@ -163,7 +169,7 @@ async def fill_with_records(registry, token):
         "/services/orders/settings",
         {
             "protect_threshold": 0.3,
-            "balancing": {"prefer_zone": 0.8},
+            "balancing": {"prefer_zone": 0.8, "split": [{"selector": "version=4.12.0-rc.1", "percent": 5}]},
             "metadata": {"team": "checkout", "pager": "#orders-oncall"},
         },
     )
@@ -232,3 +238,15 @@ async def follow_as_clients(registry, token):
         await asyncio.wait_for(client.subscribe("orders"), 10)
         await asyncio.wait_for(client.subscribe("postgres"), 10)
         client.follow_config("orders.yaml", tag=tag)
+    for service, dependencies in CALLS.items():
+        await connect_caller(registry, service, dependencies, token=lambda: token)
+
+
+async def connect_caller(registry, service, dependencies, **options):
+    """Connect a client that registers an instance of a service and subscribes to its dependencies."""
+    client = await registry.client(**options)
+    client.put(Entry(service=service, ip="127.0.0.1", port=8080))
+    await asyncio.wait_for(client.confirmed(), 10)
+    for dependency in dependencies:
+        await asyncio.wait_for(client.subscribe(dependency), 10)
+    return client

@@ -139,7 +139,9 @@ async def test_client_page_shows_subscriptions_and_service_page_shows_callers(tm
         for service in ("orders", "web"):
             assert f"/console/services/public/DEFAULT_GROUP/{service}" in text
         _, text, _ = await fetch(first, "/console/services/public/DEFAULT_GROUP/orders")
-        assert '/web">web</a> (1)' in text
+        assert '/web">web</a>' in text.partition('id="callers"')[2]
+        _, text, _ = await fetch(first, "/console/services/public/DEFAULT_GROUP/web")
+        assert '/orders">orders</a>' in text.partition('id="dependencies"')[2]
         _, text, _ = await fetch(first, "/console/search?q=127.0.0.1")
         assert "/console/clients/127.0.0.1" in text
 
