@@ -26,6 +26,7 @@ FORM_ACTIONS: Final = {
     f"{_INSTANCE}/override/delete": "instance.reset",
     f"{_INSTANCE}/remove": "instance.remove",
     f"{_SERVICE}/settings": "service.write",
+    f"{_SERVICE}/settings/split": "service.write",
     f"{_SERVICE}/settings/clusters/{{cluster}}": "service.write",
     f"{_SERVICE}/settings/delete": "service.delete",
     f"{_SERVICE}/dismiss": "outage.dismiss",
