@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-slow test-console test-cluster test-sdks test-all test-faults sdks cluster cluster-down
-.PHONY: lint format hooks bench docs reference image images chart wheel release publish requirements clean
+.PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -99,6 +99,9 @@ docs: $(VENV)/.docs ## Build the manual as a searchable site in build/site
 
 reference: $(VENV)/.dev ## Regenerate the tables of settings, metrics, alerts, chart values and custom resources
 	@$(BIN)/python -m docs.tools.reference
+
+translations: $(VENV)/.dev ## Update and compile the console's message catalog, and list missing translations
+	@$(BIN)/python -m tests.support.console.catalogs
 
 images: ## Build and push the images (REGISTRY=registry.example.com [PLATFORM=linux/amd64] [TAG=...] [CONTAINER_TOOL=podman])
 	@$(REQUIRE_REGISTRY)

@@ -12,6 +12,7 @@ import contextlib
 import functools
 import math
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from rollbook.errors import Problem
@@ -40,7 +41,7 @@ async def run_by_size(size: float, function: Callable[P, T], /, *args: P.args, *
     """Call a function that processes ``size`` bytes of content in the thread for jobs of that size."""
     worker = _SMALL_JOB_WORKER if size <= MAX_SMALL_JOB_BYTES else _WORKER
     job = functools.partial(function, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(worker, job)
+    return await asyncio.get_running_loop().run_in_executor(worker, copy_context().run, job)
 
 
 class RequestQueue:

@@ -25,6 +25,7 @@ from rollbook_registry.console.forms import (
 )
 from rollbook_registry.console.rendering import make_instance_url, make_service_url
 from rollbook_registry.console.service_settings import make_check_fields, read_check, read_service
+from rollbook_registry.console.translation import gettext
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.record_kinds import Override
 
@@ -39,12 +40,14 @@ if TYPE_CHECKING:
 
 INSTANCE_PATH = "/console/services/{namespace}/{group}/{service}/instances/{key}"
 
-_REASON = FormField(
-    name="reason",
-    label="Reason",
-    help="Optional. Shown on the instance page to explain this change to others.",
-    placeholder="Disk replacement",
-)
+
+def _make_reason_field() -> FormField:
+    return FormField(
+        name="reason",
+        label=gettext("Reason"),
+        help=gettext("Optional. Shown on the instance page to explain this change to others."),
+        placeholder=gettext("Disk replacement"),
+    )
 
 
 class InstanceActions:
@@ -74,16 +77,21 @@ class InstanceActions:
             )
 
         return Action(
-            title=f"Take {_format_address(ref)} offline",
-            effect=(
-                f"Clients of {service.name} will stop sending requests to this instance. It will stay "
-                "registered but offline, even across restarts, until you bring it back online."
+            title=gettext("Take %(address)s offline", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will stop sending requests to this instance. It will stay "
+                "registered but offline, even across restarts, until you bring it back online.",
+                service=service.name,
             ),
-            button="Take offline",
-            fields=(_REASON,),
+            button=gettext("Take offline"),
+            fields=(_make_reason_field(),),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_offline(viewer, ref),
-            result=f"{_format_address(ref)} is now offline in {service.name} and receives no new requests.",
+            result=gettext(
+                "%(address)s is now offline in %(service)s and receives no new requests.",
+                address=_format_address(ref),
+                service=service.name,
+            ),
             back=make_instance_url(service, ref.key),
         )
 
@@ -92,17 +100,27 @@ class InstanceActions:
         override = self._records.overrides.get(ref)
         if override is None:
             self._find_instance(ref)
-        reason = f" Reason for taking it offline: {override.reason}." if override and override.reason else ""
+        reason = (
+            gettext(" Reason for taking it offline: %(reason)s.", reason=override.reason)
+            if override and override.reason
+            else ""
+        )
         return Action(
-            title=f"Bring {_format_address(ref)} online",
-            effect=(
-                f"Clients of {service.name} will resume sending requests to this instance as soon as it is "
-                f"healthy.{reason}"
+            title=gettext("Bring %(address)s online", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will resume sending requests to this instance as soon as it is "
+                "healthy.%(reason)s",
+                service=service.name,
+                reason=reason,
             ),
-            button="Bring online",
+            button=gettext("Bring online"),
             make_call=lambda _: make_service_call("online", service, instance=ref.key),
             check_permission=lambda viewer: self._can.check_offline(viewer, ref),
-            result=f"{_format_address(ref)} is back online in {service.name}.",
+            result=gettext(
+                "%(address)s is back online in %(service)s.",
+                address=_format_address(ref),
+                service=service.name,
+            ),
             back=make_instance_url(service, ref.key),
         )
 
@@ -123,33 +141,34 @@ class InstanceActions:
 
         weight = FormField(
             name="weight",
-            label="Weight",
+            label=gettext("Weight"),
             kind="number",
             value=format_number_field(override.weight),
             placeholder=format_number_field(instance.weight),
-            help=(
+            help=gettext(
                 "Relative share of traffic. With a weighted strategy, weight 2 receives twice as many "
                 "requests as weight 1. Weight 0 receives none."
             ),
         )
         metadata = FormField(
             name="metadata",
-            label="Additional metadata",
+            label=gettext("Additional metadata"),
             kind="lines",
             value=format_pairs(override.metadata),
-            help="One KEY=VALUE pair per line. Merged with the instance's own metadata.",
+            help=gettext("One KEY=VALUE pair per line. Merged with the instance's own metadata."),
         )
         return Action(
-            title=f"Override {_format_address(ref)}",
-            effect=(
-                f"Clients of {service.name} will see these values instead of the registered values, even if "
-                "the instance restarts. Leave a field empty to keep its registered value."
+            title=gettext("Override %(address)s", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will see these values instead of the registered values, even if "
+                "the instance restarts. Leave a field empty to keep its registered value.",
+                service=service.name,
             ),
-            button="Save override",
-            fields=(weight, metadata, dataclasses.replace(_REASON, value=override.reason)),
+            button=gettext("Save override"),
+            fields=(weight, metadata, dataclasses.replace(_make_reason_field(), value=override.reason)),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_override(viewer, ref, "override an instance"),
-            result=f"Override saved for {_format_address(ref)}.",
+            result=gettext("Override saved for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
             version=compute_version(override),
             deletion=f"{make_instance_url(service, ref.key)}/override/delete"
@@ -160,15 +179,16 @@ class InstanceActions:
     async def open_override_deletion(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
         return Action(
-            title=f"Delete override for {_format_address(ref)}",
-            effect=(
-                f"Clients of {service.name} will see the instance's registered values again. If the override "
-                "took the instance offline, it will come back online."
+            title=gettext("Delete override for %(address)s", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will see the instance's registered values again. If the "
+                "override took the instance offline, it will come back online.",
+                service=service.name,
             ),
-            button="Delete override",
+            button=gettext("Delete override"),
             make_call=lambda _: make_service_call("delete_override", service, instance=ref.key),
             check_permission=lambda viewer: self._can.check_override(viewer, ref, "delete an override"),
-            result=f"Override deleted for {_format_address(ref)}.",
+            result=gettext("Override deleted for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
             is_destructive=True,
         )
@@ -177,24 +197,28 @@ class InstanceActions:
         service, ref = read_instance(request)
         instance = self._find_instance(ref)
         if instance.ephemeral:
-            effect = (
-                f"This instance will be removed from {service.name} immediately. If the application is "
+            effect = gettext(
+                "This instance will be removed from %(service)s immediately. If the application is "
                 "still running, it will register again on its next heartbeat. To keep it out of "
-                "service, take it offline instead."
+                "service, take it offline instead.",
+                service=service.name,
             )
         else:
-            effect = (
-                f"This persistent instance will be permanently deleted from {service.name}, and its "
-                "health checks will stop. Clients are notified immediately."
+            effect = gettext(
+                "This persistent instance will be permanently deleted from %(service)s, and its health "
+                "checks will stop. Clients are notified immediately.",
+                service=service.name,
             )
         return Action(
-            title=f"Remove {_format_address(ref)}",
+            title=gettext("Remove %(address)s", address=_format_address(ref)),
             effect=effect,
-            button="Remove instance",
+            button=gettext("Remove instance"),
             is_destructive=True,
             make_call=lambda _: make_service_call("deregister", service, instance=ref.key),
             check_permission=lambda viewer: self._can.check_remove(viewer, service, instance),
-            result=f"Removed {_format_address(ref)} from {service.name}.",
+            result=gettext(
+                "Removed %(address)s from %(service)s.", address=_format_address(ref), service=service.name
+            ),
             back=make_service_url(service),
         )
 
@@ -214,45 +238,51 @@ class InstanceActions:
             return make_service_call("register", service, {**drop_empty(body), "ephemeral": False})
 
         return Action(
-            title="Register a persistent instance",
-            effect=(
+            title=gettext("Register a persistent instance"),
+            effect=gettext(
                 "Use a persistent instance for a server that cannot register itself, such as a database "
-                "outside Kubernetes. It sends no heartbeats and stays registered until you remove it. The "
-                "registry checks its health."
+                "outside Kubernetes. It sends no heartbeats and stays registered until you remove it. "
+                "The registry checks its health."
             ),
-            button="Register instance",
+            button=gettext("Register instance"),
             fields=(
                 FormField(
                     name="service",
-                    label="Service",
+                    label=gettext("Service"),
                     value=known["service"],
                     required=True,
                     placeholder="orders-db",
                 ),
-                FormField(name="namespace", label="Namespace", value=known["namespace"] or DEFAULT_NAMESPACE),
-                FormField(name="group", label="Group", value=known["group"] or DEFAULT_GROUP),
+                FormField(
+                    name="namespace",
+                    label=gettext("Namespace"),
+                    value=known["namespace"] or DEFAULT_NAMESPACE,
+                ),
+                FormField(name="group", label=gettext("Group"), value=known["group"] or DEFAULT_GROUP),
                 FormField(
                     name="ip",
-                    label="Address",
-                    help="IP address or hostname.",
+                    label=gettext("Address"),
+                    help=gettext("IP address or hostname."),
                     required=True,
                     placeholder="10.0.0.7",
                 ),
-                FormField(name="port", label="Port", kind="number", required=True, placeholder="5432"),
-                FormField(name="cluster", label="Instance cluster", placeholder=DEFAULT_CLUSTER),
-                FormField(name="weight", label="Weight", kind="number", placeholder="1"),
+                FormField(
+                    name="port", label=gettext("Port"), kind="number", required=True, placeholder="5432"
+                ),
+                FormField(name="cluster", label=gettext("Instance cluster"), placeholder=DEFAULT_CLUSTER),
+                FormField(name="weight", label=gettext("Weight"), kind="number", placeholder="1"),
                 FormField(
                     name="metadata",
-                    label="Metadata",
+                    label=gettext("Metadata"),
                     kind="lines",
-                    help="One KEY=VALUE pair per line.",
+                    help=gettext("One KEY=VALUE pair per line."),
                     placeholder="version=2",
                 ),
                 *make_check_fields(None),
             ),
             make_call=make_call,
             check_permission=self._can.check_register,
-            result="Instance registered. The first health check may take a few seconds.",
+            result=gettext("Instance registered. The first health check may take a few seconds."),
             back=lambda values: make_service_url(_read_service(values)),
         )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import check_namespace
-from rollbook_common.program.wording import format_count
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.console.action_form import (
     Action,
@@ -17,6 +16,7 @@ from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import format_namespace
+from rollbook_registry.console.translation import format_quantity, gettext
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.naming.record_kinds import Namespace
 
@@ -79,21 +79,22 @@ class NamespacePages:
         )
 
     async def open_new(self, _: PageRequest) -> Action:
-        name = FormField(name="namespace", label="Name", required=True, placeholder="staging")
+        name = FormField(name="namespace", label=gettext("Name"), required=True, placeholder="staging")
         return Action(
-            title="New namespace",
-            effect=(
-                "Namespaces separate environments or tenants. A namespace is created automatically when its "
-                "first service or configuration is added. Create one here to give it a description or quotas."
+            title=gettext("New namespace"),
+            effect=gettext(
+                "Namespaces separate environments or tenants. A namespace is created automatically when "
+                "its first service or configuration is added. Create one here to give it a description "
+                "or quotas."
             ),
-            button="Create namespace",
+            button=gettext("Create namespace"),
             fields=(name, *_make_fields(Namespace())),
             make_call=lambda values: _make_call(check_namespace(values.get_text("namespace")), values),
             check_permission=require_administrator(_CHANGE),
             check_new=lambda values: check_name_is_free(
                 "namespace", values.get_text("namespace"), self._records.namespaces
             ),
-            result="Namespace created.",
+            result=gettext("Namespace created."),
             back=NAMESPACES_PATH,
         )
 
@@ -101,15 +102,15 @@ class NamespacePages:
         name = check_namespace(request.path["namespace"])
         record = self._records.namespaces.get(name, Namespace())
         return Action(
-            title=f"Edit namespace {format_namespace(name)}",
-            effect=(
+            title=gettext("Edit namespace %(name)s", name=format_namespace(name)),
+            effect=gettext(
                 "Quotas apply only to new services and instances. Lowering a quota does not remove anything."
             ),
-            button="Save namespace",
+            button=gettext("Save namespace"),
             fields=_make_fields(record),
             make_call=lambda values: _make_call(name, values),
             check_permission=require_administrator(_CHANGE),
-            result=f"Namespace {name} saved.",
+            result=gettext("Namespace %(name)s saved.", name=name),
             back=NAMESPACES_PATH,
             version=compute_version(record),
         )
@@ -121,19 +122,23 @@ class NamespacePages:
             "configuration": (await self._configs.count_readable(request.viewer))[name],
             "override": sum(ref.namespace == name for ref in self._records.overrides),
         }
-        contents = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)
+        contents = gettext(" and ").join(
+            format_quantity(count, noun) for noun, count in counts.items() if count
+        )
         return Action(
-            title=f"Delete record for namespace {format_namespace(name)}",
-            effect="The namespace's title, description, and quotas will be deleted. "
+            title=gettext("Delete record for namespace %(name)s", name=format_namespace(name)),
+            effect=gettext("The namespace's title, description, and quotas will be deleted. ")
             + (
-                f"The namespace itself will remain, because it contains {contents}."
+                gettext(
+                    "The namespace itself will remain, because it contains %(contents)s.", contents=contents
+                )
                 if contents
-                else "It contains no services or configurations, so it will be removed."
+                else gettext("It contains no services or configurations, so it will be removed.")
             ),
-            button="Delete record",
+            button=gettext("Delete record"),
             make_call=lambda _: ApiCall("delete_namespace", {"namespace": name}),
             check_permission=require_administrator(_CHANGE),
-            result=f"Record deleted for namespace {format_namespace(name)}.",
+            result=gettext("Record deleted for namespace %(name)s.", name=format_namespace(name)),
             back=NAMESPACES_PATH,
             is_destructive=True,
         )
@@ -141,21 +146,21 @@ class NamespacePages:
 
 def _make_fields(record: Namespace) -> tuple[FormField, ...]:
     return (
-        FormField(name="title", label="Title", value=record.title, placeholder="Staging"),
-        FormField(name="description", label="Description", value=record.description),
+        FormField(name="title", label=gettext("Title"), value=record.title, placeholder=gettext("Staging")),
+        FormField(name="description", label=gettext("Description"), value=record.description),
         FormField(
             name="max_services",
-            label="Maximum services",
+            label=gettext("Maximum services"),
             kind="number",
             value=format_number_field(record.max_services),
-            help="Leave empty to use the registry's default limit.",
+            help=gettext("Leave empty to use the registry's default limit."),
         ),
         FormField(
             name="max_instances",
-            label="Maximum instances",
+            label=gettext("Maximum instances"),
             kind="number",
             value=format_number_field(record.max_instances),
-            help="Leave empty to use the registry's default limit.",
+            help=gettext("Leave empty to use the registry's default limit."),
         ),
     )
 

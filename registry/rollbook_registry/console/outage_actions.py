@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem
 from rollbook_registry.console.action_form import Action
 from rollbook_registry.console.api_calls import make_service_call
+from rollbook_registry.console.api_phrases import translate_phrase
 from rollbook_registry.console.service_pages import SERVICE_PATH, parse_service_path
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.service_roles import ServiceAccess
@@ -23,16 +25,18 @@ def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: Ac
         if outage is None:
             raise Problem("not_found", f"{key.name} is not down, or its outage has already been dismissed")
         return Action(
-            title=f"Dismiss the outage of {key.name}",
-            effect=(
-                f"{key.name} is down because {outage.because}. Dismissing the outage removes it from the "
-                "console, the CLI, metrics, and alerts for everyone, until a new outage begins. "
-                "It does not restore the service."
+            title=gettext("Dismiss the outage of %(name)s", name=key.name),
+            effect=gettext(
+                "%(name)s is down because %(reason)s. Dismissing the outage removes it from the "
+                "console, the CLI, metrics, and alerts for everyone, until a new outage begins. It does "
+                "not restore the service.",
+                name=key.name,
+                reason=translate_phrase(outage.because),
             ),
-            button="Dismiss",
+            button=gettext("Dismiss"),
             make_call=lambda _: make_service_call("dismiss_outage", key),
             check_permission=lambda viewer: access.check_can_dismiss_outage(viewer, key),
-            result=f"Dismissed the outage of {key.name}.",
+            result=gettext("Dismissed the outage of %(name)s.", name=key.name),
             back="/console",
         )
 

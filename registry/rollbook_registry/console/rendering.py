@@ -20,8 +20,9 @@ from aiohttp import web
 from rollbook.model.identifiers import format_url_host, parse_instance_key
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.store_failures import get_store_advice
-from rollbook_common.program.wording import format_count
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
+from rollbook_registry.console.api_phrases import translate_phrase
+from rollbook_registry.console.translation import LANGUAGE, LANGUAGES, format_quantity, gettext, ngettext
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Renderer:
     """Renders templates with autoescaping enabled.
 
     Every template receives ``view``, ``viewer``, ``now`` (Unix time), ``path``, ``notice``, ``switcher``,
-    and ``url`` (the registry's base URL).
+    ``language``, and ``url`` (the registry's base URL).
     """
 
     def __init__(self, **constants: object) -> None:
@@ -88,7 +89,10 @@ class Renderer:
             trim_blocks=True,
             lstrip_blocks=True,
             auto_reload=False,
+            extensions=["jinja2.ext.i18n"],
         )
+        # New-style gettext treats a message as HTML and escapes the values of its placeholders.
+        environment.install_gettext_callables(gettext, ngettext, newstyle=True)  # type: ignore[attr-defined]
         environment.filters.update(
             address=format_address,
             ago=format_age,
@@ -99,7 +103,8 @@ class Renderer:
             namespace_title=format_namespace,
             number=format_number,
             percent=format_percent,
-            plural=format_count,
+            phrase=translate_phrase,
+            plural=format_quantity,
             sentence=capitalize_first,
         )
         environment.globals.update(
@@ -108,6 +113,7 @@ class Renderer:
             config_url=make_config_url,
             describe_delivery=describe_state,
             instance_url=make_instance_url,
+            languages=LANGUAGES,
             node_url=make_node_url,
             service_examples=make_service_examples,
             service_url=make_service_url,
@@ -140,6 +146,7 @@ class Renderer:
             now=time.time(),
             path=path,
             notice=PAGE_NOTICE.get(),
+            language=LANGUAGE.get(),
             switcher=SWITCHER.get(),
             url=REGISTRY_URL.get(),
             config_content=content.decode(errors="replace"),
@@ -187,22 +194,24 @@ def format_config_key(key: ConfigKey) -> str:
 def format_duration(seconds: float) -> str:
     """Format a duration using at most two adjacent units, as in ``2 h 5 min``."""
     if seconds < 1:
-        return "less than 1 s"
+        return gettext("less than 1 s")
     whole = int(seconds)
     for unit, name, smaller, smaller_name in (
-        (_DAY, "d", _HOUR, "h"),
-        (_HOUR, "h", _MINUTE, "min"),
-        (_MINUTE, "min", 1, "s"),
+        (_DAY, gettext("d"), _HOUR, gettext("h")),
+        (_HOUR, gettext("h"), _MINUTE, gettext("min")),
+        (_MINUTE, gettext("min"), 1, gettext("s")),
     ):
         if whole >= unit:
             rest = whole % unit // smaller
             return f"{whole // unit} {name} {rest} {smaller_name}" if rest else f"{whole // unit} {name}"
-    return f"{whole} s"
+    return f"{whole} " + gettext("s")
 
 
 def format_age(at: float, now: float) -> str:
     seconds = now - at
-    return "just now" if seconds < 1 else f"{format_duration(seconds)} ago"
+    return (
+        gettext("just now") if seconds < 1 else gettext("%(duration)s ago", duration=format_duration(seconds))
+    )
 
 
 def format_clock_time(at: float) -> str:

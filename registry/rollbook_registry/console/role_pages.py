@@ -28,6 +28,7 @@ from rollbook_registry.console.allowed_actions import find_refusal
 from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, drop_empty
 from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.translation import gettext
 from rollbook_registry.console.views.service_list import paginate
 
 if TYPE_CHECKING:
@@ -48,22 +49,34 @@ _CONFIGS: Final = "configurations"
 _SERVICES: Final = "services"
 _BOTH: Final = "configurations and services"
 
-_GRANTS: Final = FormField(
-    name="grants",
-    label="Permission",
-    heading="Permissions",
-    kind="rows",
-    columns=(
-        FormField(name="type", label="Resource type", value=_CONFIGS, choices=(_CONFIGS, _SERVICES, _BOTH)),
-        FormField(name="access", label="Access", value=READ, choices=(READ, WRITE, WRITE_ONLY)),
-        FormField(name="namespace", label="Namespace"),
-        FormField(name="group", label="Group", value=WILDCARD),
-        FormField(name="name", label="Data ID or service", value=WILDCARD),
-    ),
-    help="Use * as a wildcard, as in shop-*. Write access includes read access, but write-only access does "
-    'not. The namespace "." stands for the name of a pod\'s Kubernetes namespace.',
-)
-_MAX_FIELDS: Final = MAX_FIELDS + 2 * MAX_GRANTS * len(_GRANTS.columns)
+
+def _make_grants_field() -> FormField:
+    return FormField(
+        name="grants",
+        label=gettext("Permission"),
+        heading=gettext("Permissions"),
+        kind="rows",
+        columns=(
+            FormField(
+                name="type",
+                label=gettext("Resource type"),
+                value=_CONFIGS,
+                choices=(_CONFIGS, _SERVICES, _BOTH),
+            ),
+            FormField(name="access", label=gettext("Access"), value=READ, choices=(READ, WRITE, WRITE_ONLY)),
+            FormField(name="namespace", label=gettext("Namespace")),
+            FormField(name="group", label=gettext("Group"), value=WILDCARD),
+            FormField(name="name", label=gettext("Data ID or service"), value=WILDCARD),
+        ),
+        help=gettext(
+            "Use * as a wildcard, as in shop-*. Write access includes read access, but write-only "
+            'access does not. The namespace "." stands for the name of a pod\'s Kubernetes '
+            "namespace."
+        ),
+    )
+
+
+_MAX_FIELDS: Final = MAX_FIELDS + 2 * MAX_GRANTS * len(_make_grants_field().columns)
 
 
 class RoleListing(NamedTuple):
@@ -100,17 +113,17 @@ class RolePages:
         return self._renderer.render_page("roles.html", view, viewer=request.viewer, path=ROLES_PATH)
 
     async def open_new(self, _: PageRequest) -> Action:
-        name = FormField(name="role", label="Name", required=True, placeholder="orders-team")
+        name = FormField(name="role", label=gettext("Name"), required=True, placeholder="orders-team")
         return Action(
-            title="New role",
-            effect="A role lets users and applications read or write configurations and services.",
-            button="Create role",
+            title=gettext("New role"),
+            effect=gettext("A role lets users and applications read or write configurations and services."),
+            button=gettext("Create role"),
             fields=(name, *_make_fields(RoleRecord(), is_enforced=self._is_enforced)),
             make_call=lambda values: _make_call(check_role_name(values.get_text("role")), values)._replace(
                 must_be_new=True
             ),
             check_permission=self._roles.check_can_manage_roles,
-            result="Role created. It takes effect immediately.",
+            result=gettext("Role created. It takes effect immediately."),
             back=ROLES_PATH,
         )
 
@@ -120,19 +133,21 @@ class RolePages:
 
         def make_call(values: FormValues) -> ApiCall:
             # The API would restore the permissions of a built-in role instead of removing them.
-            if is_built_in(name, role) and not values.get_rows(_GRANTS):
+            if is_built_in(name, role) and not values.get_rows(_make_grants_field()):
                 detail = f"the built-in role {name} needs a permission; to revoke it, remove its members"
-                raise Problem("bad_value", detail, field=_GRANTS.name)
+                raise Problem("bad_value", detail, field=_make_grants_field().name)
             return _make_call(name, values)._replace(if_match=compute_role_etag(role))
 
         return Action(
-            title=f"Edit role {name}",
-            effect="Changes take effect immediately for all users and applications that have this role.",
-            button="Save role",
+            title=gettext("Edit role %(name)s", name=name),
+            effect=gettext(
+                "Changes take effect immediately for all users and applications that have this role."
+            ),
+            button=gettext("Save role"),
             fields=_make_fields(role, is_enforced=self._is_enforced),
             make_call=make_call,
             check_permission=self._roles.check_can_manage_roles,
-            result=f"Role {name} saved.",
+            result=gettext("Role %(name)s saved.", name=name),
             back=ROLES_PATH,
             version=compute_version(role),
         )
@@ -141,12 +156,14 @@ class RolePages:
         name = check_role_name(request.path["role"])
         await self._find_role(request, name)
         return Action(
-            title=f"Delete role {name}",
-            effect="Users and applications will immediately lose any permissions that only this role grants.",
-            button="Delete role",
+            title=gettext("Delete role %(name)s", name=name),
+            effect=gettext(
+                "Users and applications will immediately lose any permissions that only this role grants."
+            ),
+            button=gettext("Delete role"),
             make_call=lambda _: ApiCall("delete_role", {"role": name}),
             check_permission=self._roles.check_can_manage_roles,
-            result=f"Role {name} deleted.",
+            result=gettext("Role %(name)s deleted.", name=name),
             back=ROLES_PATH,
             is_destructive=True,
         )
@@ -159,11 +176,13 @@ class RolePages:
 
 
 def describe_built_in(name: str) -> str:
-    return "read and write" if BUILT_IN_ROLES[name].grants[0].allows(WRITE) else "read"
+    return gettext("read and write") if BUILT_IN_ROLES[name].grants[0].allows(WRITE) else gettext("read")
 
 
 def _make_fields(role: RoleRecord, *, is_enforced: bool) -> tuple[FormField, ...]:
-    warning = "" if is_enforced else " Service permissions are not enforced (--service-roles is false)."
+    warning = (
+        "" if is_enforced else gettext(" Service permissions are not enforced (--service-roles is false).")
+    )
     rows = (
         *(
             (_BOTH if g.services else _CONFIGS, g.access, g.namespace, g.group, g.data_id)
@@ -171,37 +190,38 @@ def _make_fields(role: RoleRecord, *, is_enforced: bool) -> tuple[FormField, ...
         ),
         *((_SERVICES, g.access, g.namespace, g.group, g.service) for g in role.service_grants),
     )
+    grants = _make_grants_field()
     return (
-        FormField(name="description", label="Description", value=role.description),
-        dataclasses.replace(_GRANTS, rows=rows, help=_GRANTS.help + warning),
+        FormField(name="description", label=gettext("Description"), value=role.description),
+        dataclasses.replace(grants, rows=rows, help=grants.help + warning),
         FormField(
             name="users",
-            label="Users",
-            heading="Members",
+            label=gettext("Users"),
+            heading=gettext("Members"),
             kind="lines",
             value="\n".join(role.users),
             placeholder="alice",
-            help="One username per line.",
+            help=gettext("One username per line."),
         ),
         FormField(
             name="service_accounts",
-            label="Service accounts",
+            label=gettext("Service accounts"),
             kind="lines",
             value="\n".join(role.service_accounts),
             placeholder="shop/orders",
-            help="One NAMESPACE/NAME per line.",
+            help=gettext("One NAMESPACE/NAME per line."),
         ),
         FormField(
             name="kubernetes_namespaces",
-            label="Kubernetes namespaces",
+            label=gettext("Kubernetes namespaces"),
             kind="lines",
             value="\n".join(role.kubernetes_namespaces),
             placeholder="shop",
-            help="One per line. All pods in these namespaces receive the role.",
+            help=gettext("One per line. All pods in these namespaces receive the role."),
         ),
         FormField(
             name="anonymous",
-            label="Grant to all clients, including anonymous clients",
+            label=gettext("Grant to all clients, including anonymous clients"),
             kind="flag",
             value="yes" if role.anonymous else "",
         ),
@@ -223,7 +243,8 @@ def _make_call(name: str, values: FormValues) -> ApiCall:
 def _read_grants(values: FormValues) -> dict[str, list[Any]]:
     """Convert the rows to the API's two lists. They are validated here, so that errors can name the row."""
     found: dict[str, list[Any]] = {"grants": [], "service_grants": []}
-    for n, row in enumerate(values.get_rows(_GRANTS)):
+    table = _make_grants_field()
+    for n, row in enumerate(values.get_rows(table)):
         kind, access, namespace, group, name = row
         field, name_field = ("service_grants", "service") if kind == _SERVICES else ("grants", "data_id")
         grant: dict[str, object] = {
@@ -235,7 +256,7 @@ def _read_grants(values: FormValues) -> dict[str, list[Any]]:
         if kind == _BOTH:
             grant["services"] = True
         try:
-            for column, value in zip(_GRANTS.columns, row, strict=True):
+            for column, value in zip(table.columns, row, strict=True):
                 if column.choices and value not in column.choices:
                     raise bad_value(column.name, value, f"one of: {', '.join(column.choices)}")
             check_grant(
@@ -244,6 +265,6 @@ def _read_grants(values: FormValues) -> dict[str, list[Any]]:
         except Problem as problem:
             cell = "name" if problem.field == name_field else problem.field
             detail = f"permission {n + 1}: {problem.detail}"
-            raise Problem("bad_value", detail, field=f"{_GRANTS.name}.{n}.{cell}") from None
+            raise Problem("bad_value", detail, field=f"{table.name}.{n}.{cell}") from None
         found[field].append(grant)
     return found

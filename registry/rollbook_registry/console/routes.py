@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from aiohttp import web
 
@@ -44,7 +45,13 @@ from rollbook_registry.console.rendering import (
 from rollbook_registry.console.role_pages import RolePages
 from rollbook_registry.console.service_pages import ServicePages, parse_service_path
 from rollbook_registry.console.service_settings import SettingsActions
-from rollbook_registry.console.sessions_and_csrf import COOKIE_PATH, BrowserSessions, get_scheme
+from rollbook_registry.console.sessions_and_csrf import (
+    COOKIE_PATH,
+    BrowserSessions,
+    get_local_path,
+    get_scheme,
+)
+from rollbook_registry.console.translation import LANGUAGE, LANGUAGE_COOKIE, LANGUAGES, choose_language
 from rollbook_registry.console.user_pages import UserPages
 
 if TYPE_CHECKING:
@@ -93,6 +100,7 @@ class Console:
             *NamespacePages(registry, context.configs, renderer).make_pages(actions),
             *UserPages(logins.users, context.auth_records, renderer).make_pages(actions),
             *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
+            Page("GET", "/console/language", self._switch_language, open_to_all=True),
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
         if sessions.login_kinds.single_sign_on:
@@ -111,6 +119,7 @@ class Console:
         REGISTRY_URL.set(f"{get_scheme(request)}://{request.host}")
         PAGE_NOTICE.set(notice := sessions.get_notice(request))
         SWITCHER.set(None)
+        _select_language(request)
         viewer = await self._identify_viewer(request)
         can_read = switcher = None
         if not request.path.startswith(("/console/static/", "/console/live", "/console/login")):
@@ -177,6 +186,7 @@ class Console:
         ):
             location = make_login_url(request.path_qs)
             return web.Response(status=web.HTTPSeeOther.status_code, headers={"Location": location})
+        _select_language(request)  # middleware can reject a request before it reaches the console
         response = self._renderer.render_page(
             "error.html",
             problem,
@@ -186,6 +196,19 @@ class Console:
         )
         if problem.status == web.HTTPServiceUnavailable.status_code:
             response.headers["Retry-After"] = "1"
+        return response
+
+    async def _switch_language(self, request: PageRequest) -> web.Response:
+        """Remember a language for a year, and return to the previous page if it can be opened again."""
+        language, back = request.get_choice("to", tuple(LANGUAGES)), ""
+        with contextlib.suppress(ValueError):
+            url = urlsplit(request.http.headers.get("Referer", ""))
+            if any(page.method == "GET" and page.match_path(url.path) is not None for page in self._pages):
+                back = url._replace(scheme="", netloc="").geturl()
+        response = web.Response(
+            status=web.HTTPSeeOther.status_code, headers={"Location": get_local_path(back)}
+        )
+        response.set_cookie(LANGUAGE_COOKIE, language, max_age=365 * 86400, httponly=True, samesite="Lax")
         return response
 
     async def _send_static_file(self, request: PageRequest) -> web.Response:
@@ -201,6 +224,11 @@ class Console:
             headers=SECURITY_HEADERS
             | {"Cache-Control": "public, max-age=31536000, immutable" if is_versioned else "no-cache"},
         )
+
+
+def _select_language(request: web.Request) -> None:
+    chosen = request.cookies.get(LANGUAGE_COOKIE, "")
+    LANGUAGE.set(choose_language(chosen, request.headers.get("Accept-Language", "")))
 
 
 def _check_can_read(request: web.Request, viewer: ClientIdentity) -> None:

@@ -32,6 +32,7 @@ from rollbook_registry.console.forms import (
     format_pairs,
 )
 from rollbook_registry.console.rendering import make_service_url
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
@@ -43,21 +44,25 @@ if TYPE_CHECKING:
 
 SETTINGS_PATH: Final = "/console/services/{namespace}/{group}/{service}/settings"
 
-_SPLIT: Final = FormField(
-    name="split",
-    label="Subset",
-    kind="rows",
-    columns=(
-        FormField(name="selector", label="Selector"),
-        FormField(name="percent", label="Percent", value="0"),
-    ),
-    help="A selector matches instance metadata, as in version=v2. To remove the split, remove all subsets.",
-)
+
+def _make_split_field() -> FormField:
+    return FormField(
+        name="split",
+        label=gettext("Subset"),
+        kind="rows",
+        columns=(
+            FormField(name="selector", label=gettext("Selector")),
+            FormField(name="percent", label=gettext("Percent"), value="0"),
+        ),
+        help=gettext(
+            "A selector matches instance metadata, as in version=v2. To remove the split, remove all subsets."
+        ),
+    )
 
 
 def _read_split(values: FormValues) -> tuple[Subset, ...]:
     split = []
-    for n, (selector, text) in enumerate(values.get_rows(_SPLIT)):
+    for n, (selector, text) in enumerate(values.get_rows(_make_split_field())):
         name = f"split.{n}.percent"
         percent = FormValues({name: text.removesuffix("%")}).get_number(name)
         if percent is None:
@@ -72,22 +77,22 @@ def make_check_fields(check: Check | None) -> tuple[FormField, ...]:
     return (
         FormField(
             name="check.type",
-            label="Health check",
+            label=gettext("Health check"),
             kind="choice",
             choices=("", *CHECK_TYPES),
             value=check.type if check is not None else "",
-            help="How the registry checks the health of persistent instances.",
+            help=gettext("How the registry checks the health of persistent instances."),
         ),
         FormField(
             name="check.path",
-            label="Health check path",
+            label=gettext("Health check path"),
             value=known.path if known.path != "/" else "",
             placeholder="/health",
-            help="Applies to HTTP and HTTPS checks only.",
+            help=gettext("Applies to HTTP and HTTPS checks only."),
         ),
         FormField(
             name="check.interval",
-            label="Health check interval (seconds)",
+            label=gettext("Health check interval (seconds)"),
             kind="number",
             value=format_number_field(known.interval) if check is not None else "",
             placeholder="5",
@@ -99,19 +104,21 @@ def _make_proxy_fields(proxy: ProxySettings) -> tuple[FormField, ...]:
     return (
         FormField(
             name="proxy.timeout",
-            label="Proxy timeout (seconds)",
+            label=gettext("Proxy timeout (seconds)"),
             kind="number",
             value=format_number_field(proxy.timeout),
             placeholder="60",
-            help="How long a sidecar's proxy waits for an instance to start responding.",
+            help=gettext("How long a sidecar's proxy waits for an instance to start responding."),
         ),
         FormField(
             name="proxy.attempts",
-            label="Proxy attempts",
+            label=gettext("Proxy attempts"),
             kind="number",
             value=format_number_field(proxy.attempts),
             placeholder="3",
-            help="The maximum number of instances to try for each request. Set it to 1 to disable retries.",
+            help=gettext(
+                "The maximum number of instances to try for each request. Set it to 1 to disable retries."
+            ),
         ),
     )
 
@@ -119,11 +126,11 @@ def _make_proxy_fields(proxy: ProxySettings) -> tuple[FormField, ...]:
 def _make_metadata_field(metadata: dict[str, str]) -> FormField:
     return FormField(
         name="metadata",
-        label="Metadata",
+        label=gettext("Metadata"),
         kind="lines",
         value=format_pairs(metadata),
         placeholder="team=payments",
-        help="One KEY=VALUE pair per line.",
+        help=gettext("One KEY=VALUE pair per line."),
     )
 
 
@@ -190,16 +197,17 @@ class SettingsActions:
             return make_service_call("set_settings", service, drop_empty({**kept, **changed}))
 
         return Action(
-            title=f"Settings for {service.name}",
-            effect=(
-                "These settings take effect immediately for all clients of this service, unless a client "
-                "overrides them. A service that has settings is kept even when it has no instances."
+            title=gettext("Settings for %(service)s", service=service.name),
+            effect=gettext(
+                "These settings take effect immediately for all clients of this service, unless a "
+                "client overrides them. A service that has settings is kept even when it has no "
+                "instances."
             ),
-            button="Save settings",
+            button=gettext("Save settings"),
             fields=self._make_fields(settings),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
-            result=f"Settings saved for {service.name}.",
+            result=gettext("Settings saved for %(service)s.", service=service.name),
             back=make_service_url(service),
             version=compute_version(settings),
             deletion=f"{make_service_url(service)}/settings/delete"
@@ -221,19 +229,23 @@ class SettingsActions:
             return make_service_call("set_settings", service, changed)
 
         return Action(
-            title=f"Traffic split for {service.name}",
+            title=gettext("Traffic split for %(service)s", service=service.name),
             effect=(
-                "A ServicePolicy manages this service, so the operator will undo any change that you make "
-                "here. Set spec.balancing.split in the policy instead."
+                gettext(
+                    "A ServicePolicy manages this service, so the operator will undo any change that you "
+                    "make here. Set spec.balancing.split in the policy instead."
+                )
                 if RESOURCE_METADATA_KEY in settings.metadata
-                else "Each subset receives its percentage of the requests, regardless of how many instances "
-                "it has. The remainder goes to the instances that match no selector."
+                else gettext(
+                    "Each subset receives its percentage of the requests, regardless of how many instances "
+                    "it has. The remainder goes to the instances that match no selector."
+                )
             ),
-            button="Save split",
-            fields=(dataclasses.replace(_SPLIT, rows=rows),),
+            button=gettext("Save split"),
+            fields=(dataclasses.replace(_make_split_field(), rows=rows),),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
-            result=f"Traffic split saved for {service.name}.",
+            result=gettext("Traffic split saved for %(service)s.", service=service.name),
             back=make_service_url(service),
             version=compute_version(settings),
         )
@@ -251,16 +263,18 @@ class SettingsActions:
             return make_service_call("set_settings", service, {**kept, "clusters": drop_empty(clusters)})
 
         return Action(
-            title=f"Settings for instance cluster {name} of {service.name}",
-            effect=(
+            title=gettext(
+                "Settings for instance cluster %(name)s of %(service)s", name=name, service=service.name
+            ),
+            effect=gettext(
                 "This health check applies to persistent instances in the instance cluster that do not "
                 "define their own. Leave the fields empty to use the service's settings."
             ),
-            button="Save settings",
+            button=gettext("Save settings"),
             fields=(*make_check_fields(cluster.check), _make_metadata_field(cluster.metadata)),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
-            result=f"Settings saved for instance cluster {name}.",
+            result=gettext("Settings saved for instance cluster %(name)s.", name=name),
             back=make_service_url(service),
             version=compute_version(settings),
         )
@@ -270,38 +284,38 @@ class SettingsActions:
         return (
             FormField(
                 name="balancing.strategy",
-                label="Load-balancing strategy",
+                label=gettext("Load-balancing strategy"),
                 value=balancing.strategy or "",
                 choices=tuple(STRATEGIES),
                 placeholder=DEFAULT_STRATEGY,
-                help="How clients choose an instance for each request.",
+                help=gettext("How clients choose an instance for each request."),
             ),
             FormField(
                 name="balancing.prefer_zone",
-                label="Zone preference",
+                label=gettext("Zone preference"),
                 kind="number",
                 value=format_number_field(balancing.prefer_zone),
                 placeholder="0.7",
-                help=(
+                help=gettext(
                     "Traffic stays in the caller's zone as long as at least this fraction (0 to 1) of the "
                     "zone's total weight is available."
                 ),
             ),
             FormField(
                 name="balancing.slow_start",
-                label="Slow start (seconds)",
+                label=gettext("Slow start (seconds)"),
                 kind="number",
                 value=format_number_field(balancing.slow_start),
                 placeholder="30",
-                help="How long a new instance takes to ramp up to its full weight.",
+                help=gettext("How long a new instance takes to ramp up to its full weight."),
             ),
             FormField(
                 name="protect_threshold",
-                label="Protect threshold",
+                label=gettext("Protect threshold"),
                 kind="number",
                 value=format_number_field(settings.protect_threshold),
                 placeholder="0.3",
-                help=(
+                help=gettext(
                     "When the fraction of healthy instances (0 to 1) is at or below this value, unhealthy "
                     "instances also receive traffic. Leave empty to disable."
                 ),
@@ -314,15 +328,15 @@ class SettingsActions:
     async def open_deletion(self, request: PageRequest) -> Action:
         service = read_service(request)
         return Action(
-            title=f"Delete settings for {service.name}",
-            effect=(
-                "Clients of this service will revert to their own settings or the defaults. Instances are "
-                "not affected. If the service has no instances, it will be removed."
+            title=gettext("Delete settings for %(service)s", service=service.name),
+            effect=gettext(
+                "Clients of this service will revert to their own settings or the defaults. Instances "
+                "are not affected. If the service has no instances, it will be removed."
             ),
-            button="Delete settings",
+            button=gettext("Delete settings"),
             make_call=lambda _: make_service_call("delete_settings", service),
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
-            result=f"Settings deleted for {service.name}.",
+            result=gettext("Settings deleted for %(service)s.", service=service.name),
             back=make_service_url(service),
             is_destructive=True,
         )

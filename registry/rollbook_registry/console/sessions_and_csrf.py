@@ -32,6 +32,7 @@ from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -184,9 +185,9 @@ class BrowserSessions:
         response = self.redirect_with_notice(
             request,
             COOKIE_PATH,
-            (
-                f"Administrator account created. You are logged in as {FIRST_ADMINISTRATOR} and can now add "
-                "users."
+            gettext(
+                "Administrator account created. You are logged in as %(name)s and can now add users.",
+                name=FIRST_ADMINISTRATOR,
             ),
         )
         await self.log_in_with_password(request, response, FIRST_ADMINISTRATOR, password)
@@ -194,7 +195,7 @@ class BrowserSessions:
 
     async def log_out(self, request: web.Request) -> web.Response:
         """Revoke the session, delete its cookie, and redirect to the overview."""
-        notice = "You have been logged out."
+        notice = gettext("You have been logged out.")
         try:
             if (viewer := await self._find_viewer(request)) is not None:
                 with audit_attempt("logout", request) as event:
@@ -203,9 +204,10 @@ class BrowserSessions:
         except Problem as problem:
             # A 401 means that the session is already invalid. Report any other failure to the viewer.
             if problem.status != web.HTTPUnauthorized.status_code:
-                notice = (
+                notice = gettext(
                     "You have been logged out in this browser, but the session could not be revoked, so a "
-                    f"copy of its cookie stays valid until it expires. The error was: {problem.detail}"
+                    "copy of its cookie stays valid until it expires. The error was: %(detail)s",
+                    detail=problem.detail,
                 )
         response = self.redirect_with_notice(request, COOKIE_PATH, notice)
         response.del_cookie(SESSION_COOKIE, path=COOKIE_PATH)

@@ -16,6 +16,7 @@ from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, d
 from rollbook_registry.console.login_pages import LOGIN_PATH
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.role_pages import describe_built_in
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -32,9 +33,15 @@ USERS_PATH: Final = "/console/users"
 _ROLE_PREFIX: Final = "role."
 _MAX_FIELDS: Final = MAX_FIELDS + MAX_ROLES
 
-_PASSWORD: Final = FormField(
-    name="password", label="Password", kind="password", help="At least 8 characters.", required=True
-)
+
+def _make_password_field() -> FormField:
+    return FormField(
+        name="password",
+        label=gettext("Password"),
+        kind="password",
+        help=gettext("At least 8 characters."),
+        required=True,
+    )
 
 
 class UserRow(NamedTuple):
@@ -82,14 +89,14 @@ class UserPages:
             )
 
         return Action(
-            title="New user",
-            effect=(
+            title=gettext("New user"),
+            effect=gettext(
                 "Users can log in to the console. Applications can authenticate with the same credentials."
             ),
-            button="Create user",
+            button=gettext("Create user"),
             fields=(
-                FormField(name="username", label="Username", required=True, placeholder="alice"),
-                _PASSWORD,
+                FormField(name="username", label=gettext("Username"), required=True, placeholder="alice"),
+                _make_password_field(),
                 _make_administrator_field(is_administrator=False),
                 *(self._make_role_fields([]) if can_see_roles else ()),
             ),
@@ -98,7 +105,7 @@ class UserPages:
             check_new=lambda values: check_name_is_free(
                 "username", values.get_text("username"), self._records.users
             ),
-            result="User created.",
+            result=gettext("User created."),
             back=USERS_PATH,
         )
 
@@ -119,12 +126,13 @@ class UserPages:
             return _make_call(name, body)
 
         return Action(
-            title=f"Edit user {name}",
-            effect=(
-                f"Unless {name} is an administrator, roles determine what this user can access. Changes take "
-                "effect immediately."
+            title=gettext("Edit user %(name)s", name=name),
+            effect=gettext(
+                "Unless %(name)s is an administrator, roles determine what this user can access. "
+                "Changes take effect immediately.",
+                name=name,
             ),
-            button="Save user",
+            button=gettext("Save user"),
             fields=(
                 _make_administrator_field(is_administrator=is_administrator),
                 *self._make_role_fields(roles),
@@ -132,7 +140,7 @@ class UserPages:
             make_call=make_call,
             version=compute_version((is_administrator, roles)),
             check_permission=self._users.check_can_manage_users,
-            result=f"User {name} saved.",
+            result=gettext("User %(name)s saved.", name=name),
             back=USERS_PATH,
         )
 
@@ -145,31 +153,34 @@ class UserPages:
             permissions.check_can_set_password(viewer, name)
 
         return Action(
-            title=f"Change password for {name}",
-            effect=(
-                f"User {name} will be logged out everywhere. Applications that use this account will need "
-                "the new password."
+            title=gettext("Change password for %(name)s", name=name),
+            effect=gettext(
+                "User %(name)s will be logged out everywhere. Applications that use this account will "
+                "need the new password.",
+                name=name,
             ),
-            button="Change password",
-            fields=(_PASSWORD,),
+            button=gettext("Change password"),
+            fields=(_make_password_field(),),
             make_call=lambda values: _make_call(name, {"password": values.get_raw("password")}),
             check_permission=check_permission,
-            result=f"Password changed for {name}." + (" Log in with your new password." if is_own else ""),
+            result=gettext("Password changed for %(name)s.", name=name)
+            + (gettext(" Log in with your new password.") if is_own else ""),
             back=LOGIN_PATH if is_own else USERS_PATH,
         )
 
     async def open_deletion(self, request: PageRequest) -> Action:
         name = check_username(request.path["username"])
         return Action(
-            title=f"Delete user {name}",
-            effect=(
-                f"User {name} will be removed from all roles and will no longer be able to log in. "
-                "Applications that use this account will lose access."
+            title=gettext("Delete user %(name)s", name=name),
+            effect=gettext(
+                "User %(name)s will be removed from all roles and will no longer be able to log in. "
+                "Applications that use this account will lose access.",
+                name=name,
             ),
-            button="Delete user",
+            button=gettext("Delete user"),
             make_call=lambda _: ApiCall("delete_user", {"username": name}),
             check_permission=self._users.check_can_manage_users,
-            result=f"User {name} deleted.",
+            result=gettext("User %(name)s deleted.", name=name),
             back=USERS_PATH,
             is_destructive=True,
         )
@@ -184,8 +195,10 @@ class UserPages:
                 label=name,
                 kind="flag",
                 value="yes" if name in selected else "",
-                heading="" if n else "Roles",
-                help=f"Can {describe_built_in(name)} all configurations and services."
+                heading="" if n else gettext("Roles"),
+                help=gettext(
+                    "Can %(access)s all configurations and services.", access=describe_built_in(name)
+                )
                 if is_built_in(name, role)
                 else role.description,
             )
@@ -196,10 +209,10 @@ class UserPages:
 def _make_administrator_field(*, is_administrator: bool) -> FormField:
     return FormField(
         name="administrator",
-        label="Administrator",
+        label=gettext("Administrator"),
         kind="flag",
         value="yes" if is_administrator else "",
-        help="Administrators have full access, including user and role management.",
+        help=gettext("Administrators have full access, including user and role management."),
     )
 
 

@@ -20,6 +20,7 @@ from rollbook_registry.console.configs.pages import (
 )
 from rollbook_registry.console.forms import FormField
 from rollbook_registry.console.rendering import format_config_key, make_config_url
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,7 +36,12 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.config_text import DiffLine
 
 _MAX_VERSION_DIGITS = 15
-_NOTE_FIELD = FormField(name="note", label="Change note (optional)", help="Shown in the history.")
+
+
+def _make_note_field() -> FormField:
+    return FormField(
+        name="note", label=gettext("Change note (optional)"), help=gettext("Shown in the history.")
+    )
 
 
 class ConfigActions:
@@ -59,17 +65,17 @@ class ConfigActions:
         count = sum(count.clients for count in listeners.counts)
         call = make_config_call("delete_config", key)._replace(if_match=_make_etag(current))
         return Action(
-            title=f"Delete {key.data_id}",
-            effect=(
-                f"{format_config_key(key)} and its gray releases will be deleted, "
-                "and clients will be notified "
-                f"({count} currently watching on this replica). You can restore it from its history for 30 "
-                "days."
+            title=gettext("Delete %(data_id)s", data_id=key.data_id),
+            effect=gettext(
+                "%(key)s and its gray releases will be deleted, and clients will be notified (%(count)s "
+                "currently watching on this replica). You can restore it from its history for 30 days.",
+                key=format_config_key(key),
+                count=count,
             ),
-            button="Delete configuration",
+            button=gettext("Delete configuration"),
             make_call=lambda _: call,
             check_permission=self._make_check(key),
-            result=f"Deleted {key.data_id}.",
+            result=gettext("Deleted %(data_id)s.", data_id=key.data_id),
             back=CONFIGS_PATH,
             version=current.record.md5,
             is_destructive=True,
@@ -89,18 +95,19 @@ class ConfigActions:
         else:
             call = call._replace(if_match=_make_etag(current))
         return Action(
-            title=f"Roll back {key.data_id} to version {number}",
-            effect=(
-                "This content will be published as a new regular version of "
-                f"{format_config_key(key)}, so you can undo the "
-                "rollback later. "
-                "Clients in a gray release are not affected."
+            title=gettext("Roll back %(data_id)s to version %(number)s", data_id=key.data_id, number=number),
+            effect=gettext(
+                "This content will be published as a new regular version of %(key)s, so you can undo "
+                "the rollback later. Clients in a gray release are not affected.",
+                key=format_config_key(key),
             ),
-            button=f"Roll back to version {number}",
-            fields=(_NOTE_FIELD,),
+            button=gettext("Roll back to version %(number)s", number=number),
+            fields=(_make_note_field(),),
             make_call=lambda values: _add_note(call, values),
             check_permission=self._make_check(key),
-            result=f"Rolled back {key.data_id} to version {number}.",
+            result=gettext(
+                "Rolled back %(data_id)s to version %(number)s.", data_id=key.data_id, number=number
+            ),
             back=make_config_url(key),
             version=current.record.md5 if current is not None else "",
             difference=await self._compare(request, current, old),
@@ -114,17 +121,17 @@ class ConfigActions:
         replaced = formal.record.md5 if formal is not None else ""
         call = make_config_call("promote_gray_config", key, path={"gray": name}, query={"md5": replaced})
         return Action(
-            title=f"Promote gray release {name} of {key.data_id}",
-            effect=(
-                "The content of this gray release will become the regular version of "
-                f"{format_config_key(key)}, and the release "
-                "will end. Both changes are applied atomically."
+            title=gettext("Promote gray release %(name)s of %(data_id)s", name=name, data_id=key.data_id),
+            effect=gettext(
+                "The content of this gray release will become the regular version of %(key)s, and the "
+                "release will end. Both changes are applied atomically.",
+                key=format_config_key(key),
             ),
-            button="Promote",
-            fields=(dataclasses.replace(_NOTE_FIELD, value=gray.record.note),),
+            button=gettext("Promote"),
+            fields=(dataclasses.replace(_make_note_field(), value=gray.record.note),),
             make_call=lambda values: _add_note(call._replace(if_match=_make_etag(gray)), values),
             check_permission=self._make_check(key),
-            result=f"Promoted gray release {name}.",
+            result=gettext("Promoted gray release %(name)s.", name=name),
             back=make_config_url(key),
             version=f"{gray.record.md5} {replaced}".strip(),
             difference=await self._compare(request, formal, gray),
@@ -137,13 +144,15 @@ class ConfigActions:
         formal = self._center.catalog.find_version(VersionKey(key))
         call = make_config_call("delete_gray_config", key, path={"gray": name})
         return Action(
-            title=f"Stop gray release {name} of {key.data_id}",
-            effect="Clients in this gray release will return to the regular version of "
-            f"{format_config_key(key)}.",
-            button="Stop gray release",
+            title=gettext("Stop gray release %(name)s of %(data_id)s", name=name, data_id=key.data_id),
+            effect=gettext(
+                "Clients in this gray release will return to the regular version of %(key)s.",
+                key=format_config_key(key),
+            ),
+            button=gettext("Stop gray release"),
             make_call=lambda _: call._replace(if_match=_make_etag(gray)),
             check_permission=self._make_check(key),
-            result=f"Stopped gray release {name}.",
+            result=gettext("Stopped gray release %(name)s.", name=name),
             back=make_config_url(key),
             version=gray.record.md5,
             difference=await self._compare(request, gray, formal),

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import check_namespace
-from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.write_validation import MAX_WRITES
 from rollbook_registry.console.action_form import Action, compute_version
@@ -17,6 +16,7 @@ from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import find_selected
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import format_config_key
+from rollbook_registry.console.translation import format_quantity, gettext
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -47,7 +47,7 @@ class ConfigSelection:
         if len(configs) > MAX_WRITES:
             raise bad_value("config", len(configs), f"at most {MAX_WRITES} configurations at a time")
         names = [config.key.config.data_id for config in configs]
-        more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+        more = gettext(" and %(count)s more", count=len(names) - MAX_NAMES) if len(names) > MAX_NAMES else ""
         items = [{**config.key.config._asdict(), "md5": config.record.md5} for config in configs]
         call = ApiCall("write_configs", {}, body={"configs": items})
 
@@ -56,17 +56,22 @@ class ConfigSelection:
                 self._center.access.check_access(viewer, config.key.config, WRITE)
 
         return Action(
-            title=f"Delete {len(names)} configurations" if len(names) > 1 else f"Delete {names[0]}",
-            effect=(
+            title=gettext("Delete %(count)s configurations", count=len(names))
+            if len(names) > 1
+            else gettext("Delete %(names)s", names=names[0]),
+            effect=gettext(
                 "The following will be deleted atomically, along with any gray releases: "
-                f"{', '.join(format_config_key(config.key.config) for config in configs[:MAX_NAMES])}{more}. "
-                "Clients will be notified. You can restore a deleted "
-                "configuration from its history for 30 days."
+                "%(config)s%(more)s. Clients will be notified. You can restore a deleted configuration "
+                "from its history for 30 days.",
+                config=", ".join(format_config_key(config.key.config) for config in configs[:MAX_NAMES]),
+                more=more,
             ),
-            button="Delete configurations" if len(names) > 1 else "Delete configuration",
+            button=gettext("Delete configurations") if len(names) > 1 else gettext("Delete configuration"),
             make_call=lambda _: call,
             check_permission=check_permission,
-            result=f"Deleted {format_count(len(names), 'configuration')}.",
+            result=gettext(
+                "Deleted %(configurations)s.", configurations=format_quantity(len(names), "configuration")
+            ),
             back="/console/configs",
             version=compute_version(items),
             is_destructive=True,

@@ -37,6 +37,7 @@ from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS, make_config_url
 from rollbook_registry.console.secret_masking import MASK, guess_format
 from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.console.translation import gettext
 from rollbook_registry.console.views.config_text import (
     can_be_typed,
     compare_texts,
@@ -93,8 +94,8 @@ class Draft(NamedTuple):
     def audience(self) -> str:
         """A description of the clients that receive a gray release."""
         if self.target.gray == BETA:
-            return f"clients at {self.ips.replace(',', ', ')}"
-        return f"clients with the tag {self.target.gray.removeprefix(TAG_PREFIX)}"
+            return gettext("clients at %(ips)s", ips=self.ips.replace(",", ", "))
+        return gettext("clients with the tag %(tag)s", tag=self.target.gray.removeprefix(TAG_PREFIX))
 
     @property
     def base(self) -> str:
@@ -282,9 +283,11 @@ class ConfigEditor:
                 # The write may have lost a race, so diff against the latest version.
                 draft = await self._read_draft(request, key, values)
             else:
-                gray, notice = draft.target.gray, f"Published {key.data_id}."
+                gray, notice = draft.target.gray, gettext("Published %(data_id)s.", data_id=key.data_id)
                 if gray != FORMAL:
-                    notice = f"Published gray release {gray}. Other clients are not affected."
+                    notice = gettext(
+                        "Published gray release %(gray)s. Other clients are not affected.", gray=gray
+                    )
                 return self._sessions.redirect_with_notice(request.http, make_variant_url(key, gray), notice)
         review = await self._review(request, draft, reveal=values.has_flag("reveal"))
         return await self._render(request, key, values, refusal, review, base=draft.base)

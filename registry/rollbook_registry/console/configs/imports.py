@@ -43,6 +43,7 @@ from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import format_namespace, make_query_url
 from rollbook_registry.console.secret_masking import guess_format
 from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.translation import format_quantity, gettext
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
@@ -265,9 +266,15 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, published: int, skipped: int
     ) -> web.Response:
         address = make_query_url(CONFIGS_PATH, {"namespace": namespace})
-        notice = f"Published {format_count(published, 'configuration')} to {format_namespace(namespace)}."
+        notice = gettext(
+            "Published %(configurations)s to %(namespace)s.",
+            configurations=format_quantity(published, "configuration"),
+            namespace=format_namespace(namespace),
+        )
         if skipped:
-            notice += f" Skipped {format_count(skipped, 'item')}, as shown in the preview."
+            notice += gettext(
+                " Skipped %(items)s, as shown in the preview.", items=format_quantity(skipped, "item")
+            )
         return self._sessions.redirect_with_notice(request.http, address, notice)
 
     async def _compare_all(

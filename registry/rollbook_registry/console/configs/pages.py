@@ -32,6 +32,7 @@ from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS, format_config_key, format_namespace
 from rollbook_registry.console.secret_masking import guess_format
+from rollbook_registry.console.translation import gettext
 from rollbook_registry.console.views.config_text import (
     DiffLine,
     Listing,
@@ -148,9 +149,9 @@ class NamespaceComparison(NamedTuple):
         """Yield the title and the rows of each section that appears on the current page."""
         start, end = self.pages.first - 1, self.pages.last
         for title, keys in (
-            ("Different", self.different),
-            (f"Only in {format_namespace(self.old)}", self.only_old),
-            (f"Only in {format_namespace(self.new)}", self.only_new),
+            (gettext("Different"), self.different),
+            (gettext("Only in %(old)s", old=format_namespace(self.old)), self.only_old),
+            (gettext("Only in %(new)s", new=format_namespace(self.new)), self.only_new),
         ):
             if shown := keys[max(0, start) : max(0, end)]:
                 yield title, shown
@@ -436,8 +437,12 @@ def _make_download_headers(name: str, content_type: str) -> dict[str, str]:
 
 def _name_side(config: StoredConfig, with_key: bool) -> str:  # noqa: FBT001
     key, gray = config.key
-    name = f"regular version {config.record.version}" if gray == FORMAL else f"gray release {gray}"
-    return f"{name} of {format_config_key(key)}" if with_key else name
+    name = (
+        gettext("regular version %(version)s", version=config.record.version)
+        if gray == FORMAL
+        else gettext("gray release %(gray)s", gray=gray)
+    )
+    return gettext("%(name)s of %(key)s", name=name, key=format_config_key(key)) if with_key else name
 
 
 async def find_selected(center: ConfigCenter, request: PageRequest) -> list[StoredConfig]:

@@ -14,6 +14,7 @@ from rollbook_registry.configs.gray_and_corrupted_search import search_gray_rele
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.rendering import make_config_url, make_query_url
 from rollbook_registry.console.secret_masking import guess_format, mask_secrets
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -136,7 +137,17 @@ async def list_recent_changes(
 
 def _describe_change(gray: str, record: ConfigRecord) -> str:
     if gray != FORMAL:
-        return f"gray release {gray} {'ended' if record.is_deleted else 'was published'}"
+        return (
+            gettext("gray release %(gray)s ended", gray=gray)
+            if record.is_deleted
+            else gettext("gray release %(gray)s was published", gray=gray)
+        )
     if record.restored_version:
-        return f"was rolled back to version {record.restored_version}"
-    return "was deleted" if record.is_deleted else f"was published as version {record.version}"
+        return gettext(
+            "was rolled back to version %(restored_version)s", restored_version=record.restored_version
+        )
+    return (
+        gettext("was deleted")
+        if record.is_deleted
+        else gettext("was published as version %(version)s", version=record.version)
+    )

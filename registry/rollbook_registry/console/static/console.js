@@ -20,8 +20,8 @@ document.addEventListener("click", async (event) => {
   const button = event.target.closest?.("[data-copy]");
   if (!button) return;
   await navigator.clipboard.writeText(button.previousElementSibling.textContent);
-  button.textContent = "Copied";
-  setTimeout(() => (button.textContent = "Copy"), COPIED_MS);
+  button.textContent = button.dataset.copied;
+  setTimeout(() => (button.textContent = button.dataset.copy), COPIED_MS);
 });
 
 for (const box of document.querySelectorAll("[data-tick-all]")) {
@@ -120,6 +120,7 @@ function updateChildren(old, fresh) {
 
 // --- connection status ---------------------------------------------------------------------------------
 
+const messages = document.getElementById("connection").dataset; // translated by the registry
 let lostAt = 0;
 let hiding = 0;
 
@@ -134,7 +135,7 @@ function showConnection(text, isGood = false) {
 function showLoss() {
   if (lostAt) return;
   lostAt = Date.now();
-  showConnection(`Connection to the registry lost at ${clockFormat.format(lostAt)}. Showing the last known state.`);
+  showConnection(messages.lost.replace("{time}", clockFormat.format(lostAt)));
 }
 
 function showAnswer() {
@@ -143,15 +144,15 @@ function showAnswer() {
     return;
   }
   const seconds = Math.max(1, Math.round((Date.now() - lostAt) / 1000));
-  const away = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
+  const away = seconds < 120 ? `${seconds} ${messages.seconds}` : `${Math.round(seconds / 60)} ${messages.minutes}`;
   lostAt = 0;
-  showConnection(`Reconnected after ${away}. This page is up to date.`, true);
+  showConnection(messages.restored.replace("{duration}", away), true);
   hiding = setTimeout(showConnection, RETURN_SHOWN_MS, "");
 }
 
 /** Shows a slow-response warning after a delay. Clear the returned timer to cancel it. */
 const expectAnswer = () =>
-  setTimeout(() => lostAt || showConnection("The registry is taking longer than usual to respond."), SLOW_MS);
+  setTimeout(() => lostAt || showConnection(messages.slow), SLOW_MS);
 
 let leaving = false;
 let downloading = false;
@@ -186,6 +187,8 @@ async function refresh() {
     }
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     if (answer.ok) {
+      // If another tab has switched the language, patching would mix two languages.
+      if (page.documentElement.lang !== document.documentElement.lang) return location.reload();
       showLocalTimes(page);
       for (const part of page.querySelectorAll("[data-part]")) {
         const old = document.getElementById(part.id);

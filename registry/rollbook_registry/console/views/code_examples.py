@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook_registry.console.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
@@ -73,10 +74,14 @@ def _make_examples(
     ]
     settings = "".join(f"properties.put({json.dumps(n)}, {json.dumps(value)});\n" for n, value in properties)
     return [
-        CodeExample("Sidecar API (from inside a pod)", _format_curl(SIDECAR_URL + sidecar_path, query)),
-        CodeExample("Registry HTTP API", _format_curl(url + path, query)),
-        CodeExample("Python SDK", _PYTHON.format(address=json.dumps(address), body=python_body)),
-        CodeExample("Java (Nacos client)", f"Properties properties = new Properties();\n{settings}{java}"),
+        CodeExample(
+            gettext("Sidecar API (from inside a pod)"), _format_curl(SIDECAR_URL + sidecar_path, query)
+        ),
+        CodeExample(gettext("Registry HTTP API"), _format_curl(url + path, query)),
+        CodeExample(gettext("Python SDK"), _PYTHON.format(address=json.dumps(address), body=python_body)),
+        CodeExample(
+            gettext("Java (Nacos client)"), f"Properties properties = new Properties();\n{settings}{java}"
+        ),
     ]
 
 

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from markupsafe import Markup, escape
 
 from rollbook_common.configs.text_diff import make_unified_diff, match_lines
-from rollbook_common.program.wording import format_count
 from rollbook_registry.console.highlighting import highlight_lines
 from rollbook_registry.console.secret_masking import find_secrets, mask_secrets, mask_spans
+from rollbook_registry.console.translation import format_quantity, gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -107,7 +107,7 @@ def compare_texts(
             break
         shown.append(line._replace(text=text, html=_show_hidden_characters(line.html)))
     if (hidden := diff.count(b"\n") - _DIFF_HEADER_LINES - len(shown)) > 0:
-        shown.append(DiffLine("range", f"Diff truncated. Lines not shown: {hidden}"))
+        shown.append(DiffLine("range", gettext("Diff truncated. Lines not shown: %(hidden)s", hidden=hidden)))
     return shown
 
 
@@ -141,7 +141,9 @@ def _show_side(
 
 def _show_hidden_characters(text: str) -> str:
     """Replace invisible characters. The result is `Markup` if the text is."""
-    return text.replace("\r", "\N{SYMBOL FOR CARRIAGE RETURN}").replace("\ufeff", "[byte order mark]")
+    return text.replace("\r", "\N{SYMBOL FOR CARRIAGE RETURN}").replace(
+        "\ufeff", gettext("[byte order mark]")
+    )
 
 
 def _shorten_lines(lines: list[str]) -> Iterator[str]:
@@ -172,7 +174,11 @@ def _shorten_lines(lines: list[str]) -> Iterator[str]:
 
 
 def _describe_omission(count: int) -> str:
-    return f"[{format_count(count, 'character')} not shown]" if count > 0 else ""
+    return (
+        gettext("[%(characters)s not shown]", characters=format_quantity(count, "character"))
+        if count > 0
+        else ""
+    )
 
 
 def describe_hidden_characters(content: bytes) -> list[str]:
@@ -180,13 +186,13 @@ def describe_hidden_characters(content: bytes) -> list[str]:
     ends = _list_line_ends(content)
     notes = []
     if _are_mixed(ends):
-        notes.append("mixed line endings")
+        notes.append(gettext("mixed line endings"))
     elif _CRLF_MARK in ends:
-        notes.append("CRLF line endings")
+        notes.append(gettext("CRLF line endings"))
     if content.startswith(_BOM):
-        notes.append("starts with a byte order mark")
+        notes.append(gettext("starts with a byte order mark"))
     if not content.endswith((b"\n", b"\r")):
-        notes.append("no newline at end of file")
+        notes.append(gettext("no newline at end of file"))
     return notes
 
 

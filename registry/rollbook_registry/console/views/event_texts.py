@@ -9,6 +9,8 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_registry.console.api_phrases import translate_unless_name
+from rollbook_registry.console.translation import gettext, gettext_noop
 from rollbook_registry.naming.events import EventReason
 
 if TYPE_CHECKING:
@@ -18,48 +20,53 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.event_history import PastEvent
 
 EVENT_TEXTS: Final = {
-    EventReason.REGISTERED: "registered",
-    EventReason.UPDATED: "updated by the publisher",
-    EventReason.DEREGISTERED: "deregistered by the publisher",
-    EventReason.FORCED: "removed by an administrator",
-    EventReason.SILENT: "became unhealthy (heartbeats stopped)",
-    EventReason.RECOVERED: "recovered (heartbeats resumed)",
-    EventReason.EXPIRED: "removed (heartbeat timeout)",
-    EventReason.PROTECTED: "kept by self-preservation despite a heartbeat timeout",
-    EventReason.APPLICATION_DOWN: "became unhealthy (application health check failed)",
-    EventReason.APPLICATION_UP: "became healthy (application health check passed)",
-    EventReason.POD_CLOSED: "removed (pod is terminating)",
-    EventReason.POD_FENCED: "removed (pod is gone)",
-    EventReason.ADDRESS_FENCED: "removed (the pod at this address is gone)",
-    EventReason.SUPERSEDED: "taken over by a newer publisher",
-    EventReason.RELEASED: "released by the publisher",
-    EventReason.ATTACHED: "connected to the registry",
-    EventReason.DETACHED: "removed (connection lost without deregistration)",
-    EventReason.YIELDED: "moved to another replica",
-    EventReason.TAKEN_UP: "moved here from another replica",
-    EventReason.ORPHANED: "orphaned (the owning replica was lost)",
-    EventReason.ADOPTED: "confirmed by the publisher after a replica was lost",
-    EventReason.HIDDEN: "removed (the owning replica was lost and the publisher did not reconnect)",
-    EventReason.RESTORED: "restored from a snapshot after a restart",
-    EventReason.OVERRULED: "removed (the registration ended while this replica was restarting)",
-    EventReason.DEFINED: "registered as persistent",
-    EventReason.UNDEFINED: "removed (persistent registration deleted)",
-    EventReason.CHECK_PASSED: "became healthy (registry health check passed)",
-    EventReason.CHECK_FAILED: "became unhealthy (registry health check failed)",
-    EventReason.OVERRIDDEN: "changed by an override",
-    EventReason.OVERRIDE_LIFTED: "reverted to the registered values (override deleted)",
-    EventReason.SETTINGS_CHANGED: "settings changed",
-    EventReason.SETTINGS_DELETED: "settings deleted",
+    EventReason.REGISTERED: gettext_noop("registered"),
+    EventReason.UPDATED: gettext_noop("updated by the publisher"),
+    EventReason.DEREGISTERED: gettext_noop("deregistered by the publisher"),
+    EventReason.FORCED: gettext_noop("removed by an administrator"),
+    EventReason.SILENT: gettext_noop("became unhealthy (heartbeats stopped)"),
+    EventReason.RECOVERED: gettext_noop("recovered (heartbeats resumed)"),
+    EventReason.EXPIRED: gettext_noop("removed (heartbeat timeout)"),
+    EventReason.PROTECTED: gettext_noop("kept by self-preservation despite a heartbeat timeout"),
+    EventReason.APPLICATION_DOWN: gettext_noop("became unhealthy (application health check failed)"),
+    EventReason.APPLICATION_UP: gettext_noop("became healthy (application health check passed)"),
+    EventReason.POD_CLOSED: gettext_noop("removed (pod is terminating)"),
+    EventReason.POD_FENCED: gettext_noop("removed (pod is gone)"),
+    EventReason.ADDRESS_FENCED: gettext_noop("removed (the pod at this address is gone)"),
+    EventReason.SUPERSEDED: gettext_noop("taken over by a newer publisher"),
+    EventReason.RELEASED: gettext_noop("released by the publisher"),
+    EventReason.ATTACHED: gettext_noop("connected to the registry"),
+    EventReason.DETACHED: gettext_noop("removed (connection lost without deregistration)"),
+    EventReason.YIELDED: gettext_noop("moved to another replica"),
+    EventReason.TAKEN_UP: gettext_noop("moved here from another replica"),
+    EventReason.ORPHANED: gettext_noop("orphaned (the owning replica was lost)"),
+    EventReason.ADOPTED: gettext_noop("confirmed by the publisher after a replica was lost"),
+    EventReason.HIDDEN: gettext_noop(
+        "removed (the owning replica was lost and the publisher did not reconnect)"
+    ),
+    EventReason.RESTORED: gettext_noop("restored from a snapshot after a restart"),
+    EventReason.OVERRULED: gettext_noop("removed (the registration ended while this replica was restarting)"),
+    EventReason.DEFINED: gettext_noop("registered as persistent"),
+    EventReason.UNDEFINED: gettext_noop("removed (persistent registration deleted)"),
+    EventReason.CHECK_PASSED: gettext_noop("became healthy (registry health check passed)"),
+    EventReason.CHECK_FAILED: gettext_noop("became unhealthy (registry health check failed)"),
+    EventReason.OVERRIDDEN: gettext_noop("changed by an override"),
+    EventReason.OVERRIDE_LIFTED: gettext_noop("reverted to the registered values (override deleted)"),
+    EventReason.SETTINGS_CHANGED: gettext_noop("settings changed"),
+    EventReason.SETTINGS_DELETED: gettext_noop("settings deleted"),
 }
 
 _TEXTS_BEFORE_AUTHOR: Final = {
-    EventReason.DEREGISTERED: "removed",
-    EventReason.FORCED: "removed",
-    EventReason.UNDEFINED: "removed",
-    EventReason.OVERRIDDEN: "overridden",
-    EventReason.OVERRIDE_LIFTED: "reverted to the registered values",
+    EventReason.DEREGISTERED: gettext_noop("removed"),
+    EventReason.FORCED: gettext_noop("removed"),
+    EventReason.UNDEFINED: gettext_noop("removed"),
+    EventReason.OVERRIDDEN: gettext_noop("overridden"),
+    EventReason.OVERRIDE_LIFTED: gettext_noop("reverted to the registered values"),
 }
-_ACTION_TEXTS: Final = {"instance.offline": "taken offline", "instance.online": "brought online"}
+_ACTION_TEXTS: Final = {
+    "instance.offline": gettext_noop("taken offline"),
+    "instance.online": gettext_noop("brought online"),
+}
 
 _BAD: Final = {
     EventReason.SILENT,
@@ -85,8 +92,9 @@ _GOOD: Final = {
 def describe_event(event: PastEvent) -> str:
     text = EVENT_TEXTS[event.reason]
     if not event.by:
-        return text
-    return f"{_ACTION_TEXTS.get(event.action) or _TEXTS_BEFORE_AUTHOR.get(event.reason, text)} by {event.by}"
+        return gettext(text)
+    action = gettext(_ACTION_TEXTS.get(event.action) or _TEXTS_BEFORE_AUTHOR.get(event.reason, text))
+    return gettext("%(action)s by %(by)s", action=action, by=translate_unless_name(event.by))
 
 
 def event_tone(reason: EventReason) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import format_url_host
+from rollbook_registry.console.api_phrases import translate_phrase, translate_unless_name
+from rollbook_registry.console.translation import gettext
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
@@ -51,7 +53,7 @@ def build_instance_view(
     instance = explanation.instance
     override = registry.catalog.durable_records.overrides.get(complete_ref(registry.catalog, ref))
     removals = (e for e in own_events if e.reason in REMOVAL_REASONS and instance is None)
-    overridden_by = (
+    overridden_by = translate_unless_name(
         describe_override_creator(override, with_name=with_authors) if override is not None else ""
     )
     return InstanceView(
@@ -61,7 +63,7 @@ def build_instance_view(
         explanation=explanation,
         publisher=describe_publisher(instance, group.entries) if instance is not None and group else None,
         overridden_by=overridden_by,
-        verdict=f"{_summarize(explanation, overridden_by)}.",
+        verdict=_summarize(explanation, overridden_by),
         tone="bad" if instance is None or not instance.healthy else "good" if instance.enabled else "warn",
         events=group_events(events, MAX_EVENTS),
         removal=next(removals, None),
@@ -72,12 +74,14 @@ def _summarize(explanation: InstanceExplanation, overridden_by: str) -> str:
     instance, override = explanation.instance, explanation.override
     reasons = explanation.because.partition(": ")[2]
     if instance is None:
-        return f"This instance is not discoverable: {reasons}"
+        return gettext("This instance is not discoverable: %(reasons)s.", reasons=translate_phrase(reasons))
     if instance.enabled or not instance.healthy:
-        state = "healthy" if instance.healthy else "unhealthy"
-        return f"This instance is {state}: {put_decisive_reason_first(instance, reasons)}"
-    by = overridden_by if override is not None and override.enabled is False else "its publisher"
-    return f"This instance receives no traffic because {by} took it offline"
+        reasons = translate_phrase(put_decisive_reason_first(instance, reasons))
+        if instance.healthy:
+            return gettext("This instance is healthy: %(reasons)s.", reasons=reasons)
+        return gettext("This instance is unhealthy: %(reasons)s.", reasons=reasons)
+    by = overridden_by if override is not None and override.enabled is False else gettext("its publisher")
+    return gettext("This instance receives no traffic because %(by)s took it offline.", by=by)
 
 
 def put_decisive_reason_first(instance: Instance, reasons: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.program.wording import format_count
+from rollbook_registry.console.translation import format_quantity, gettext, ngettext
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
 from rollbook_registry.naming.drift import find_drifting_pods
@@ -156,47 +156,109 @@ def _summarize(
     settled: bool,
 ) -> tuple[str, str]:
     """Return the headline and tone for the most serious condition that applies."""
-    where = f" in {namespace}" if namespace else ""
+    where = gettext(" in %(namespace)s", namespace=namespace) if namespace else ""
     facts = (
-        (down, f"{format_count(down, 'service')} {_is(down)} down{where}.", "bad"),
-        (failing, f"{failing:,} service{'s have' if failing > 1 else ' has'} no healthy instances.", "bad"),
         (
-            down_elsewhere,
-            f"{format_count(down_elsewhere, 'service')} {_is(down_elsewhere)} down outside {namespace}.",
+            down,
+            ngettext(
+                "%(services)s is down%(where)s.",
+                "%(services)s are down%(where)s.",
+                down,
+                services=format_quantity(down, "service"),
+                where=where,
+            ),
             "bad",
         ),
-        (disagreeing, "Replicas are out of sync.", "warn"),
-        (kept, "Self-preservation is active because many clients stopped sending heartbeats.", "warn"),
-        (unhealthy, f"{unhealthy:,} of {instances:,} instances {_is(unhealthy)} unhealthy.", "warn"),
-        (drift, f"{drift:,} pod{'s are' if drift > 1 else ' is'} out of sync with Kubernetes.", "warn"),
-        (rejections, "The registry is rejecting some clients.", "warn"),
-        (not instances, f"No instances are registered{where or ' yet'}.", "neutral"),
-        (not settled, f"All instances{where} are healthy. Initial sync is still in progress.", "neutral"),
+        (
+            failing,
+            ngettext(
+                "%(failing)s service has no healthy instances.",
+                "%(failing)s services have no healthy instances.",
+                failing,
+                failing=format(failing, ","),
+            ),
+            "bad",
+        ),
+        (
+            down_elsewhere,
+            ngettext(
+                "%(services)s is down outside %(namespace)s.",
+                "%(services)s are down outside %(namespace)s.",
+                down_elsewhere,
+                services=format_quantity(down_elsewhere, "service"),
+                namespace=namespace,
+            ),
+            "bad",
+        ),
+        (disagreeing, gettext("Replicas are out of sync."), "warn"),
+        (
+            kept,
+            gettext("Self-preservation is active because many clients stopped sending heartbeats."),
+            "warn",
+        ),
+        (
+            unhealthy,
+            ngettext(
+                "%(unhealthy)s of %(instances)s instances is unhealthy.",
+                "%(unhealthy)s of %(instances)s instances are unhealthy.",
+                unhealthy,
+                unhealthy=format(unhealthy, ","),
+                instances=format(instances, ","),
+            ),
+            "warn",
+        ),
+        (
+            drift,
+            ngettext(
+                "%(drift)s pod is out of sync with Kubernetes.",
+                "%(drift)s pods are out of sync with Kubernetes.",
+                drift,
+                drift=format(drift, ","),
+            ),
+            "warn",
+        ),
+        (rejections, gettext("The registry is rejecting some clients."), "warn"),
+        (
+            not instances,
+            gettext("No instances are registered%(where)s.", where=where)
+            if where
+            else gettext("No instances are registered yet."),
+            "neutral",
+        ),
+        (
+            not settled,
+            gettext("All instances%(where)s are healthy. Initial sync is still in progress.", where=where),
+            "neutral",
+        ),
     )
     return next(
         ((text, tone) for applies, text, tone in facts if applies),
-        (f"All instances{where} are healthy.", "good"),
+        (gettext("All instances%(where)s are healthy.", where=where), "good"),
     )
 
 
-def _is(count: int) -> str:
-    return "is" if count == 1 else "are"
-
-
 def _describe_replicas(cluster: ClusterView) -> list[ReplicaRow]:
-    rows = [ReplicaRow(cluster.ordinal, "this replica", cluster.ready, _explain_own_state(cluster))]
+    rows = [ReplicaRow(cluster.ordinal, gettext("this replica"), cluster.ready, _explain_own_state(cluster))]
     for member in cluster.members:
         stream = cluster.streams.get(member.ordinal)
         if not member.heard:
-            agrees, why = False, "unreachable because of an outage or a network failure"
+            agrees, why = False, gettext("unreachable because of an outage or a network failure")
         elif not member.linked:
-            agrees, why = False, "not receiving updates from this replica"
+            agrees, why = False, gettext("not receiving updates from this replica")
         elif member.behind:
-            agrees, why = False, f"behind this replica by {member.behind:,} write{'s' * (member.behind > 1)}"
+            agrees, why = (
+                False,
+                ngettext(
+                    "behind this replica by %(behind)s write",
+                    "behind this replica by %(behind)s writes",
+                    member.behind,
+                    behind=format(member.behind, ","),
+                ),
+            )
         elif stream is not None and not stream.complete:
-            agrees, why = False, "still sending its registrations to this replica"
+            agrees, why = False, gettext("still sending its registrations to this replica")
         else:
-            agrees, why = True, "up to date with this replica"
+            agrees, why = True, gettext("up to date with this replica")
         rows.append(ReplicaRow(member.ordinal, member.address, agrees, why))
     return sorted(rows)
 
@@ -204,17 +266,26 @@ def _describe_replicas(cluster: ClusterView) -> list[ReplicaRow]:
 def _describe_fault_tolerance(cluster: ClusterView) -> str:
     alive = 1 + sum(member.heard and member.linked for member in cluster.members)
     spare = alive - (cluster.replicas // 2 + 1)
-    found = f"{alive} of {cluster.replicas} replicas {_is(alive)} connected"
+    found = ngettext(
+        "%(alive)s of %(replicas)s replicas is connected",
+        "%(alive)s of %(replicas)s replicas are connected",
+        alive,
+        alive=alive,
+        replicas=cluster.replicas,
+    )
     if spare < 0:
-        return f"{found}. This replica has lost quorum and is asking clients to reconnect elsewhere."
+        return gettext(
+            "%(found)s. This replica has lost quorum and is asking clients to reconnect elsewhere.",
+            found=found,
+        )
     if spare == 0:
-        return f"{found}. Quorum will be lost if any of them fails."
-    return f"{found}. {spare} of them can fail without losing quorum."
+        return gettext("%(found)s. Quorum will be lost if any of them fails.", found=found)
+    return gettext("%(found)s. %(spare)s of them can fail without losing quorum.", found=found, spare=spare)
 
 
 def _explain_own_state(cluster: ClusterView) -> str:
     if not cluster.ready:
-        return "loading data"
+        return gettext("loading data")
     if not cluster.majority:
-        return "cannot reach a quorum of replicas"
-    return "serving clients"
+        return gettext("cannot reach a quorum of replicas")
+    return gettext("serving clients")

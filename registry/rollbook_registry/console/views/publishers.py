@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.api.bridge_report import get_origin
+from rollbook_registry.console.translation import gettext, gettext_noop
 from rollbook_registry.naming.leases import LeaseKind
 
 if TYPE_CHECKING:
@@ -15,11 +16,11 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.leases import LeaseEntry
 
 _PUBLISHER_TEXTS: Final = {
-    LeaseKind.SESSION: "a sidecar or the SDK",
-    LeaseKind.CONNECTION: "a Nacos client",
-    LeaseKind.HTTP: "an HTTP client",
-    LeaseKind.OPERATOR: "the operator",
-    LeaseKind.PERSISTENT: "a persistent record",
+    LeaseKind.SESSION: gettext_noop("a sidecar or the SDK"),
+    LeaseKind.CONNECTION: gettext_noop("a Nacos client"),
+    LeaseKind.HTTP: gettext_noop("an HTTP client"),
+    LeaseKind.OPERATOR: gettext_noop("the operator"),
+    LeaseKind.PERSISTENT: gettext_noop("a persistent record"),
 }
 
 
@@ -58,15 +59,17 @@ def describe_publisher(instance: Instance, entries: Collection[LeaseEntry]) -> P
     kinds = dict.fromkeys(e.kind for e in entries if not e.kind.is_checker)
     if not instance.owner:
         if origin := get_origin(instance):
-            return Publisher("a bridge", origin=origin)
-        return Publisher(" and ".join(_PUBLISHER_TEXTS[kind] for kind in kinds))
-    by = {"the operator" if kind.is_operator else "its sidecar or SDK": None for kind in kinds}
+            return Publisher(gettext("a bridge"), origin=origin)
+        return Publisher(gettext(" and ").join(gettext(_PUBLISHER_TEXTS[kind]) for kind in kinds))
+    by = {
+        gettext("the operator") if kind.is_operator else gettext("its sidecar or SDK"): None for kind in kinds
+    }
     # The operator uses instance IDs of the form service:port:pod, and so do sidecars in pods that it does not
     # manage.
     name = instance.instance_id.rpartition(":")[2]
     said = _find_kubernetes_entry(entries)
     return Publisher(
-        " and ".join(sorted(by, reverse=True)),
+        gettext(" and ").join(sorted(by, reverse=True)),
         name if name and instance.instance_id.count(":") > 1 else instance.owner,
         said.kubernetes_namespace if said is not None else "",
         said.node if said is not None else "",

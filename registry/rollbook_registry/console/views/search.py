@@ -9,6 +9,7 @@ import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.console.translation import gettext
 from rollbook_registry.console.views.publishers import find_operator_entry
 from rollbook_registry.console.views.service_list import list_with_down, make_service_row
 from rollbook_registry.naming.service_filter import any_service
@@ -88,7 +89,7 @@ def _is_ip_address(text: str) -> bool:
 def find_match(catalog: Catalog, instance: Instance, wanted: str) -> str:
     """Describe the property that matches the lowercase query, or return an empty string if none does."""
     if wanted in f"{instance.ip}:{instance.port}" or wanted in instance.url_host:
-        return "address"
+        return gettext("address")
     if wanted in instance.owner.lower() or wanted in instance.instance_id.lower():
         return f"ID {instance.instance_id or instance.owner}"
     for name, value in instance.metadata.items():
@@ -98,6 +99,10 @@ def find_match(catalog: Catalog, instance: Instance, wanted: str) -> str:
     if entry is None or wanted not in entry.kubernetes:
         return ""
     if wanted in entry.node:
-        return f"node {entry.node}"
+        return gettext("node %(node)s", node=entry.node)
     # Require an exact match, because a partial namespace name would match too many pods.
-    return f"Kubernetes namespace {wanted}" if wanted == entry.kubernetes_namespace else ""
+    return (
+        gettext("Kubernetes namespace %(wanted)s", wanted=wanted)
+        if wanted == entry.kubernetes_namespace
+        else ""
+    )

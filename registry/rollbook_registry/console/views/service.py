@@ -6,6 +6,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.program.pausable_computations import finish_steps
+from rollbook_registry.console.api_phrases import translate_phrase
+from rollbook_registry.console.translation import gettext, ngettext
 from rollbook_registry.console.views.event_texts import describe_event, group_events
 from rollbook_registry.console.views.instance import put_decisive_reason_first
 from rollbook_registry.console.views.instance_search import InstanceSearch
@@ -150,11 +152,22 @@ def build_service_view(
         protected=any(not i.healthy and i.key in shares.of for i in instances),
     )
     if outage := registry.outages.find_outage(key):
-        verdict, tone = f"This service is down: {outage.because}.", "bad"
+        verdict, tone = (
+            gettext("This service is down: %(reason)s.", reason=translate_phrase(outage.because)),
+            "bad",
+        )
     return ServiceView(
         key=key,
         outage=outage,
-        verdict=f"{verdict} {offline:,} {'is' if offline == 1 else 'are'} offline." if offline else verdict,
+        verdict=ngettext(
+            "%(verdict)s %(offline)s is offline.",
+            "%(verdict)s %(offline)s are offline.",
+            offline,
+            verdict=verdict,
+            offline=format(offline, ","),
+        )
+        if offline
+        else verdict,
         tone=tone,
         rows=rows,
         pages=pages,
@@ -190,32 +203,50 @@ def _summarize(
     protected: bool,
 ) -> tuple[str, str]:
     if not known:
-        return "Service not found.", "warn"
+        return gettext("Service not found."), "warn"
     if not instances:
-        latest = f" Last known instance: {missing[0].why}." if missing else ""
-        return f"This service has no instances.{latest}", "bad"
+        latest = (
+            gettext(" Last known instance: %(reason)s.", reason=translate_phrase(missing[0].why))
+            if missing
+            else ""
+        )
+        return gettext("This service has no instances.%(latest)s", latest=latest), "bad"
     unhealthy = instances - healthy
     if not unhealthy:
-        everything = "The only instance is" if instances == 1 else f"All {instances:,} instances are"
+        everything = (
+            gettext("The only instance is")
+            if instances == 1
+            else gettext("All %(instances)s instances are", instances=format(instances, ","))
+        )
         return (
-            (f"{everything} healthy.", "good")
+            (gettext("%(everything)s healthy.", everything=everything), "good")
             if shares.of
             else (
-                (
-                    f"{everything} healthy, but no traffic is being routed. Instances that are offline or "
-                    "have a weight of 0 receive no requests."
+                gettext(
+                    "%(everything)s healthy, but no traffic is being routed. Instances that are offline or "
+                    "have a weight of 0 receive no requests.",
+                    everything=everything,
                 ),
                 "bad",
             )
         )
-    found = f"{unhealthy:,} of {instances:,} instances {'is' if unhealthy == 1 else 'are'} unhealthy"
+    found = ngettext(
+        "%(unhealthy)s of %(instances)s instances is unhealthy",
+        "%(unhealthy)s of %(instances)s instances are unhealthy",
+        unhealthy,
+        unhealthy=format(unhealthy, ","),
+        instances=format(instances, ","),
+    )
     if protected:
-        return (
-            f"{found}. The protect threshold has been reached, so unhealthy instances also receive traffic."
+        return gettext(
+            "%(found)s. The protect threshold has been reached, so unhealthy instances also receive traffic.",
+            found=found,
         ), "warn"
     if not healthy:
-        return "No instances are healthy, so this service receives no traffic.", "bad"
-    return f"{found} and receive{'s' if unhealthy == 1 else ''} no traffic.", "warn"
+        return gettext("No instances are healthy, so this service receives no traffic."), "bad"
+    return ngettext(
+        "%(found)s and receives no traffic.", "%(found)s and receive no traffic.", unhealthy, found=found
+    ), "warn"
 
 
 def _make_instance_row(

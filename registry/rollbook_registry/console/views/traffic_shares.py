@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.balance import DEFAULT_STRATEGY, eligible
 from rollbook.balance.weights import compute_local_share, compute_zone_factors
 from rollbook.model.traffic_split import divide_instances, divide_traffic
+from rollbook_registry.console.translation import gettext, gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -20,14 +21,18 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.durable_records import SubscriberSettings
 
 _STRATEGY_TEXTS: Final = {
-    "smooth-weighted-round-robin": "Requests are interleaved in proportion to weight",
-    "round-robin": "Instances take turns, regardless of weight",
-    "random": "Instances are chosen at random, regardless of weight",
-    "weighted-random": "Instances are chosen at random, in proportion to weight",
-    "least-connections": "The shares shown assume that all instances are equally busy",
-    "response-time": "The shares shown assume that all instances are equally fast",
-    "power-of-two-choices": "The shares shown assume that all instances are equally busy and equally fast",
-    "consistent-hash": "Each key always maps to the same instance, so the shares shown are shares of keys",
+    "smooth-weighted-round-robin": gettext_noop("Requests are interleaved in proportion to weight"),
+    "round-robin": gettext_noop("Instances take turns, regardless of weight"),
+    "random": gettext_noop("Instances are chosen at random, regardless of weight"),
+    "weighted-random": gettext_noop("Instances are chosen at random, in proportion to weight"),
+    "least-connections": gettext_noop("The shares shown assume that all instances are equally busy"),
+    "response-time": gettext_noop("The shares shown assume that all instances are equally fast"),
+    "power-of-two-choices": gettext_noop(
+        "The shares shown assume that all instances are equally busy and equally fast"
+    ),
+    "consistent-hash": gettext_noop(
+        "Each key always maps to the same instance, so the shares shown are shares of keys"
+    ),
 }
 _UNWEIGHTED: Final = {"round-robin", "random"}
 
@@ -65,8 +70,8 @@ def compute_request_shares(
         of=shares,
         subsets=subsets if split else [],
         strategy=strategy,
-        text=_STRATEGY_TEXTS.get(
-            strategy, ("This is a custom strategy, so the shares shown are based on weight")
-        ),
+        text=gettext(_STRATEGY_TEXTS[strategy])
+        if strategy in _STRATEGY_TEXTS
+        else gettext("This is a custom strategy, so the shares shown are based on weight"),
         zone=zone,
     )
