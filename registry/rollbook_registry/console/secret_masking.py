@@ -29,9 +29,11 @@ _WINDOW: Final = 32 * 1024
 """Bytes to search at a time, because a regular expression holds the global interpreter lock."""
 _MAX_CLUE: Final = 160
 _MARKUP: Final = {"xml", "html"}
-_CHINESE: Final = "密码|密钥|秘钥|口令|令牌".encode()
+_CHINESE: Final = "密码|授权码|密钥|秘钥|口令|令牌".encode()
 _CLUE: Final = re.compile(
-    rb"(?P<name>pass|pwd|secret|token|key|credential|auth|salt|" + _CHINESE + rb")"
+    rb"(?P<name>pass|pwd|secret|token|key|credential|auth|salt|identity|[as]k(?![\w-])(?<!task|disk|mask|risk)|"
+    + _CHINESE
+    + rb")"
     rb"|:\\?/\\?/|:thin:|:[^\s:]{1,128}@tcp\(|-----begin |bearer |eyj|akia|gh[pousr]_|glpat-|xox[abp]-|sk[-_]"
 )
 _KNOWN_FORM: Final = re.compile(
@@ -48,6 +50,7 @@ _WORD: Final = re.compile(rb"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|" + _CHINESE)
 _SECRET_NAME: Final = re.compile(
     rb"passw(or)?d|passphrase|pwd|secret(?!ar)|token(?!i[sz])|credential|(api|access|private) ?key|"
     rb"\b(require|master|store|key|db)?pass$|\b(master)?auth(orization)?$|\bsalt$|"
+    rb"\b[as]k$|\bauth(orization)? ?code$|passcode|\bidentity( value)?$|"
     rb"(\b|app|auth|sign|signing|encrypt|encryption|license|master|account|aes|ssh)keys?( data| base)?$|"
     + _CHINESE
 )

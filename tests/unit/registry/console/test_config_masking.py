@@ -28,6 +28,9 @@ SECRETS = {
         "url=jdbc:sqlserver://db;password=S3;visible=1",
         "url=jdbc:oracle:thin:app/S3@visible",
         "jaas=PlainLoginModule required username='visible' password='S3';",
+        "oss.ak=S3\noss.sk=S3\nOSS_SK=S3\nossSk=S3\ntask=visible",
+        "mail.authCode=S3\nmail.auth-code=S3\nMAIL_AUTHCODE=S3\n邮箱授权码=S3\nvisible=1",
+        "nacos.core.auth.server.identity.value=S3\nNACOS_AUTH_IDENTITY_VALUE=S3\nvisible=1",
         "数据库密码=S3\nvisible=1",
     ],
     "yaml": [
@@ -47,6 +50,8 @@ SECRETS = {
         "env:\n- name: DB_PASSWORD\n  value: S3\n- name: visible",
         "url: redis://:S3@S3/S3@visible:6379",
         "dsn: app:S3@tcp(visible)/db",
+        "oss:\n  sk: S3\n  peak: visible",
+        "server:\n  identity:\n    value: S3\nvisible: 1",
         "tls:\n  key: S3\n  visible: 1",
         "aliyun:\n  accessKeyId: S3\n  visible: 1",
     ],
