@@ -27,6 +27,7 @@ import msgspec
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook.model import Entry
+from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import MAX_PORT, format_url_host
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import ApiClient, RefusedError, UnreachableError, open_http, parse_at_option
@@ -38,6 +39,7 @@ from rollbook_cli.output.formats import JSON, TABLE, print_result
 from rollbook_cli.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
 from rollbook_common.api.bridge_report import BridgeReport
+from rollbook_common.api.config_delivery import describe_state, group_problems
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook_common.api.store_failures import EtcdSpace, get_store_advice
@@ -59,7 +61,7 @@ MAX_CLOCK_DIFFERENCE: Final = 5.0
 
 CERTIFICATE_WARNING_DAYS: Final = 14
 
-MAX_LISTED_SERVICES: Final = 10
+MAX_LISTED: Final = 10
 
 SESSION_PORT_OFFSET: Final = -1000
 GRPC_PORT_OFFSET: Final = 1000
@@ -282,10 +284,9 @@ class _Server:
         if self._is_encrypted:
             yield await self._check_certificate()
         yield await self._check_identity()
-        async for finding in self._check_rejections():
-            yield finding
-        async for finding in self._check_outages():
-            yield finding
+        for check in (self._check_rejections, self._check_outages, self._check_deliveries):
+            async for finding in check():
+                yield finding
         yield await self._check_sessions()
         yield await self._check_grpc()
         if registers:
@@ -397,21 +398,44 @@ class _Server:
             if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
                 yield Finding("warning", "services", f"could not be checked: {error.message}")
             return
-        for outage in report.outages[:MAX_LISTED_SERVICES]:
+        for outage in report.outages[:MAX_LISTED]:
             service = shlex.join([outage.service, "--namespace", outage.namespace, "--group", outage.group])
             advice = (
                 f"Run `rollbook describe {service}` for details, or `rollbook dismiss` if this is expected."
             )
             yield Finding("warning", f"service {outage.key}", f"down: {outage.because}", advice)
-        if (more := len(report.outages) - MAX_LISTED_SERVICES) > 0:
+        if (more := len(report.outages) - MAX_LISTED) > 0:
             yield Finding("warning", "services", f"{more} more down", "Run `rollbook top` to list them all.")
         if not report.outages:
             detail = "no outages so far, but the initial sync is still in progress"
             yield Finding("ok", "services", "no service is down" if report.settled else detail)
         if report.unregistered:
-            names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED_SERVICES])
+            names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED])
             advice = "If clients need these services, check that they are running and that the names match."
             yield Finding("warning", "subscriptions", f"subscribed to but not registered: {names}", advice)
+
+    async def _check_deliveries(self) -> AsyncIterator[Finding]:
+        subject = "mounted configurations"
+        try:
+            report = await self._api.fetch_json("/config-deliveries", PodDeliveries, scoped=False)
+        except RefusedError:
+            return  # The route requires an administrator, and older registries do not have it.
+        except click.ClickException as error:
+            yield Finding("warning", subject, f"could not be checked: {error.message}")
+            return
+        undelivered = group_problems(report.problems)
+        for key, state, pods, reason in undelivered[:MAX_LISTED]:
+            config = shlex.join([key.data_id, "--namespace", key.namespace, "--group", key.group])
+            yield Finding(
+                "warning",
+                f"configuration {key}",
+                f"{describe_state(state, '')} in {format_count(pods, 'pod')}{reason and ': '}{reason}",
+                f"Run `rollbook config clients {config}` to list the pods.",
+            )
+        if (more := len(undelivered) - MAX_LISTED) > 0:
+            yield Finding("warning", subject, f"{more} more not applied")
+        elif report.delivered and not undelivered:
+            yield Finding("ok", subject, f"up to date in {format_count(len(report.delivered), 'pod')}")
 
     def _make_client(self) -> Client:
         from rollbook.client import Client  # noqa: PLC0415  # keeps --help and completion fast

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.model.configs import ConfigKey
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook.model.config_responses import DeliveryProblem
 
 OUTDATED: Final = "outdated"
 """The client has not confirmed the current content. The registry derives this state from the MD5 hash."""
@@ -19,6 +27,25 @@ REPORTED_STATES: Final = (*UNDELIVERED_STATES, DELIVERED)
 """The states that a sidecar can report, with the most urgent first."""
 
 MAX_REASON_LENGTH: Final = 300
+
+
+class UndeliveredConfig(NamedTuple):
+    """A configuration that some pods have not applied. ``reason`` comes from one of those pods."""
+
+    key: ConfigKey
+    state: str
+    pods: int
+    reason: str
+
+
+def group_problems(problems: Sequence[DeliveryProblem]) -> list[UndeliveredConfig]:
+    """Group problems by configuration and state, starting with those that affect the most pods."""
+    reasons = {(problem.config, problem.state): problem.reason for problem in problems}
+    counts = Counter((problem.config, problem.state) for problem in problems)
+    return [
+        UndeliveredConfig(ConfigKey(*config.split("/", 2)), state, pods, reasons[config, state])
+        for (config, state), pods in counts.most_common()
+    ]
 
 
 def clean_reason(reason: str) -> str:

@@ -24,7 +24,9 @@ from rollbook.model.identifiers import (
     parse_instance_key,
 )
 from rollbook.selector import parse_selector
+from rollbook_common.api.config_delivery import UndeliveredConfig, group_problems
 from rollbook_common.program.pacing import run_paced
+from rollbook_registry.api.http.configs.clients import collect_deliveries
 from rollbook_registry.api.http.diagnostics import collect_rejections
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors
@@ -94,6 +96,7 @@ class OverviewPage(NamedTuple):
     overview: Overview
     counts: list[tuple[int, int]]
     activity: list[EventGroup | RecentChange]
+    undelivered: list[UndeliveredConfig]
 
 
 class ServicePages:
@@ -120,7 +123,16 @@ class ServicePages:
         ]
 
     async def show_overview(self, request: PageRequest) -> web.Response:
-        rejected = await collect_rejections(self._context, self._replication, request.viewer)
+        rejected, deliveries = await asyncio.gather(
+            collect_rejections(self._context, self._replication, request.viewer),
+            collect_deliveries(self._configs, self._replication),
+        )
+        undelivered = [
+            config
+            for config in group_problems(deliveries.problems)
+            if request.namespace in {"", config.key.namespace}
+            and self._configs.access.can_read(request.viewer, config.key)
+        ]
         await prepare_filter(request.can_read, self._registry.catalog.services)
         cluster = self._replication.describe_cluster() if self._replication is not None else None
         history = self._registry.health_history
@@ -143,7 +155,7 @@ class ServicePages:
             with_authors=can_see_authors(request.viewer),
         )
         activity: list[EventGroup | RecentChange] = [*overview.changes, *changes]
-        view = OverviewPage(overview, counts, sorted(activity, key=lambda change: -change.at))
+        view = OverviewPage(overview, counts, sorted(activity, key=lambda change: -change.at), undelivered)
         return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
 
     async def show_services(self, request: PageRequest) -> web.Response:

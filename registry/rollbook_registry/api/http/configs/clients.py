@@ -46,6 +46,23 @@ CLIENTS_LISTED: Final = parameters.make_integer_parameter(
 )
 
 
+async def collect_deliveries(center: ConfigCenter, replication: Replication | None) -> PodDeliveries:
+    reports = await collect_reports(
+        replication,
+        lambda others: others.ask_deliveries(timeout=REPLICA_TIMEOUT),
+        center.deliveries.describe_pods,
+    )
+    merged = PodDeliveries()
+    for ordinal, report in reports.items():
+        if report is None:
+            merged.silent_replicas.append(ordinal)
+        else:
+            merged.delivered.extend(report.delivered)
+            merged.pending.extend(report.pending)
+            merged.problems.extend(report.problems)
+    return merged
+
+
 class ConfigClientsApi:
     """Serves the client lists. The handlers' docstrings are published in ``/openapi.json``."""
 
@@ -83,20 +100,7 @@ class ConfigClientsApi:
         Only the operator and administrators can use this route.
         """
         check_is_administrator(await request.authenticate(), "list configuration deliveries")
-        reports = await collect_reports(
-            self._replication,
-            lambda others: others.ask_deliveries(timeout=REPLICA_TIMEOUT),
-            self._center.deliveries.describe_pods,
-        )
-        merged = PodDeliveries()
-        for ordinal, report in reports.items():
-            if report is None:
-                merged.silent_replicas.append(ordinal)
-            else:
-                merged.delivered.extend(report.delivered)
-                merged.pending.extend(report.pending)
-                merged.problems.extend(report.problems)
-        return make_json_response(merged)
+        return make_json_response(await collect_deliveries(self._center, self._replication))
 
     async def get_clients(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the clients that are watching a configuration, and the version that each has."""
