@@ -107,11 +107,13 @@ class Beat(Frame, frozen=True, kw_only=True):
             ``leaseended``.
         down: Entries whose application is unhealthy.
         entries: Entries to register if the registry does not have them. No confirmation is sent.
+        failure: Why the health check of the ``down`` entries failed. It requires ``accepts_failures``.
     """
 
     term: int
     down: list[EntryRef] = []
     entries: list[Entry] = []
+    failure: str = ""
 
 
 class Release(Frame, frozen=True, kw_only=True):
@@ -316,6 +318,7 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
         remove_after: Seconds without a heartbeat before entries are removed.
         accepts_nodes: Whether ``Entry.kubernetes`` may include the pod's node. A registry that does not set
             this flag matches the whole string against its namespace rules.
+        accepts_failures: Whether heartbeats may include ``failure``, which older registries reject.
     """
 
     boot: str
@@ -326,6 +329,7 @@ class Attached(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     unhealthy_after: float
     remove_after: float
     accepts_nodes: bool = False
+    accepts_failures: bool = False
 
 
 class Done(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):

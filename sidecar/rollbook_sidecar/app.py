@@ -333,7 +333,11 @@ class Sidecar:
                     interval=settings.check_interval,
                 )
                 monitor = health_checks.HealthMonitor(
-                    target, health_state, self.registrar.update_health, timeout=settings.check_timeout
+                    target,
+                    health_state,
+                    self.registrar.update_health,
+                    timeout=settings.check_timeout,
+                    on_result=self.registrar.record_check_result,
                 )
                 monitors.append(monitor)
                 tasks.create_task(monitor.monitor_health())

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 from typing import Final
 from urllib.parse import quote
 
@@ -77,7 +78,7 @@ async def check_tcp_health(ip: str, port: int) -> str | None:
     try:
         _, writer = await asyncio.open_connection(ip, port)
     except OSError as error:
-        return None if is_local_shortage(error) else str(error) or type(error).__name__
+        return _describe_error(error)
     # If nothing is listening, the kernel may pick the destination port as the source port, and the socket
     # then connects to itself.
     is_self_connection = writer.get_extra_info("sockname") == writer.get_extra_info("peername")
@@ -108,8 +109,14 @@ async def check_http_health(ip: str, port: int, path: str) -> str | None:
     except http_probe.InvalidResponseError as error:
         return f"{error}: {error.line[:80].decode('latin-1').rstrip()!r}" if error.line else str(error)
     except (OSError, ValueError) as error:
-        return None if is_local_shortage(error) else str(error) or type(error).__name__
+        return _describe_error(error)
     finally:
         if writer is not None:
             writer.close()
     return "" if status in http_probe.HEALTHY_STATUSES else f"status {status}"
+
+
+def _describe_error(error: OSError | ValueError) -> str | None:
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)  # asyncio replaces this text with "Connect call failed"
+    return None if is_local_shortage(error) else str(error) or type(error).__name__

@@ -118,7 +118,7 @@ def _explain_entry(catalog: Catalog, decision: MergeDecision, now: float) -> Ent
         protected=lease.protected,
         reason=entry.metadata[NOT_LISTED_KEY]
         if is_pod_exclusion(lease_entry)
-        else _find_check_failure([lease_entry]),
+        else lease_entry.failure or _find_check_failure([lease_entry]),
     )
 
 
@@ -149,13 +149,7 @@ def _summarize_explanation(
         ]
         known = "; ".join(dict.fromkeys(reasons))
         return f"it is not listed: {known or _explain_absence(events)}"
-    listing_key = (ref.service_key, listed.key)
-    rule = next((d.rule.value for d in decisions if d.listing_key == listing_key), "")
-    if rule == MergeRule.CHECK_FAILED:
-        failure = _find_check_failure([d.lease_entry for d in decisions])
-        rule += f" ({failure})" if failure else ""
-    elif rule == MergeRule.APPLICATION_DOWN and _is_imported(listed):
-        rule = _UNHEALTHY_AT_ORIGIN
+    rule = _describe_rule(ref, listed, decisions)
     parts = [f"it is {'healthy' if listed.healthy else 'unhealthy'}: {rule}"]
     if not listed.ready:
         parts.append("its pod is not ready")
@@ -166,6 +160,20 @@ def _summarize_explanation(
     if origin := get_origin(listed):
         parts.append(f"it was imported from {origin}")
     return "; ".join(parts)
+
+
+def _describe_rule(ref: EntryRef, listed: Instance, decisions: list[MergeDecision]) -> str:
+    """Describe the merge rule that decided an instance's health, with the reason for a failed check."""
+    rule = next((d.rule.value for d in decisions if d.listing_key == (ref.service_key, listed.key)), "")
+    entries, failure = [d.lease_entry for d in decisions], ""
+    if rule == MergeRule.APPLICATION_DOWN and _is_imported(listed):
+        return _UNHEALTHY_AT_ORIGIN
+    if rule == MergeRule.CHECK_FAILED:
+        failure = _find_check_failure(entries)
+    elif rule in {MergeRule.APPLICATION_DOWN, MergeRule.UNPROVEN, MergeRule.UNPROBED}:
+        failure = next((e.failure for e in entries if e.failure and e.ref.port == listed.port), "")
+        rule = MergeRule.APPLICATION_DOWN.value if failure else rule
+    return f"{rule} ({failure.replace(';', ',')})" if failure else rule
 
 
 def _is_imported(instance: Instance) -> bool:

@@ -98,6 +98,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
         term: The lease's term at registration, used to detect stale heartbeats from plain HTTP clients.
         last_heartbeat: Time of the last heartbeat sent specifically for this entry.
         down: Whether the publisher reports that the application is failing, or has not checked it yet.
+        failure: The publisher's reason for ``down``, such as "Connection refused".
         proven: Whether the publisher has reported the application's state at least once.
         listed_alone: The resulting instance, if this is the only entry for its pod or endpoint.
     """
@@ -114,6 +115,7 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
     unhealthy_after: float
     remove_after: float
     down: bool = False
+    failure: str = ""
     proven: bool = True
     silent: bool = False
     orphan: bool = False
@@ -262,6 +264,7 @@ class EntryRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defa
     term: int = 1
     epoch: int = 0
     down: bool = False
+    failure: str = ""
     proven: bool = True
     silent: bool = False
 
@@ -333,6 +336,7 @@ def make_entry_record(lease_entry: LeaseEntry) -> EntryRecord:
         term=lease_entry.term,
         epoch=lease_entry.epoch,
         down=lease_entry.down,
+        failure=lease_entry.failure,
         proven=lease_entry.proven,
         silent=lease_entry.silent,
     )

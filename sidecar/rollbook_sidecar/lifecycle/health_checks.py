@@ -71,10 +71,12 @@ class HealthMonitor:
         on_health_change: Callable[[tuple[EntryRef, ...], bool], None],
         *,
         timeout: float,
+        on_result: Callable[[tuple[EntryRef, ...], str], None] = lambda _refs, _failure: None,
     ) -> None:
         self._target = target
         self._health_state = health_state
         self._on_health_change = on_health_change
+        self._on_result = on_result
         self._timeout = timeout
         self._check_now = asyncio.Event()
         self._logged_reason = ""
@@ -92,6 +94,8 @@ class HealthMonitor:
         while True:
             if failure and self._health_state.awaiting_restart:
                 log.info("application_ended", check=self._target.description, reason=failure)
+            if failure is not None:
+                self._on_result(self._target.refs, failure)
             if failure is not None and self._health_state.record_result(healthy=not failure):
                 if failure:
                     log.warning("application_down", check=self._target.description, reason=failure)

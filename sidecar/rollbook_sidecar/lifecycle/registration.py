@@ -60,6 +60,7 @@ class Registrar:
     ) -> None:
         self.state: RegistrationState = "registering" if expects_entries else "idle"
         self.finished = asyncio.Event()
+        self._failures: dict[tuple[EntryRef, ...], str] = {}
         self._client = client
         self._rng = rng
         self._schedule = schedule
@@ -79,6 +80,11 @@ class Registrar:
             self._client.put(*self._entries.values())
         if removed := [ref for ref in previous if ref not in self._entries]:
             self._client.remove(*removed)
+
+    def record_check_result(self, refs: tuple[EntryRef, ...], failure: str) -> None:
+        """Include the reason for a failed check in the next heartbeats. An empty reason means success."""
+        self._failures[refs] = failure
+        self._client.session.check_failure = ", ".join(sorted(set(self._failures.values()) - {""}))
 
     def update_health(self, refs: Iterable[EntryRef], alive: bool) -> None:  # noqa: FBT001
         for ref in refs:

@@ -132,7 +132,9 @@ class RegistrationCommands:
             self._leases.end_lease(lease, reason, now)
             self._leases.commit_command(now)
 
-    def renew_lease(self, id_: LeaseId, *, term: int, down: frozenset[EntryRef], now: float) -> None:
+    def renew_lease(
+        self, id_: LeaseId, *, term: int, down: frozenset[EntryRef], now: float, failure: str = ""
+    ) -> None:
         """Record a heartbeat for all entries of a lease, marking those in ``down`` as failing.
 
         Raises:
@@ -152,6 +154,8 @@ class RegistrationCommands:
                 if lease_entry is not None:
                     self._entries.set_entry_down(lease, lease_entry, down=ref in down)
             lease.down = down or NO_REFS
+        if failure:
+            self._entries.set_failure(lease, failure)
         self._leases.commit_command(now)
         # Raise only after renewing the remaining entries, because a draining client may send a barrier next.
         if lease.has_lost_entries:

@@ -93,6 +93,7 @@ class EntryTable:
             unhealthy_after=unhealthy_after,
             remove_after=remove_after,
             down=record.down,
+            failure=record.failure,
             proven=record.proven,
             silent=record.silent,
             orphan=lease.orphan,
@@ -158,9 +159,17 @@ class EntryTable:
     def set_entry_down(self, lease: Lease, lease_entry: LeaseEntry, *, down: bool) -> None:
         if lease_entry.down != down:
             lease_entry.down = down
+            lease_entry.failure = ""
             lease_entry.proven = True
             reason = EventReason.APPLICATION_DOWN if down else EventReason.APPLICATION_UP
             self.record_entry_change(lease, lease_entry, reason)
+
+    def set_failure(self, lease: Lease, failure: str) -> None:
+        """Record why a lease's entries are down. The reason is replicated but not pushed to subscribers."""
+        for lease_entry in map(lease.find_entry, lease.down):
+            if lease_entry is not None and lease_entry.failure != failure:
+                lease_entry.failure = failure
+                self._pending_writes.mark_entry_changed(lease, lease_entry.ref)
 
     def record_entry_change(self, lease: Lease, lease_entry: LeaseEntry, reason: EventReason) -> None:
         self.record_entry_event(lease_entry, reason)

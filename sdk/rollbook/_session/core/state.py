@@ -63,6 +63,9 @@ class SessionState:
         self.attaching = False
         self.lease_problem: Problem | None = None
         """The error with which the registry rejected the lease, if any."""
+        self.check_failure = ""
+        """Why the application's health check is failing. Heartbeats report it while an entry is down."""
+        self._accepts_failures = False
         self._last_heartbeat = 0.0
         self._outbox = Outbox()
         self._pods = PodReports(self._outbox)
@@ -226,6 +229,7 @@ class SessionState:
         self.attached = True
         self.term = frame.term
         self.heartbeat_interval = frame.beat_interval
+        self._accepts_failures = frame.accepts_failures
         self._last_heartbeat = now
         if frame.boot != self.boot:
             if self.boot:
@@ -238,7 +242,9 @@ class SessionState:
 
     def _send_heartbeat(self, now: float) -> None:
         self._last_heartbeat = now
-        self._outbox.frames.append(protocol.Beat(term=self.term, down=self.registrations.list_down()))
+        down = self.registrations.list_down()
+        failure = self.check_failure if down and self._accepts_failures else ""
+        self._outbox.frames.append(protocol.Beat(term=self.term, down=down, failure=failure))
 
     def _send_pending_changes(self) -> None:
         """Send the queued changes, or attach the lease if there are changes and it is not attached."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
 
@@ -435,6 +436,15 @@ def test_the_node_of_a_pod_is_sent_to_registries_that_accept_it(harness):
     harness.session.on_disconnected()
     (register,) = harness.connect(accepts_nodes=True)
     assert [e.kubernetes for e in register.entries] == ["shop/node-1"]
+
+
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_a_check_failure_is_sent_only_to_registries_that_accept_it(harness, is_accepted):
+    harness.session.put_entries([an_entry()])
+    harness.connect(accepts_failures=is_accepted)
+    harness.session.check_failure = "status 503"
+    harness.session.set_down_entries([a_ref()], harness.now)
+    assert (b"failure" in msgspec.json.encode(harness.sent())) == is_accepted
 
 
 def test_invalid_entry_is_isolated_and_the_others_are_registered(harness):

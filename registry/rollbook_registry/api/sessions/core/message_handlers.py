@@ -27,6 +27,7 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
+from rollbook_common.api.config_delivery import clean_reason
 from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.api.sessions.core.audit_events import audit_refusal
 from rollbook_registry.api.sessions.core.config_subscriptions import SessionConfigs
@@ -457,6 +458,7 @@ class RegistrySession:
                 unhealthy_after=settings.unhealthy_after,
                 remove_after=settings.remove_after,
                 accepts_nodes=True,
+                accepts_failures=True,
             )
         )
 
@@ -554,13 +556,16 @@ class RegistrySession:
 
     def _handle_heartbeat(self, frame: protocol.Beat, entries: list[Entry] | None = None) -> None:
         lease = self._attached_lease()
-        down = _NOTHING_DOWN
+        down, failure = _NOTHING_DOWN, ""
         if frame.down:
+            failure = clean_reason(frame.failure)
             _check_item_count(frame.down)
             down = frozenset(check_entry_ref(ref, f"down[{n}].") for n, ref in enumerate(frame.down))
         try:
             self._registry.apply(
-                lambda c, now: c.registrations.renew_lease(lease, term=frame.term, down=down, now=now)
+                lambda c, now: c.registrations.renew_lease(
+                    lease, term=frame.term, down=down, now=now, failure=failure
+                )
             )
         except Problem as problem:
             if problem.code == "lease_ended":
