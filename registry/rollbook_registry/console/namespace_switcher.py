@@ -91,7 +91,7 @@ async def build_switcher(
     titles = _make_titles(registry.catalog, choices)
     return NamespaceSwitcher(
         current=current,
-        choices=sorted(choices, key=lambda name: (titles.get(name, name).lower(), name)),
+        choices=sorted(choices, key=lambda name: ((titles.get(name) or name).lower(), name)),
         titles=titles,
         down=down,
         link=f"{path}?{urlencode({**query, 'namespace': ''})}",
