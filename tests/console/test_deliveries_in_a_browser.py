@@ -19,6 +19,8 @@ async def test_an_open_page_shows_a_failed_reload_and_the_recovery(registry, pag
         await registry.request("PUT", "/configs/app.yaml", data=b"a: 2")
         await page.get_by_role("row").filter(has_text="reload failed").get_by_text("status 500").wait_for()
         await page.get_by_text("0 of 1 client is up to date.").wait_for()
+        await page.goto(f"{registry.url}/console")
+        await page.locator("#undelivered li").filter(has_text="status 500").get_by_role("link").click()
 
         application.status = 204
         await registry.request("PUT", "/configs/app.yaml", data=b"a: 3")

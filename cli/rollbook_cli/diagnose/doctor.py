@@ -423,14 +423,14 @@ class _Server:
         except click.ClickException as error:
             yield Finding("warning", subject, f"could not be checked: {error.message}")
             return
-        undelivered = group_problems(report.problems)
-        for key, state, pods, reason in undelivered[:MAX_LISTED]:
+        undelivered = group_problems(report)
+        for key, state, count, reason in undelivered[:MAX_LISTED]:
             config = shlex.join([key.data_id, "--namespace", key.namespace, "--group", key.group])
             yield Finding(
                 "warning",
                 f"configuration {key}",
-                f"{describe_state(state, '')} in {format_count(pods, 'pod')}{reason and ': '}{reason}",
-                f"Run `rollbook config clients {config}` to list the pods.",
+                f"{describe_state(state, '')} in {format_count(count, 'client')}{reason and ': '}{reason}",
+                f"Run `rollbook config clients {config}` to list them.",
             )
         if (more := len(undelivered) - MAX_LISTED) > 0:
             yield Finding("warning", subject, f"{more} more not applied")

@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.model.configs import ConfigKey
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rollbook.model.config_responses import DeliveryProblem
+    from rollbook.model.config_responses import PodDeliveries
 
 OUTDATED: Final = "outdated"
 """The client has not confirmed the current content. The registry derives this state from the MD5 hash."""
@@ -30,21 +28,22 @@ MAX_REASON_LENGTH: Final = 300
 
 
 class UndeliveredConfig(NamedTuple):
-    """A configuration that some pods have not applied. ``reason`` comes from one of those pods."""
+    """A configuration that some clients have not applied. ``reason`` comes from one of those clients."""
 
     key: ConfigKey
     state: str
-    pods: int
+    clients: int
     reason: str
 
 
-def group_problems(problems: Sequence[DeliveryProblem]) -> list[UndeliveredConfig]:
-    """Group problems by configuration and state, starting with those that affect the most pods."""
+def group_problems(report: PodDeliveries) -> list[UndeliveredConfig]:
+    """Group problems by configuration and state, starting with those that affect the most clients."""
+    problems = report.other_problems + report.problems
     reasons = {(problem.config, problem.state): problem.reason for problem in problems}
     counts = Counter((problem.config, problem.state) for problem in problems)
     return [
-        UndeliveredConfig(ConfigKey(*config.split("/", 2)), state, pods, reasons[config, state])
-        for (config, state), pods in counts.most_common()
+        UndeliveredConfig(ConfigKey(*config.split("/", 2)), state, clients, reasons[config, state])
+        for (config, state), clients in counts.most_common()
     ]
 
 

@@ -129,7 +129,7 @@ class ServicePages:
         )
         undelivered = [
             config
-            for config in group_problems(deliveries.problems)
+            for config in group_problems(deliveries)
             if request.namespace in {"", config.key.namespace}
             and self._configs.access.can_read(request.viewer, config.key)
         ]

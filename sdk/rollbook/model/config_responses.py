@@ -126,9 +126,11 @@ class PodDeliveries(msgspec.Struct, frozen=True, kw_only=True):
 
     `problems` lists up to 1,000 pods per replica that have a failed or late delivery. `pending` lists the
     remaining pods that are not up to date. `silent_replicas` lists the replicas that did not respond.
+    `other_problems` is like `problems`, but for sidecars that are not identified as a pod.
     """
 
     delivered: list[str] = []
     pending: list[str] = []
     problems: list[DeliveryProblem] = []
+    other_problems: list[DeliveryProblem] = []
     silent_replicas: list[int] = []

@@ -87,15 +87,17 @@ class Deliveries:
 
     def count_problems(self) -> Counter[str]:
         """Count the sessions with a problem by their most urgent state, including those without a pod."""
+        return Counter(problem.state for problem in self._find_problems())
+
+    def _find_problems(self) -> Iterator[DeliveryProblem]:
         now = self._clock()
-        return Counter(
-            worst.state
-            for _, worst, late_at, _ in self._sessions.values()
-            if worst.state != config_delivery.DELIVERED and now >= late_at
-        )
+        for _, worst, late_at, _ in self._sessions.values():
+            if worst.state != config_delivery.DELIVERED and now >= late_at:
+                yield worst
 
     def describe_pods(self) -> PodDeliveries:
-        now, report = self._clock(), PodDeliveries()
+        others = [problem for problem in self._find_problems() if not problem.pod]
+        now, report = self._clock(), PodDeliveries(other_problems=others[:MAX_LISTED_PROBLEMS])
         # One session per pod, so that a pod cannot crowd out the others by opening many sessions.
         latest = {status.worst.pod: status for status in self._sessions.values() if status.worst.pod}
         for pod, (_, worst, late_at, _) in latest.items():

@@ -206,14 +206,14 @@ async def test_another_replica_reports_the_status(tmp_path):
 
 
 async def test_the_overview_and_doctor_show_a_failing_reload(registry, monkeypatch):
-    for pod in ("pod-1", "pod-2"):
+    for pod in ("pod-1", ""):
         await (await registry.open_raw_session()).say(make_status(reason="status <500>", owner=pod))
     center = registry.server.configs
     await until(lambda: center.deliveries.count_problems().total() == 2)
     result = await asyncio.to_thread(CliRunner().invoke, main, ["doctor", "--at", registry.url])
-    assert "app.yaml: reload failed in 2 pods: status <500>" in result.stdout
+    assert "app.yaml: reload failed in 2 clients: status <500>" in result.stdout
     page = await registry.text("/console")
-    assert all(part in page for part in ("reload failed", "2 pods", "status &lt;500&gt;"))
+    assert all(part in page for part in ("reload failed", "2 clients", "status &lt;500&gt;"))
     assert "reload failed" not in await registry.text("/console?namespace=other")
     monkeypatch.setattr(center.access, "can_read", lambda *_: False)
     assert "reload failed" not in await registry.text("/console?namespace=public")

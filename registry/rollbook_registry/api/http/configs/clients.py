@@ -60,6 +60,7 @@ async def collect_deliveries(center: ConfigCenter, replication: Replication | No
             merged.delivered.extend(report.delivered)
             merged.pending.extend(report.pending)
             merged.problems.extend(report.problems)
+            merged.other_problems.extend(report.other_problems)
     return merged
 
 
