@@ -72,6 +72,7 @@ async def run_registry(settings: RegistrySettings) -> int:
                     metrics,
                     interval=settings.collect_interval,
                     compaction=_make_compaction(server.registry, settings),
+                    count_services=lambda: len(server.registry.catalog.services),
                 ) as collector,
                 EventLoopMonitor(
                     metrics,

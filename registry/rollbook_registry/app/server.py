@@ -588,17 +588,13 @@ class RegistryServer:
         def highest_time() -> int:
             return max(self.time.read_milliseconds(), ref_times.highest_time)
 
-        def forget_service(event: ServiceRemoved) -> None:
-            ref_times.forget_ref_time(event.service)
-            context.service_persistence.forget_service_persistence(event.service)
-
         ref_times.reserve_time = reserved_time.reserve_time
         self._stack.push_async_callback(lambda: reserved_time.close(ref_times.highest_time))
         if self.settings.serves_nacos_http or self.settings.serves_nacos_grpc:
             self._start_task(reserved_time.keep_time_reserved(highest_time), "reserved time")
         if self.replication is not None:
             self.replication.use_hybrid_time(highest_time)
-        self.registry.listeners[ServiceRemoved].append(forget_service)
+        self.registry.listeners[ServiceRemoved].append(lambda event: ref_times.forget_ref_time(event.service))
         return context
 
     def _lowest_list_time(self) -> int:

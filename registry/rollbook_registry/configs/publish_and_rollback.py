@@ -400,7 +400,7 @@ class ConfigWriter:
         versions = [change for change in changes if isinstance(change, ConfigChange)]
         current = [ConfigChange(change.key, self._catalog.find_record(change.key)) for change in versions]
         try:
-            await self._commit_records(changes)
+            await self._commit_records(current, changes)
         except StoreExhaustedError as full:
             if all(change.record is not None and change.record.is_deleted for change in versions):
                 await self._purge_versions(current)
@@ -409,17 +409,12 @@ class ConfigWriter:
                 await self._make_room(full.missing_bytes)
             raise
 
-    async def _commit_records(self, changes: list[RecordChange]) -> None:
-        """Commit the changes atomically, provided that their metadata records are unchanged.
+    async def _commit_records(self, expected: list[ConfigChange], changes: list[RecordChange]) -> None:
+        """Commit the changes atomically, provided that the ``expected`` metadata records are unchanged.
 
         If the changes are too large for one write, the history entries are written first. This is safe
         because an entry stays hidden until its version has been replaced.
         """
-        expected = [
-            ConfigChange(change.key, self._catalog.find_record(change.key))
-            for change in changes
-            if isinstance(change, ConfigChange)
-        ]
         try:
             await self._commit_batch(expected, changes)
         except Problem as problem:

@@ -200,19 +200,12 @@ def _count_instances(services: ServiceIndex) -> dict[tuple[str, ...], float]:
     Beyond ``MAX_NAMESPACES``, the smallest namespaces are combined under ``OTHER_NAMESPACES``.
     """
     counts: dict[str, collections.Counter[tuple[str, str]]] = {}
-    for namespace in services.namespaces():
-        healthy = persistent = persistent_healthy = 0
-        for service in services.services_in(namespace):
-            healthy += service.healthy
-            persistent += service.persistent
-            persistent_healthy += service.persistent_healthy
-        unhealthy = services.namespace_usage(namespace).instances - healthy
-        persistent_unhealthy = persistent - persistent_healthy
+    for namespace, known in services.namespace_counts.items():
         count = counts[namespace] = collections.Counter()
-        count["false", "true"] = persistent_healthy
-        count["false", "false"] = persistent_unhealthy
-        count["true", "true"] = healthy - persistent_healthy
-        count["true", "false"] = unhealthy - persistent_unhealthy
+        count["false", "true"] = known.persistent_healthy
+        count["false", "false"] = known.persistent - known.persistent_healthy
+        count["true", "true"] = known.healthy - known.persistent_healthy
+        count["true", "false"] = known.instances - count.total()
     if len(counts) > MAX_NAMESPACES:
         order = sorted(counts, key=lambda name: (name != DEFAULT_NAMESPACE, -counts[name].total(), name))
         others = sum((counts[name] for name in order[MAX_NAMESPACES:]), collections.Counter())

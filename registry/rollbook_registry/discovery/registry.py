@@ -202,11 +202,13 @@ class Registry:
             ],
             LeaseDeadline: [self.expiry.schedule_lease_check],
             EntryEvent: [self._record_entry_event],
-            LeaseChanged: [self.expiry.cancel_lease_check, self._log_lease_change],
+            LeaseChanged: [self.expiry.cancel_lease_check],
             LeaseWritten: [],
             ChangeNotice: [],
             PodsEnded: [self.initial_sync.remember_ended_pods],
         }
+        if self._logs_debug:
+            self.listeners[LeaseChanged].append(self._log_lease_change)
         self.other_replicas: OtherReplicas | None = None
         self.commit_listeners: list[Callable[[], None]] = []
         """Callbacks that run after a command's events are dispatched and before its response is sent."""
@@ -228,8 +230,13 @@ class Registry:
         ]
 
     def instance_indexes(self) -> list[dict[Any, Any]]:
-        """Return the dictionaries that have a key for every instance."""
-        return [self.catalog.leases.by_id, *self.catalog.groups.indexes(), self.expiry.timers.slot_of]
+        """Return the dictionaries that have a key for every instance or service."""
+        return [
+            self.catalog.leases.by_id,
+            *self.catalog.groups.indexes(),
+            *self.catalog.services.indexes(),
+            self.expiry.timers.slot_of,
+        ]
 
     def apply(self, command: Callable[[Catalog, float], T]) -> T:
         try:
@@ -443,8 +450,7 @@ class Registry:
             listener(event)
 
     def _log_lease_change(self, event: LeaseChanged) -> None:
-        if self._logs_debug:
-            self._log.debug("lease", lease=event.lease, term=event.term, reason=event.reason.value)
+        self._log.debug("lease", lease=event.lease, term=event.term, reason=event.reason.value)
 
     def _log_self_preservation(self, *, before: bool) -> None:
         protection = self.expiry.self_preservation

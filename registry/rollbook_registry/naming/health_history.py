@@ -14,10 +14,10 @@ from collections import OrderedDict
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook_registry.naming.events import InstanceRegistered
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.program.pausable_computations import Steps
@@ -44,50 +44,59 @@ class HealthHistory:
         self._services = services
         self._clock = clock
         self._started = clock()
-        self._records: dict[ServiceKey, array[int] | tuple[int, ...]] = {}
-        self._pending: dict[ServiceKey, int] = {}
+        self._records: dict[ServiceKey, array[int]] = {}
+        """The services whose counts have changed. Stable services use `Service.health_record` instead."""
+        self._pending: dict[Service, list[tuple[int, int]]] = {}
+        """The healthy and total counts after each change. Changes arrive in bursts, so they are batched."""
         self._removed_in: OrderedDict[ServiceKey, int] = OrderedDict()
 
     def record_change(self, event: ServiceChanged) -> None:
         service = self._services.get(event.service)
         if service is None:
             return
-        if type(event) is InstanceRegistered:
-            # Registrations arrive in bursts and cannot cause a dip, so they are recorded in batches.
-            self._pending[service.key] = service.healthy
-        else:
-            self._record_counts(service, self._pending.pop(service.key, 0))
+        counts = self._pending.get(service)
+        if counts is None:
+            if len(self._pending) >= ITEMS_PER_STEP:
+                self.record_pending()
+            counts = self._pending[service] = []
+        counts.append((service.healthy, len(service.instances)))
 
     def record_pending(self) -> None:
-        """Record the latest registrations. Call this often, so that they count toward the right minute."""
-        while self._pending:
-            if service := self._services.get(self._pending.popitem()[0]):
-                self._record_counts(service, 0)
+        """Record the latest changes. Call this often, so that they count toward the right minute."""
+        minute = self._read_minute()
+        for service, counts in self._pending.items():
+            self._record_counts(service, counts, minute)
+        self._pending.clear()
 
-    def _record_counts(self, service: Service, pending_healthy: int) -> None:
-        healthy = service.healthy
-        unhealthy = len(service.instances) - healthy
-        records = self._records.get(service.key)
-        if records is None:
-            dip = (healthy, unhealthy) if healthy < pending_healthy else (_NO_DIP, 0)
-            self._records[service.key] = _share_record(self._read_minute(), *dip, healthy, unhealthy)
-            return
-        before = max(records[-2], pending_healthy)
-        if healthy == before == records[-2] and unhealthy == records[-1]:
-            return
+    def _record_counts(self, service: Service, counts: list[tuple[int, int]], minute: int) -> None:
+        records = self._records.get(service.key, service.health_record)
+        before = records[-2] if records else 0
+        dip, dip_unhealthy = _NO_DIP, 0
+        for healthy, total in counts:
+            if healthy < before and healthy < dip:
+                dip, dip_unhealthy = healthy, total - healthy
+            before = healthy
+        unhealthy = total - healthy
+        if dip == _NO_DIP:
+            if not records:
+                service.health_record = _share_record(minute, _NO_DIP, 0, healthy, unhealthy)
+                return
+            if healthy == records[-2] and unhealthy == records[-1]:
+                return
         if isinstance(records, tuple):
             records = self._records[service.key] = array("I", records)
-        minute = self._read_minute()
-        if records[-_RECORD] != minute:
+            service.health_record = ()
+        if not records or records[-_RECORD] != minute:
             records.extend((minute, _NO_DIP, 0, 0, 0))
             if len(records) > (MINUTES + 1) * _RECORD:
                 del records[:_RECORD]
-        if healthy < before and healthy < records[-4]:
-            records[-4], records[-3] = healthy, unhealthy
+        if dip < records[-4]:
+            records[-4], records[-3] = dip, dip_unhealthy
         records[-2], records[-1] = healthy, unhealthy
 
     def record_removal(self, event: ServiceRemoved) -> None:
         """Keep the history of a removed service for an hour, and discard histories that are older."""
+        self.record_pending()
         removed_in, minute = self._removed_in, self._read_minute()
         removed_in[event.service] = minute
         removed_in.move_to_end(event.service)
@@ -101,7 +110,7 @@ class HealthHistory:
 
     def list_services(self) -> list[ServiceKey]:
         self.record_pending()
-        return list(self._records)
+        return [*self._records, *[service.key for service in self._services if service.health_record]]
 
     def sum_counts(
         self, keys: Iterable[ServiceKey], include: Callable[[ServiceKey], bool]
@@ -117,7 +126,7 @@ class HealthHistory:
         # Add up the differences between minutes, so that the cost depends only on the number of records.
         healthy, unhealthy = [0] * (last - first + 2), [0] * (last - first + 2)
         for key in keys:
-            records = self._records.get(key, ()) if include(key) else ()
+            records = self._find_records(key) if include(key) else ()
             old_up = old_down = 0
             for start in range(0, len(records), _RECORD):
                 minute, dip_up, dip_down, up, down = records[start : start + _RECORD]
@@ -133,6 +142,10 @@ class HealthHistory:
                 old_up, old_down = up, down
             yield
         return list(zip(accumulate(healthy), accumulate(unhealthy), strict=True))[:-1]
+
+    def _find_records(self, key: ServiceKey) -> Sequence[int]:
+        service = self._services.get(key)
+        return self._records.get(key, service.health_record if service else ())
 
     def _read_minute(self) -> int:
         return int(self._clock() - self._started) // 60

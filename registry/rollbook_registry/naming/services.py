@@ -1,31 +1,34 @@
 """Services and their instance lists.
 
 Counters and digests are updated incrementally, so quota checks, metrics, and comparisons between replicas do
-not have to scan the instances. Each service also keeps a short change log, from which subscribers receive
-deltas instead of full lists.
+not have to scan the instances. Once a service has had a subscriber, it also keeps a short change log, from
+which subscribers receive deltas instead of full lists.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
 import xxhash
 
+from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
-from rollbook.model.identifiers import InstanceKey
+from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
-    from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
 
 MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""
+
+_get_key: Final = attrgetter("key")
 
 
 class ServiceTotals:
@@ -54,51 +57,49 @@ class ServiceTotals:
         self.last_metadata_size = 0
 
 
-class Service:
+class NamespaceCounts(msgspec.Struct, gc=False):
+    """The instance counts of a namespace. Its services update these counts and the shared ``totals``."""
+
+    totals: ServiceTotals = msgspec.field(default_factory=ServiceTotals)
+    instances: int = 0
+    healthy: int = 0
+    persistent: int = 0
+    persistent_healthy: int = 0
+
+
+class Service(msgspec.Struct, gc=False, eq=False):
     """A service and its instance list.
 
-    ``version`` increases with every change and is never reused until the registry restarts. ``pod_instances``
-    counts the instances that belong to a pod, and ``copies`` counts the ephemeral instances that a bridge has
-    copied from another registry. The digest and the set of instance clusters are computed on first use and
-    updated incrementally from then on.
+    The digest and the set of instance clusters are computed on first use and updated incrementally from then
+    on. State that every service needs belongs here, because a field is much smaller than a dictionary entry,
+    and because dictionaries with the same keys all resize during the same request.
+
+    Attributes:
+        version: Increases with every change, and is never reused until the registry restarts.
+        pod_instances: The number of instances that belong to a pod.
+        copies: The number of ephemeral instances that a bridge has copied from another registry.
+        claimed_ephemeral: Whether the first instance registered through a Nacos API was ephemeral, or
+            ``None`` if there has been no such instance.
+        health_record: The service's record in `HealthHistory`, until its counts change for the first time.
     """
 
-    __slots__ = (
-        "_change_count",
-        "_change_log",
-        "_clusters",
-        "_digest",
-        "_totals",
-        "copies",
-        "empty_since",
-        "healthy",
-        "instances",
-        "key",
-        "offline",
-        "persistent",
-        "persistent_healthy",
-        "pod_instances",
-        "version",
-    )
-
-    def __init__(self, key: ServiceKey, totals: ServiceTotals, now: float) -> None:
-        self.key = key
-        self.instances: dict[InstanceKey, Instance] = {}
-        self.healthy = 0
-        self.offline = 0
-        self.pod_instances = 0
-        self.copies = 0
-        self.persistent = 0
-        self.persistent_healthy = 0
-        self.version = 0
-        self._totals = totals
-        self._digest: int | None = None
-        self._clusters: Counter[str] | None = None
-        self.empty_since: float | None = now
-        # Each change starts a new line with the previous version, followed by the affected keys. Text takes
-        # much less memory than objects, and it does not keep the keys of removed instances alive.
-        self._change_log = bytearray()
-        self._change_count = 0
+    key: ServiceKey
+    _counts: NamespaceCounts = msgspec.field(default_factory=NamespaceCounts)
+    instances: dict[InstanceKey, Instance] = {}
+    version: int = 0
+    healthy: int = 0
+    offline: int = 0
+    pod_instances: int = 0
+    copies: int = 0
+    persistent: int = 0
+    claimed_ephemeral: bool | None = None
+    health_record: tuple[int, ...] = ()
+    _digest: int | None = None
+    _clusters: Counter[str] | None = None
+    # Each change starts a new line with the previous version, followed by the affected keys. Text takes much
+    # less memory than objects, and it does not keep the keys of removed instances alive.
+    _change_log: bytearray | None = None
+    _change_count: int = 0
 
     @property
     def digest(self) -> int:
@@ -112,16 +113,20 @@ class Service:
             self._clusters = Counter(i.cluster for i in self.instances.values())
         return self._clusters.keys()
 
-    def put_instance(self, instance: Instance) -> None:
-        key = instance.key
-        old = self.instances.get(key)
-        if old is not None:
-            self._count_instance(old, -1)
-        self.instances[key] = instance
-        self._count_instance(instance, 1)
-
-    def remove_instance(self, key: InstanceKey) -> None:
-        self._count_instance(self.instances.pop(key), -1)
+    def apply_change(self, version: int, put: Sequence[Instance], drop: Sequence[InstanceKey]) -> None:
+        instances = self.instances
+        for instance in put:
+            if (old := instances.get(instance.key)) is not None:
+                self._count_instance(old, -1)
+            instances[instance.key] = instance
+            self._count_instance(instance, 1)
+        for key in drop:
+            self._count_instance(instances.pop(key), -1)
+        if not instances:
+            instances.clear()  # shrinks the dictionary's hash table
+        if self._change_log is not None:
+            self._log_change(self._change_log, self.version, [*map(_get_key, put), *drop])
+        self.version = version
 
     def _count_instance(self, instance: Instance, sign: int) -> None:
         if self._digest is not None:
@@ -130,7 +135,9 @@ class Service:
             self._clusters[instance.cluster] += sign
             if not self._clusters[instance.cluster]:
                 del self._clusters[instance.cluster]
-        totals, metadata = self._totals, instance.metadata
+        counts, metadata = self._counts, instance.metadata
+        counts.instances += sign
+        totals = counts.totals
         if metadata is not totals.last_metadata:
             totals.last_metadata, totals.last_metadata_size = metadata, metadata_size(metadata)
         size = sign * totals.last_metadata_size
@@ -142,39 +149,40 @@ class Service:
         else:
             totals.ownerless += sign
             totals.ownerless_metadata += size
-        self.healthy += sign * instance.healthy
+        if instance.healthy:
+            self.healthy += sign
+            counts.healthy += sign
         if not instance.enabled:
             self.offline += sign
         if not instance.ephemeral:
             self.persistent += sign
-            self.persistent_healthy += sign * instance.healthy
+            counts.persistent += sign
+            counts.persistent_healthy += sign * instance.healthy
         elif ORIGIN_KEY in metadata:
             self.copies += sign
 
-    def log_change(self, version: int, keys: str, now: float) -> None:
-        """Record a change. ``keys`` lists the keys of the affected instances, separated by spaces."""
-        log = self._change_log
-        log += f"\n{self.version} {keys}".encode()
-        self.version = version
+    def start_change_log(self, *, is_new: bool = False) -> None:
+        """Log all future changes. If the service ``is_new``, also log the arrival of its first instances."""
+        if self._change_log is None:
+            self._change_log = bytearray()
+            if is_new:
+                self._log_change(self._change_log, 0, self.instances)
+
+    def _log_change(self, log: bytearray, base_version: int, keys: Collection[InstanceKey]) -> None:
+        log += f"\n{base_version} {' '.join(keys)}".encode()
         if self._change_count < MAX_LOGGED_CHANGES:
             self._change_count += 1
         else:
             del log[: log.index(b"\n", 1)]
-        if self.instances:
-            self.empty_since = None
-        else:
-            self.empty_since = now
-            self.instances.clear()  # shrinks the dictionary's hash table
 
     def changes_since(self, version: int) -> tuple[list[Instance], list[InstanceKey]] | None:
         """Return the instances changed and the keys removed since ``version``.
 
-        Return ``None`` if that version is no longer in the change log.
+        Return ``None`` if that version is not in the change log.
         """
         if version == self.version:
             return [], []
-        start = self._change_log.rfind(b"\n%d " % version)
-        if start < 0:
+        if self._change_log is None or (start := self._change_log.rfind(b"\n%d " % version)) < 0:
             return None
         lines = reversed(self._change_log[start:].decode().split("\n"))
         changed_keys = dict.fromkeys(InstanceKey(key) for line in lines for key in line.split()[1:])
@@ -194,10 +202,11 @@ class NamespaceUsage(NamedTuple):
 class ServiceIndex:
     def __init__(self) -> None:
         self._namespaces: dict[str, dict[ServiceKey, Service]] = {}
+        self.namespace_counts: dict[str, NamespaceCounts] = {}
         self._services: dict[ServiceKey, Service] = {}
-        # Bind dict.get directly to avoid a method call. Each registration calls it three times.
+        # Bind dict.get directly to avoid a method call. Each registration calls it several times.
         self.get: Callable[[ServiceKey], Service | None] = self._services.get
-        self._instance_counts: Counter[str] = Counter()
+        self.service_count = 0
         self.instance_count = 0
         self.totals = ServiceTotals()
         self._digest = 0
@@ -205,6 +214,9 @@ class ServiceIndex:
         self._outdated_digests: dict[ServiceKey, None] = {}
         # A standalone registry rarely needs digests, so changes are tracked only after their first use.
         self._tracks_digests = False
+
+    def indexes(self) -> list[dict[ServiceKey, Service]]:
+        return [self._services]
 
     @property
     def combined_digest(self) -> int:
@@ -229,22 +241,29 @@ class ServiceIndex:
         return len(self._outdated_digests)
 
     def namespace_usage(self, namespace: str) -> NamespaceUsage:
-        return NamespaceUsage(self._instance_counts[namespace], len(self._namespaces.get(namespace, ())))
+        counts = self.namespace_counts.get(namespace)
+        return NamespaceUsage(counts.instances if counts else 0, len(self._namespaces.get(namespace, ())))
 
     def namespaces(self) -> Iterator[str]:
         yield from self._namespaces
 
-    def mark_service_changed(self, service: Service, added_instances: int) -> None:
+    def change_service(
+        self, service: Service, version: int, put: Sequence[Instance], drop: Sequence[InstanceKey]
+    ) -> None:
+        old_count = len(service.instances)
+        service.apply_change(version, put, drop)
+        self.instance_count += len(service.instances) - old_count
         if self._tracks_digests:
             self._outdated_digests[service.key] = None
-        if added_instances:
-            self.instance_count += added_instances
-            self._instance_counts[service.key.namespace] += added_instances
 
-    def add_service(self, key: ServiceKey, now: float) -> Service:
-        service = self._services[key] = Service(key, self.totals, now)
+    def add_service(self, key: ServiceKey) -> Service:
+        if key.namespace not in self._namespaces:
+            self._namespaces[key.namespace] = {}
+            self.namespace_counts[key.namespace] = NamespaceCounts(self.totals)
+        service = self._services[key] = Service(key, self.namespace_counts[key.namespace])
+        self._namespaces[key.namespace][key] = service
+        self.service_count += 1
         self.totals.podless_services += 1
-        self._namespaces.setdefault(key.namespace, {})[key] = service
         return service
 
     def remove_service(self, key: ServiceKey) -> None:
@@ -254,12 +273,13 @@ class ServiceIndex:
         self.totals.podless_services -= not service.pod_instances
         namespace = self._namespaces[key.namespace]
         del namespace[key]
+        self.service_count -= 1
         if key not in self._service_digests:
             # The service never contributed to the combined digest, so there is nothing to update.
             self._outdated_digests.pop(key, None)
         if not namespace:
             del self._namespaces[key.namespace]
-            del self._instance_counts[key.namespace]
+            del self.namespace_counts[key.namespace]
 
     def __iter__(self) -> Iterator[Service]:
         for namespace in self._namespaces.values():
@@ -269,4 +289,4 @@ class ServiceIndex:
         yield from self._namespaces.get(namespace, {}).values()
 
     def __len__(self) -> int:
-        return len(self._services)
+        return self.service_count

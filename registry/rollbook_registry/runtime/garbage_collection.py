@@ -4,7 +4,8 @@ Commands and client connections leave no reference cycles behind, which
 ``tests/unit/registry/runtime/test_reference_cycles.py`` verifies. Full collections therefore find nothing,
 yet they take 85 ms with 100,000 plain HTTP clients. This module avoids most of that cost:
 
-- Objects that exist after startup are frozen, so the collector never scans them.
+- Objects that exist after startup are frozen, so the collector never scans them. Freezing is repeated as the
+  catalog grows, because scanning the keys of a million services would take over a second.
 - Young objects are collected several times per second. Python triggers a collection only when the number of
   objects grows, so under steady churn it would let 100,000 young objects accumulate and then take 50 ms to
   scan them. The automatic threshold is also raised, because most young objects belong to short-lived
@@ -19,6 +20,8 @@ import time
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rollbook_registry.runtime.memory_compaction import MemoryCompaction
     from rollbook_registry.runtime.metrics import RuntimeMetrics
 
@@ -32,6 +35,13 @@ MAX_DEFERRED_INTERVALS: Final = 2.0
 
 YOUNG_OBJECTS: Final = 20_000
 """Number of new objects that triggers an automatic collection, which takes about 1 ms."""
+
+MAX_UNFROZEN_SERVICES: Final = 50_000
+"""How far the number of services can grow before all objects are frozen again.
+
+Reference counting still frees frozen objects, but a cycle among them would leak. Only a new peak in the
+number of services causes a freeze, so churn cannot make such leaks accumulate.
+"""
 
 _DISABLED_THRESHOLD: Final = 2**31 - 1
 """A threshold high enough that Python never starts a full collection by itself."""
@@ -60,7 +70,16 @@ class FullCollectionSchedule:
 class GarbageCollector:
     """A context manager that takes over the scheduling of Python's garbage collector."""
 
-    def __init__(self, metrics: RuntimeMetrics, *, interval: float, compaction: MemoryCompaction) -> None:
+    def __init__(
+        self,
+        metrics: RuntimeMetrics,
+        *,
+        interval: float,
+        compaction: MemoryCompaction,
+        count_services: Callable[[], int],
+    ) -> None:
+        self._count_services = count_services
+        self._frozen_services = count_services()
         self._metrics = metrics
         self._compaction = compaction
         self._schedule = FullCollectionSchedule(time.monotonic(), time.process_time(), interval=interval)
@@ -89,6 +108,9 @@ class GarbageCollector:
             return
         young = 1 if gc.get_count()[1] >= self._thresholds[1] else 0
         gc.collect(2 if everything else young)
+        if (services := self._count_services()) > self._frozen_services + MAX_UNFROZEN_SERVICES:
+            self._frozen_services = services
+            gc.freeze()
 
     def _on_collection(self, phase: Literal["start", "stop"], info: dict[str, int]) -> None:
         if phase == "start":

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos.service_names import grouped_service_name
@@ -20,16 +20,11 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.registry import Registry
 
-MIN_CLEANUP_SIZE: Final = 10_000
-"""Minimum number of tracked services before deleted services are pruned."""
-
 
 class ServicePersistence:
     def __init__(self, registry: Registry) -> None:
         self._catalog = registry.catalog
         self._find_service = registry.catalog.services.get
-        self._ephemeral_by_service: dict[ServiceKey, bool] = {}
-        """The kind that each service was claimed as, which still applies after its last instance is gone."""
         self._pending_persistent: Counter[ServiceKey] = Counter()
         """The number of persistent registrations that are waiting for the store, per service."""
 
@@ -45,21 +40,18 @@ class ServicePersistence:
         settings = self._catalog.durable_records.service_settings.get(key)
         if settings is not None and settings.ephemeral is not None:
             return settings.ephemeral
-        return self._ephemeral_by_service.get(key)
+        return service.claimed_ephemeral
 
-    def claim_service(self, key: ServiceKey, *, ephemeral: bool) -> None:
-        """Check that a service accepts this kind of instance, and record the kind if it has none yet.
+    def check_service_kind(self, key: ServiceKey, *, ephemeral: bool) -> bool:
+        """Check that a service accepts this kind of instance, and return whether it has no kind yet.
+
+        In that case, call :meth:`claim_service` once the registration has succeeded.
 
         Raises:
             Problem: 409 ``conflict`` if the service is of the other kind.
         """
         known = self.is_ephemeral_service(key)
-        if known is None:
-            # Only failed registrations leave a claim without a service, so mere growth needs no scan.
-            if len(self._ephemeral_by_service) >= max(MIN_CLEANUP_SIZE, 2 * len(self._catalog.services)):
-                self._forget_removed_services()
-            self._ephemeral_by_service[key] = ephemeral
-        elif known is not ephemeral:
+        if known is not None and known is not ephemeral:
             kinds = ("ephemeral", "persistent")
             raise Problem(
                 "conflict",
@@ -68,22 +60,23 @@ class ServicePersistence:
                 field="ephemeral",
                 accepted="true" if known else "false",
             )
+        return known is None
+
+    def claim_service(self, key: ServiceKey, *, ephemeral: bool) -> None:
+        """Record the kind of a service, which still applies after its last instance is gone."""
+        if (service := self._find_service(key)) is not None:
+            service.claimed_ephemeral = ephemeral
 
     @contextmanager
     def persistent_registration(self, key: ServiceKey) -> Iterator[None]:
         """Reserve a service as persistent while an instance is being written to the store."""
-        self.claim_service(key, ephemeral=False)
+        is_unclaimed = self.check_service_kind(key, ephemeral=False) or key in self._pending_persistent
         self._pending_persistent[key] += 1
         try:
             yield
+            if is_unclaimed:
+                self.claim_service(key, ephemeral=False)
         finally:
             self._pending_persistent[key] -= 1
             if not self._pending_persistent[key]:
                 del self._pending_persistent[key]
-
-    def forget_service_persistence(self, key: ServiceKey) -> None:
-        self._ephemeral_by_service.pop(key, None)
-
-    def _forget_removed_services(self) -> None:
-        for key in [k for k in self._ephemeral_by_service if self._find_service(k) is None]:
-            del self._ephemeral_by_service[key]

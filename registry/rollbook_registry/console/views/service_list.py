@@ -9,7 +9,7 @@ from rollbook.patterns import compile_wildcards
 from rollbook_common.program.pausable_computations import finish_steps, sort_in_steps
 from rollbook_registry.configs.core.search import make_name_pattern
 from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.naming.services import Service, ServiceTotals
+from rollbook_registry.naming.services import Service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -115,7 +115,7 @@ def limit_to_namespace(can_read: ServiceFilter, namespace: str) -> ServiceFilter
 def list_with_down(catalog: Catalog, down: Collection[ServiceKey]) -> list[Service]:
     """Return all services, plus an empty placeholder for each down service that has left the catalog."""
     index = catalog.services
-    return [*index, *(Service(key, ServiceTotals(), 0.0) for key in down if index.get(key) is None)]
+    return [*index, *(Service(key) for key in down if index.get(key) is None)]
 
 
 def find_services(

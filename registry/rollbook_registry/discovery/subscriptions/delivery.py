@@ -87,6 +87,8 @@ class ListDelivery:
         subscriber, key = subscription.subscriber, subscription.topic.key
         revision, digest = known_list
         service = self._get_service(key)
+        if service is not None:
+            service.start_change_log()
         current_digest, current_version = (service.digest, service.version) if service else (0, 0)
         known_version = self._frames.parse_revision(revision) if revision else None
         self._unacknowledged.pop(subscription, None)

@@ -196,6 +196,8 @@ class Subscriptions:
             self._delivery.queue_change(topic)
             self._request_flush()
         if not change.base_version:
+            if topic is not None and (service := self._get_service(key)) is not None:
+                service.start_change_log(is_new=True)
             self._patterns.add_new_service(key)
 
     def handle_service_removal(self, event: ServiceRemoved) -> None:

@@ -19,13 +19,13 @@ from rollbook_registry.naming.leases import (
     make_lease_write,
 )
 from rollbook_registry.naming.merge import ListedInstance, make_instance
-from rollbook_registry.naming.state.ended_leases import EndedLeases, RemovedInstance
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.state.ended_leases import EndedLeases
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.instance_lists import InstanceLists
@@ -67,18 +67,12 @@ class SingleEntryCommands:
         lease.n = 1
         key, services = entry.service_key, self._services
         lease_entry = self._entries.make_lease_entry(lease, entry, ref, None, now)
-        instance = self._store_single_entry(lease, lease_entry, key)
-        service = services.get(key) or services.add_service(key, now)
-        service.put_instance(instance)
-        services.mark_service_changed(service, 1)
-        self._instance_lists.last_version += 1
+        put = (self._store_single_entry(lease, lease_entry, key),)
+        service = services.get(key) or services.add_service(key)
+        version = self._instance_lists.last_version = self._instance_lists.last_version + 1
         deadline = now + lease_entry.silence_limit
-        self._events.append(
-            InstanceRegistered(
-                key, service.version, self._instance_lists.last_version, (instance,), (), ref, id_, deadline
-            )
-        )
-        service.log_change(self._instance_lists.last_version, instance.key, now)
+        self._events.append(InstanceRegistered(key, service.version, version, put, (), ref, id_, deadline))
+        services.change_service(service, version, put, ())
         if self._has_replicas:
             self._events.append(
                 LeaseWritten(make_lease_write(lease, put=[make_entry_record(lease_entry)], whole=True))
@@ -99,9 +93,8 @@ class SingleEntryCommands:
         if self._entries.awaiting_successor:
             self._entries.awaiting_successor.pop((id_, ref), None)
         self._groups.remove_merged_entry(lease_entry)
-        self._ended_leases.removed_instances[id_] = RemovedInstance(now, _DEREGISTERED)
         self._events.append(EntryEvent(key, lease_entry.ref, id_, _DEREGISTERED))
-        self._leases.remove_lease(lease, _DEREGISTERED, now)
+        self._leases.remove_lease(lease, _DEREGISTERED, now, instance_reason=_DEREGISTERED)
         self._instance_lists.update_service(key, (), (instance.key,), now)
         return True
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from rollbook_registry.naming.events import Event, ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
@@ -17,8 +16,6 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.merge import GroupKey, ListedInstances
     from rollbook_registry.naming.services import ServiceIndex
     from rollbook_registry.naming.state.entry_groups import EntryGroups
-
-_get_key: Callable[[Instance], InstanceKey] = attrgetter("key")
 
 
 class InstanceLists:
@@ -39,7 +36,8 @@ class InstanceLists:
         """Groups that a fast path has created and merged during the current command."""
         self.last_version = 0
         """The most recent version given to any service."""
-        self._empty_services: dict[ServiceKey, None] = {}
+        self._empty_services: dict[ServiceKey, float] = {}
+        """The time at which each service last became empty. It may have gained instances since."""
 
     def update_services(self, now: float) -> None:
         put: dict[ServiceKey, list[Instance]] = {}
@@ -75,26 +73,17 @@ class InstanceLists:
         self, service_key: ServiceKey, put: Sequence[Instance], drop: Sequence[InstanceKey], now: float
     ) -> None:
         services = self._services
-        service = services.get(service_key)
-        if service is None:
-            service = services.add_service(service_key, now)
-        old_count = len(service.instances)
-        for instance in put:
-            service.put_instance(instance)
-        for key in drop:
-            service.remove_instance(key)
-        services.mark_service_changed(service, len(service.instances) - old_count)
-        self.last_version += 1
-        change = ServiceChanged(service_key, service.version, self.last_version, tuple(put), tuple(drop))
-        service.log_change(self.last_version, " ".join([*map(_get_key, put), *drop]), now)
+        service = services.get(service_key) or services.add_service(service_key)
+        version = self.last_version = self.last_version + 1
+        self._events.append(ServiceChanged(service_key, service.version, version, tuple(put), tuple(drop)))
+        services.change_service(service, version, put, drop)
         if not service.instances:
-            self._empty_services[service_key] = None
-        self._events.append(change)
+            self._empty_services[service_key] = now
 
     def ensure_service(self, key: ServiceKey, now: float) -> None:
         if self._services.get(key) is None:
-            self._services.add_service(key, now)
-            self._empty_services[key] = None
+            self._services.add_service(key)
+            self._empty_services[key] = now
 
     def remove_empty_service(self, key: ServiceKey) -> bool:
         service = self._services.get(key)
@@ -107,10 +96,10 @@ class InstanceLists:
         """Remove the services without settings that have been empty for ``empty_service_ttl``."""
         for service_key in list(self._empty_services):
             service = self._services.get(service_key)
-            if service is None or service.empty_since is None:
+            if service is None or service.instances:
                 del self._empty_services[service_key]
             elif (
-                now - service.empty_since >= self._timings.empty_service_ttl
+                now - self._empty_services[service_key] >= self._timings.empty_service_ttl
                 and service_key not in self._durable_records.service_settings
             ):
                 self._remove_service(service_key)

@@ -150,19 +150,22 @@ class LeaseTable:
             self._entries.remove_lease_entry(lease, lease_entry, reason, now)
         self.remove_lease(lease, reason, now)
 
-    def remove_lease(self, lease: Lease, reason: EventReason, now: float) -> None:
+    def remove_lease(
+        self, lease: Lease, reason: EventReason, now: float, instance_reason: EventReason | None = None
+    ) -> None:
+        """``instance_reason`` is why an HTTP client's instance was removed, if that is not yet recorded."""
         del self.by_id[lease.id]
-        removed = self._ended_leases.removed_instances.pop(lease.id, None)
-        reason_removed = None if removed is None else removed.reason
+        if instance_reason is None and (removed := self._ended_leases.removed_instances.pop(lease.id, None)):
+            instance_reason = removed.reason
         # Round the time so that leases that end together can share one EndedLease object.
         at = math.ceil(now / ENDED_AT_STEP) * ENDED_AT_STEP
         self._ended_leases.remember_ended_lease(
-            lease.id, EndedLease(at, reason_removed, lease.term, lease.owner)
+            lease.id, EndedLease(at, instance_reason, lease.term, lease.owner)
         )
-        if lease.origin == self.ordinal and lease.replicated:
+        if lease.origin == self.ordinal and lease.kind.replicated:
             self._pending_writes.by_lease.pop(lease.id, None)
             lease.n += 1
-            self._events.append(LeaseWritten(make_lease_write(lease, ended=True, reason=reason.value)))
+            self._events.append(LeaseWritten(make_lease_write(lease, ended=True, reason=str(reason))))
         self._events.append(LeaseChanged(lease.id, lease.term, reason))
 
     def commit_command(self, now: float) -> None:

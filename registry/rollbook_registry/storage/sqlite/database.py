@@ -55,9 +55,9 @@ CREATE TABLE records (key TEXT PRIMARY KEY, value BLOB NOT NULL, sum BLOB NOT NU
 """
 
 # Aggregate the result into one row. The thread releases the GIL for each row that it fetches, and then has to
-# wait for the event loop to give it back.
+# wait for the event loop to give it back. The join avoids the temporary index that IN would build.
 _READ_CHECKSUMS_SQL: Final = (
-    "SELECT group_concat(char(0) || hex(sum) || key, '') FROM records WHERE key IN (*)"
+    "SELECT group_concat(char(0) || hex(sum) || key, '') FROM (VALUES *) CROSS JOIN records ON key = column1"
 )
 _CHECKSUM_DIGITS: Final = 16
 _DELETE_SQL: Final = "DELETE FROM records WHERE key IN (*)"

@@ -476,6 +476,7 @@ class CatalogMachine(RuleBasedStateMachine):
     @invariant()
     def deltas_from_an_older_list_lead_to_the_current_list(self):
         for service in self.state.catalog.services:
+            service.start_change_log()
             for life, number, listed in self.past[service.key]:
                 found = service.changes_since(number)
                 if found is None:
@@ -507,6 +508,11 @@ class CatalogMachine(RuleBasedStateMachine):
         usage = catalog.services.namespace_usage("public")
         assert usage.instances == catalog.services.instance_count == len(self.oracle.shown())
         assert usage.services == len(catalog.services) == len(list(catalog.services))
+        for namespace, counts in catalog.services.namespace_counts.items():
+            listed = [i for s in catalog.services.services_in(namespace) for i in s.instances.values()]
+            assert counts.healthy == sum(i.healthy for i in listed)
+            assert counts.persistent == sum(not i.ephemeral for i in listed)
+            assert counts.persistent_healthy == sum(i.healthy and not i.ephemeral for i in listed)
         for key, found in self.settings.items():
             assert found is None or catalog.get_service(key) is not None
 

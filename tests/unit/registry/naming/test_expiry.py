@@ -295,12 +295,14 @@ def test_a_removed_service_starts_again_with_an_unused_version(state):
     state.enter("a", an_entry())
     service = state.catalog.get_service(an_entry().service_key)
     assert service.version > number
+    service.start_change_log(is_new=True)
     assert service.changes_since(number) is None
     assert [i.port for i in service.changes_since(0)[0]] == [8080]
 
 
 def test_change_log_does_not_retain_replaced_instances(state):
     state.enter("a", an_entry(weight=2.0))
+    state.catalog.get_service(an_entry().service_key).start_change_log(is_new=True)
     replaced = state.only()
     state.register("a", an_entry(weight=3.0))
     state.take()

@@ -106,3 +106,12 @@ def test_the_histories_of_removed_services_are_limited_in_number_and_age(world, 
     world.now += 2 * 3600
     come_and_go("d")
     assert world.history.list_services() == [ORDERS, key_of("d")]
+
+
+def test_a_burst_of_new_services_is_counted_once_without_an_index_entry_for_each(world):
+    for number in range(1000):
+        world.register(service=f"s{number}")
+    world.wait(60)
+    world.register(service="s0", alive=False)
+    assert world.counts() == [(1000, 0), (999, 1)]
+    assert list(world.history._records) == [key_of("s0")]

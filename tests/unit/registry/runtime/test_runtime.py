@@ -19,6 +19,7 @@ from tests.support.registry.servers import until
 
 from rollbook_registry.runtime.garbage_collection import (
     MAX_DEFERRED_INTERVALS,
+    MAX_UNFROZEN_SERVICES,
     FullCollectionSchedule,
     GarbageCollector,
 )
@@ -71,9 +72,12 @@ def runtime_metrics(metrics):
     return RuntimeMetrics(metrics)
 
 
-def make_collector(runtime_metrics, *, interval):
+def make_collector(runtime_metrics, *, interval, count_services=lambda: 0):
     return GarbageCollector(
-        runtime_metrics, interval=interval, compaction=MemoryCompaction([], lambda: 0, delay=0.0)
+        runtime_metrics,
+        interval=interval,
+        compaction=MemoryCompaction([], lambda: 0, delay=0.0),
+        count_services=count_services,
     )
 
 
@@ -130,6 +134,16 @@ def test_old_cycles_are_collected_by_full_collections(runtime_metrics):
         assert not gone
         collector.collect_garbage()
         assert len(gone) == 10
+
+
+def test_only_a_new_peak_of_services_is_excluded_from_full_collections(runtime_metrics):
+    services, is_scanned = 0, []
+    with make_collector(runtime_metrics, interval=0.0, count_services=lambda: services) as collector:
+        for multiple in (1, 2, 0, 2, 4):
+            services, survivor = multiple * MAX_UNFROZEN_SERVICES, Cycle()
+            collector.collect_garbage()
+            is_scanned.append(id(survivor) in map(id, gc.get_objects()))
+    assert is_scanned == [True, False, True, True, False]
 
 
 def block_event_loop(seconds):

@@ -25,7 +25,7 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook.model import EntryRef
+    from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
@@ -75,8 +75,7 @@ class NamingRequestHandlers:
         entries = []
         if request.type == REGISTER:
             entries.append(_to_instance_input(_read_instance(request), ephemeral=True).to_checked_entry(key))
-            self._context.service_persistence.claim_service(key, ephemeral=True)
-        await connection.publish_service_entries(key, entries)
+        await self._publish_entries(connection, key, entries)
         return messages.InstanceResponse(type=request.type or "")
 
     async def handle_persistent_instance_request(
@@ -121,10 +120,17 @@ class NamingRequestHandlers:
             entry = _to_instance_input(instance, ephemeral=True).to_checked_entry(key)
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
-        if entries:
-            self._context.service_persistence.claim_service(key, ephemeral=True)
-        await connection.publish_service_entries(key, entries)
+        await self._publish_entries(connection, key, entries)
         return messages.BatchInstanceResponse(type=request.type)
+
+    async def _publish_entries(
+        self, connection: NacosConnection, key: ServiceKey, entries: list[Entry]
+    ) -> None:
+        persistence = self._context.service_persistence
+        is_unclaimed = bool(entries) and persistence.check_service_kind(key, ephemeral=True)
+        await connection.publish_service_entries(key, entries)
+        if is_unclaimed:
+            persistence.claim_service(key, ephemeral=True)
 
     async def handle_service_query(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest

@@ -148,8 +148,11 @@ class InstanceHandlers:
         return lambda _, __, ___: ok if self._record_heartbeat(heartbeat) else _UNKNOWN_INSTANCE_V3
 
     def _register_ephemeral(self, entry: Entry, *, interned: bool = False, client: str = "") -> None:
-        self._service_persistence.claim_service(entry.service_key, ephemeral=True)
+        key = entry.service_key
+        is_unclaimed = self._service_persistence.check_service_kind(key, ephemeral=True)
         self._registry.register_http_instance(http_lease_id(entry), entry, interned=interned, client=client)
+        if is_unclaimed:
+            self._service_persistence.claim_service(key, ephemeral=True)
 
     async def register_persistent_instance(self, request: RequestContext) -> None:
         entry = read_instance_entry(request.parameters)

@@ -129,7 +129,6 @@ class ServiceHandlers:
                 "Please unregister instance first",
                 code=NacosErrorCode.NOT_EMPTY,
             )
-        self._context.service_persistence.forget_service_persistence(key)
         if key in self._registry.catalog.durable_records.service_settings:
             await self._record_writer.delete_service_settings(key)
         self._registry.apply(lambda c, _: c.instance_lists.remove_empty_service(key))

@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook_registry.api.http import list_cache
-from rollbook_registry.api.nacos import ephemeral_or_persistent, service_names
+from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
 from rollbook_registry.api.nacos.instance_normalization import simple_instance_id
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
@@ -110,23 +110,22 @@ def test_service_keeps_its_persistence_while_it_exists():
     registry = make_registry()
     persistence = ServicePersistence(registry)
     assert persistence.is_ephemeral_service(ORDERS) is None
-    persistence.claim_service(ORDERS, ephemeral=True)
+    assert persistence.check_service_kind(ORDERS, ephemeral=True)
     register(registry, an_entry())
-    assert persistence.is_ephemeral_service(ORDERS) is True
     persistence.claim_service(ORDERS, ephemeral=True)
-    with pytest.raises(Problem, match="orders is ephemeral service, can't register persistent instance"):
-        persistence.claim_service(ORDERS, ephemeral=False)
+    assert not persistence.check_service_kind(ORDERS, ephemeral=True)
     deregister(registry, an_entry())
-    assert persistence.is_ephemeral_service(ORDERS) is True
-    persistence.forget_service_persistence(ORDERS)
-    assert persistence.is_ephemeral_service(ORDERS) is None
-    persistence.claim_service(ORDERS, ephemeral=False)
-    apply_records(
-        registry, PersistentInstanceChange(a_ref(), PersistentInstance(entry=an_entry(ephemeral=False)))
-    )
+    with pytest.raises(Problem, match="orders is ephemeral service, can't register persistent instance"):
+        persistence.check_service_kind(ORDERS, ephemeral=False)
+    registry.apply(lambda c, _: c.instance_lists.remove_empty_service(ORDERS))
+    with persistence.persistent_registration(ORDERS):
+        apply_records(
+            registry, PersistentInstanceChange(a_ref(), PersistentInstance(entry=an_entry(ephemeral=False)))
+        )
     assert persistence.is_ephemeral_service(ORDERS) is False
+    apply_records(registry, PersistentInstanceChange(a_ref(), None))
     with pytest.raises(Problem, match="is persistent service, can't register ephemeral instance"):
-        persistence.claim_service(ORDERS, ephemeral=True)
+        persistence.check_service_kind(ORDERS, ephemeral=True)
 
 
 def test_settings_determine_whether_an_empty_service_is_persistent():
@@ -138,25 +137,13 @@ def test_settings_determine_whether_an_empty_service_is_persistent():
     assert persistence.is_ephemeral_service(ORDERS) is None
 
 
-def test_persistence_of_removed_services_is_forgotten(monkeypatch):
-    monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
-    persistence = ServicePersistence(make_registry())
-    for number in range(100):
-        persistence.claim_service(key_of(f"s{number}"), ephemeral=True)
-    assert len(persistence._ephemeral_by_service) <= 10
-
-
-def test_growing_catalog_is_not_scanned_for_removed_services(monkeypatch):
-    monkeypatch.setattr(ephemeral_or_persistent, "MIN_CLEANUP_SIZE", 10)
+def test_a_failed_registration_does_not_determine_the_kind_of_a_service():
     registry = make_registry()
-    persistence, swept = ServicePersistence(registry), []
-    sweep = persistence._forget_removed_services
-    persistence._forget_removed_services = lambda: swept.append(sweep())
-    for number in range(200):
-        persistence.claim_service(key_of(f"s{number}"), ephemeral=True)
-        register(registry, an_entry(service=f"s{number}"))
-    assert len(persistence._ephemeral_by_service) == 200
-    assert swept == []
+    persistence = ServicePersistence(registry)
+    apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings()))
+    with pytest.raises(Problem, match="the disk is full"), persistence.persistent_registration(ORDERS):
+        raise Problem("store_unavailable", "the disk is full")
+    assert persistence.is_ephemeral_service(ORDERS) is None
 
 
 # --- lastRefTime -------------------------------------------------------------------------------------------

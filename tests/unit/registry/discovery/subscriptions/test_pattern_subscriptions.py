@@ -648,7 +648,7 @@ def test_service_is_matched_once_and_only_against_patterns_in_its_namespace(harn
 
 
 def test_service_with_only_settings_does_not_match_patterns(harness):
-    harness.state.catalog.services.add_service(SERVICES[0], 0.0)
+    harness.state.catalog.services.add_service(SERVICES[0])
     wire = SimulatedConnection(harness, A).settle()
     assert wire.client.views == {}
     harness.enter(SERVICES[0], 1)

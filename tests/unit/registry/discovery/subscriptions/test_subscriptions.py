@@ -243,7 +243,15 @@ def test_a_subscriber_with_the_current_list_gets_no_list(harness, revision):
     assert reader.take_one().base == current.revision
 
 
+def test_the_first_subscriber_gets_the_full_list_if_its_revision_is_outdated(harness):
+    before, digest = harness.revision(), format_digest(harness.state.catalog.get_service(ORDERS).digest)
+    harness.enter(an_entry(81))
+    snapshot = Reader(harness, revision=before, digest=digest).take_one()
+    assert snapshot.instances == list(harness.state.catalog.get_service(ORDERS).instances.values())
+
+
 def test_a_returning_subscriber_slightly_behind_gets_a_diff(harness):
+    harness.subscriptions.remove_subscriber(Reader(harness).subscriber)
     before, digest = harness.revision(), format_digest(harness.state.catalog.get_service(ORDERS).digest)
     harness.enter(an_entry(81))
     delta = Reader(harness, revision=before, digest=digest).take_one()
