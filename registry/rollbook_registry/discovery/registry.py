@@ -235,6 +235,7 @@ class Registry:
             self.catalog.leases.by_id,
             *self.catalog.groups.indexes(),
             *self.catalog.services.indexes(),
+            *self.catalog.instance_lists.indexes(),
             self.expiry.timers.slot_of,
         ]
 

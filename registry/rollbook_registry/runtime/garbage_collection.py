@@ -36,7 +36,7 @@ MAX_DEFERRED_INTERVALS: Final = 2.0
 YOUNG_OBJECTS: Final = 20_000
 """Number of new objects that triggers an automatic collection, which takes about 1 ms."""
 
-MAX_UNFROZEN_SERVICES: Final = 50_000
+MAX_UNFROZEN_SERVICES: Final = 10_000
 """How far the number of services can grow before all objects are frozen again.
 
 Reference counting still frees frozen objects, but a cycle among them would leak. Only a new peak in the

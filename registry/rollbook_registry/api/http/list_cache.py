@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from itertools import accumulate, chain
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import msgspec
 
@@ -45,7 +45,7 @@ MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
 Query = TypeVar("Query")
 
 
-class _CachedLists(NamedTuple):
+class _CachedLists(msgspec.Struct, frozen=True, gc=False):
     version: int
     is_synced: bool
     by_query: dict[object, bytes]
@@ -156,7 +156,7 @@ class EncodedListCache(Generic[Query]):
         if data is None:
             data = self.encode_list(key, query)
             if len(cached.by_query) < MAX_CACHED_QUERIES or query == self.default_query:
-                self._cache_list(key, cached, query, data)
+                self._cache_list(service.key, cached, query, data)
         return data
 
     def _cache_list(self, key: ServiceKey, cached: _CachedLists, query: Query, data: bytes) -> None:

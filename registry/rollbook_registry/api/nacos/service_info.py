@@ -8,7 +8,7 @@ as healthy.
 from __future__ import annotations
 
 from enum import Enum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -87,7 +87,7 @@ class NacosTransport(Enum):
     UDP = "udp"  # group@@name, without groupName
 
 
-class ServiceInfoQuery(NamedTuple):
+class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     transport: NacosTransport
     clusters: str = ""
     healthy_only: bool = False

@@ -39,6 +39,9 @@ class InstanceLists:
         self._empty_services: dict[ServiceKey, float] = {}
         """The time at which each service last became empty. It may have gained instances since."""
 
+    def indexes(self) -> list[dict[ServiceKey, float]]:
+        return [self._empty_services]
+
     def update_services(self, now: float) -> None:
         put: dict[ServiceKey, list[Instance]] = {}
         drop: dict[ServiceKey, list[InstanceKey]] = {}
