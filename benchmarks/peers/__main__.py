@@ -70,6 +70,7 @@ class Scale(NamedTuple):
         instances: The peak number of instances in the memory measurement.
         quiet: Seconds between the last deregistration and the final memory measurement.
         services: The number of services in the ``million`` part.
+        registration_seconds: How long a server has to register them. A slower server is measured with fewer.
         lookup_seconds: How long that part looks up services.
     """
 
@@ -82,6 +83,7 @@ class Scale(NamedTuple):
     instances: int = 100_000
     quiet: float = 120.0
     services: int = 1_000_000
+    registration_seconds: float = 600.0
     lookup_seconds: float = 60.0
 
 
@@ -107,12 +109,14 @@ class Peer(NamedTuple):
         start: Creates the server process, which must have a ``grpc_port`` attribute.
         requests: The request builders for the API to measure.
         compiles: Whether the server has a JIT compiler and needs a longer warm-up.
+        start_large: Creates the server process for the ``million`` part, or is ``None`` to skip that part.
     """
 
     name: str
     start: Callable[[], Any]
     requests: Requests
     compiles: bool = False
+    start_large: Callable[[], Any] | None = None
 
 
 class Figures:
@@ -143,7 +147,7 @@ class _RequestRows:
         await measure("lists of 10", lambda r: (itertools.repeat(r.list_instances("of-10")), 200))
         await measure("lists of 100", lambda r: (itertools.repeat(r.list_instances("of-100")), 200))
         await measure("configurations of 5 KB: reads", lambda r: (_cycle(r.read_config, range(CONFIGS)), 200))
-        await measure(PUBLISHES, lambda r: (map(r.publish, itertools.count(CONFIGS)), 200), connections=1)
+        await self._measure_publishes()
         fleet = range(BASE_INSTANCES, BASE_INSTANCES + self._scale.fleet)
         for server, peer in self._peers.values():
             await _send_all(server.port, peer.requests.register, fleet, peer.requests.registered)
@@ -173,6 +177,16 @@ class _RequestRows:
             )
 
         await self._measure_interleaved(row, measure)
+
+    async def _measure_publishes(self) -> None:
+        """Include a baseline that shows the cost of flushing to disk, which r-nacos does not do."""
+        baseline = Peer("SQLite commit only", servers.DurableBaseline, make_nacos_requests())
+        with baseline.start() as server:
+            self._peers[baseline.name] = server, baseline
+            await self._measure_throughput(
+                PUBLISHES, lambda r: (map(r.publish, itertools.count(CONFIGS)), 200), connections=1
+            )
+            del self._peers[baseline.name]
 
     async def _measure_deregistrations(self, fleet: range) -> None:
         """Deregister a different slice of the fleet in each round."""
@@ -303,21 +317,27 @@ async def _register_waves(port: int, requests: Requests, most: int) -> AsyncIter
     yield ""
 
 
-async def _measure_million(peer: Peer, scale: Scale, figures: Figures) -> None:
+async def _measure_million(server: Any, peer: Peer, scale: Scale, figures: Figures) -> None:
     def register(number: int) -> bytes:
         return peer.requests.register(number, million.name_service(number))
 
     def note(row: str, unit: str, value: float) -> None:
         figures.add(f"{scale.services:,} services: {row}", unit, peer.name, [value])
 
-    with peer.start() as server:
+    with server:
         began = time.perf_counter()
-        registering = _send_all(server.port, register, range(scale.services), peer.requests.registered)
-        longest = await million.find_longest_lookup(server.port, asyncio.create_task(registering))
-        note("registrations", "/s", scale.services / (time.perf_counter() - began))
+        registering = asyncio.create_task(
+            million.register_services(
+                server.port, map(register, range(scale.services)), seconds=scale.registration_seconds
+            )
+        )
+        longest = await million.find_longest_lookup(server.port, registering)
+        services = await registering
+        note("registered in time", "services", services)
+        note("registrations", "/s", services / (time.perf_counter() - began))
         note("longest lookup during registration", "ms", longest * 1000)
         durations = await million.look_up_services(
-            server.port, peer.requests, services=scale.services, seconds=scale.lookup_seconds
+            server.port, peer.requests, services=services, seconds=scale.lookup_seconds
         )
         if not json.loads(million.look_up_oldest(server.port))["hosts"]:
             raise RuntimeError(f"{peer.name} expired instances during the measurement")
@@ -343,9 +363,8 @@ async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Fi
         await _measure_memory([peer for peer in peers if peer.name != NATIVE_API], scale, figures)
     if "million" in parts:
         for peer in peers:
-            # The default heap of Nacos is far too small for this part.
-            if peer.name != NATIVE_API and not peer.compiles:
-                await _measure_million(peer, scale, figures)
+            if peer.start_large is not None:
+                await _measure_million(peer.start_large(), peer, scale, figures)
     return figures
 
 
@@ -392,11 +411,12 @@ def main() -> None:
     nacos_requests = make_nacos_requests()
     peers = [
         Peer(NATIVE_API, GrpcRegistry, make_native_requests()),
-        Peer("Rollbook", lambda: GrpcRegistry(**million.LIMITS), nacos_requests),
+        Peer("Rollbook", GrpcRegistry, nacos_requests, start_large=lambda: GrpcRegistry(**million.SETTINGS)),
         Peer(
             f"r-nacos {servers.R_NACOS_VERSION}",
             lambda: servers.RNacos(given.r_nacos),
             nacos_requests,
+            start_large=lambda: servers.RNacos(given.r_nacos),
         ),
     ]
     if given.nacos is not None:

@@ -1,6 +1,8 @@
 """Registers a million services with one instance each, and then looks up random services.
 
 The scenario follows the capacity test that Nacos published for version 2.0. No heartbeats are sent.
+To expose periodic pauses, the metrics are scraped during the lookups, and Rollbook runs its hourly garbage
+collection at least once a minute.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ if TYPE_CHECKING:
 
     from benchmarks.peers.requests import Requests
 
-LIMITS: Final = {
+SETTINGS: Final = {
+    "ROLLBOOK_COLLECT_INTERVAL": "25s",  # a busy registry waits for two intervals
     "ROLLBOOK_MAX_INSTANCES": "2000000",
     "ROLLBOOK_MAX_SERVICES": "2000000",
     "ROLLBOOK_MAX_METADATA_BYTES": str(4 * 1024**3),
@@ -33,7 +36,33 @@ def look_up_oldest(port: int) -> bytes:
     return get(port, f"/nacos/v1/ns/instance/list?serviceName={name_service(0)}")
 
 
-async def find_longest_lookup(port: int, work: asyncio.Task[None]) -> float:
+async def register_services(port: int, requests: Iterator[bytes], *, seconds: float) -> int:
+    """Send the registrations until the time is up, and return how many were sent.
+
+    r-nacos slows down as its catalog grows, so it may never finish on a slow machine.
+    """
+    deadline, sent = time.perf_counter() + seconds, 0
+
+    def count_requests() -> Iterator[bytes]:
+        nonlocal sent
+        for request in requests:
+            sent += 1
+            yield request
+            if time.perf_counter() >= deadline:
+                return
+
+    load = HttpLoad(port, count_requests())
+    try:
+        await load.start()
+        async with asyncio.timeout(seconds + 60):
+            while load.done() < sent:
+                await asyncio.sleep(0.1)
+    finally:
+        await load.stop()
+    return sent
+
+
+async def find_longest_lookup(port: int, work: asyncio.Task[int]) -> float:
     """Look up a service 20 times per second until ``work`` is done, and return the longest duration."""
     longest = 0.0
     while not work.done():
@@ -41,7 +70,6 @@ async def find_longest_lookup(port: int, work: asyncio.Task[None]) -> float:
         await asyncio.to_thread(look_up_oldest, port)
         longest = max(longest, time.perf_counter() - began)
         await asyncio.wait([work], timeout=0.05)
-    await work
     return longest
 
 
@@ -65,6 +93,7 @@ async def look_up_services(port: int, requests: Requests, *, services: int, seco
     try:
         await asyncio.gather(*(load.start() for load in loads))
         async with asyncio.timeout(seconds + 60):
+            await asyncio.to_thread(get, port, "/metrics")
             while running:
                 await asyncio.sleep(0.1)
                 for load in loads:

@@ -26,10 +26,10 @@ _CHANGE: Final = b"00000000"
 _TEXT: Final = b"change: " + _CHANGE + b"\n" + make_text(0)
 
 _LONG_TIMEOUT_METADATA: Final = METADATA | {
-    "preserved.heart.beat.timeout": "600000",
-    "preserved.ip.delete.timeout": "600000",
+    "preserved.heart.beat.timeout": "3600000",
+    "preserved.ip.delete.timeout": "3600000",
 }
-"""Keeps an instance registered for ten minutes without heartbeats."""
+"""Keeps an instance registered for an hour without heartbeats."""
 
 
 class Requests(NamedTuple):

@@ -1,7 +1,7 @@
-"""Starts Nacos and r-nacos.
+"""Starts Nacos, r-nacos, and the baseline for publishes.
 
-They use their default settings, except for long heartbeat timeouts and the warning log level, which match
-Rollbook's settings in the comparison.
+The peers use their default settings, except for long heartbeat timeouts and the warning log level, which
+match Rollbook's settings in the comparison.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -109,6 +110,20 @@ class Nacos(Process):
             ready="/nacos/v1/console/health/readiness",
             python=False,
         )
+
+    def stop(self) -> None:
+        super().stop()
+        self._directory.cleanup()
+
+
+class DurableBaseline(Process):
+    """See :mod:`benchmarks.baselines.durable_server`."""
+
+    def __init__(self) -> None:
+        self._directory = tempfile.TemporaryDirectory(prefix="rollbook-peer-")
+        port, path = free_port(), f"{self._directory.name}/requests.db"
+        command = (sys.executable, "-m", "benchmarks.baselines.durable_server", str(port), path)
+        super().__init__(*command, name="durable", port=port, ready="/")
 
     def stop(self) -> None:
         super().stop()
