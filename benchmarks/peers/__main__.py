@@ -70,7 +70,7 @@ class Scale(NamedTuple):
         instances: The peak number of instances in the memory measurement.
         quiet: Seconds between the last deregistration and the final memory measurement.
         services: The number of services in the ``million`` part.
-        registration_seconds: How long a server has to register them. A slower server is measured with fewer.
+        registration_seconds: The time limit for registering those services.
         lookup_seconds: How long that part looks up services.
     """
 
@@ -179,7 +179,7 @@ class _RequestRows:
         await self._measure_interleaved(row, measure)
 
     async def _measure_publishes(self) -> None:
-        """Include a baseline that shows the cost of flushing to disk, which r-nacos does not do."""
+        """Measure publishes alongside a baseline that only commits to SQLite."""
         baseline = Peer("SQLite commit only", servers.DurableBaseline, make_nacos_requests())
         with baseline.start() as server:
             self._peers[baseline.name] = server, baseline

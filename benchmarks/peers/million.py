@@ -1,8 +1,8 @@
 """Registers a million services with one instance each, and then looks up random services.
 
 The scenario follows the capacity test that Nacos published for version 2.0. No heartbeats are sent.
-To expose periodic pauses, the metrics are scraped during the lookups, and Rollbook runs its hourly garbage
-collection at least once a minute.
+To expose periodic pauses, the benchmark scrapes the metrics once during the lookups and makes Rollbook run a
+full garbage collection at least once a minute.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from benchmarks.peers.requests import Requests
 
 SETTINGS: Final = {
-    "ROLLBOOK_COLLECT_INTERVAL": "25s",  # a busy registry waits for two intervals
+    "ROLLBOOK_COLLECT_INTERVAL": "25s",  # under load, a full collection runs every 50 seconds
     "ROLLBOOK_MAX_INSTANCES": "2000000",
     "ROLLBOOK_MAX_SERVICES": "2000000",
     "ROLLBOOK_MAX_METADATA_BYTES": str(4 * 1024**3),

@@ -230,7 +230,7 @@ class Registry:
         ]
 
     def instance_indexes(self) -> list[dict[Any, Any]]:
-        """Return the dictionaries that have a key for every instance or service."""
+        """Return the dictionaries that grow with the number of instances or services."""
         return [
             self.catalog.leases.by_id,
             *self.catalog.groups.indexes(),

@@ -45,7 +45,7 @@ class HealthHistory:
         self._clock = clock
         self._started = clock()
         self._records: dict[ServiceKey, array[int]] = {}
-        """The services whose counts have changed. Stable services use `Service.health_record` instead."""
+        """The records of services whose counts have changed. Stable services use `Service.health_record`."""
         self._pending: dict[Service, list[tuple[int, int]]] = {}
         """The healthy and total counts after each change. Changes arrive in bursts, so they are batched."""
         self._removed_in: OrderedDict[ServiceKey, int] = OrderedDict()
@@ -109,8 +109,8 @@ class HealthHistory:
         return [self._records, self._removed_in]
 
     def list_services(self) -> list[ServiceKey]:
-        self.record_pending()
-        return [*self._records, *[service.key for service in self._services if service.health_record]]
+        removed = [key for key in self._removed_in if self._services.get(key) is None]
+        return [*self._services.keys(), *removed]
 
     def sum_counts(
         self, keys: Iterable[ServiceKey], include: Callable[[ServiceKey], bool]

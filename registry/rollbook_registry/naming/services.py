@@ -71,15 +71,15 @@ class Service(msgspec.Struct, gc=False, eq=False):
     """A service and its instance list.
 
     The digest and the set of instance clusters are computed on first use and updated incrementally from then
-    on. State that every service needs belongs here, because a field is much smaller than a dictionary entry,
-    and because dictionaries with the same keys all resize during the same request.
+    on. Store per-service state here rather than in separate dictionaries. A field uses less memory, and those
+    dictionaries would all resize at once, causing a long pause.
 
     Attributes:
         version: Increases with every change, and is never reused until the registry restarts.
         pod_instances: The number of instances that belong to a pod.
         copies: The number of ephemeral instances that a bridge has copied from another registry.
-        claimed_ephemeral: Whether the first instance registered through a Nacos API was ephemeral, or
-            ``None`` if there has been no such instance.
+        claimed_ephemeral: Whether a Nacos registration claimed the service as ephemeral, or ``None`` if it is
+            unclaimed.
         health_record: The service's record in `HealthHistory`, until its counts change for the first time.
     """
 
@@ -162,7 +162,7 @@ class Service(msgspec.Struct, gc=False, eq=False):
             self.copies += sign
 
     def start_change_log(self, *, is_new: bool = False) -> None:
-        """Log all future changes. If the service ``is_new``, also log the arrival of its first instances."""
+        """Start logging changes. With ``is_new``, log the current instances as a change from version 0."""
         if self._change_log is None:
             self._change_log = bytearray()
             if is_new:
@@ -214,6 +214,9 @@ class ServiceIndex:
         self._outdated_digests: dict[ServiceKey, None] = {}
         # A standalone registry rarely needs digests, so changes are tracked only after their first use.
         self._tracks_digests = False
+
+    def keys(self) -> Collection[ServiceKey]:
+        return self._services.keys()
 
     def indexes(self) -> list[dict[ServiceKey, Service]]:
         return [self._services]

@@ -45,7 +45,7 @@ class ServicePersistence:
     def check_service_kind(self, key: ServiceKey, *, ephemeral: bool) -> bool:
         """Check that a service accepts this kind of instance, and return whether it has no kind yet.
 
-        In that case, call :meth:`claim_service` once the registration has succeeded.
+        If this returns ``True``, call :meth:`claim_service` after the registration succeeds.
 
         Raises:
             Problem: 409 ``conflict`` if the service is of the other kind.
@@ -68,9 +68,20 @@ class ServicePersistence:
             service.claimed_ephemeral = ephemeral
 
     @contextmanager
+    def ephemeral_registration(self, key: ServiceKey) -> Iterator[None]:
+        """Claim a service for a write that takes several steps and continues if its request is canceled."""
+        if is_unclaimed := self.check_service_kind(key, ephemeral=True):
+            self.claim_service(key, ephemeral=True)
+        try:
+            yield
+        finally:
+            if is_unclaimed:
+                self.claim_service(key, ephemeral=True)  # the write may have created the service
+
+    @contextmanager
     def persistent_registration(self, key: ServiceKey) -> Iterator[None]:
         """Reserve a service as persistent while an instance is being written to the store."""
-        is_unclaimed = self.check_service_kind(key, ephemeral=False) or key in self._pending_persistent
+        is_unclaimed = self.check_service_kind(key, ephemeral=False)
         self._pending_persistent[key] += 1
         try:
             yield

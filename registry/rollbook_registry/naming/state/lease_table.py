@@ -153,7 +153,7 @@ class LeaseTable:
     def remove_lease(
         self, lease: Lease, reason: EventReason, now: float, instance_reason: EventReason | None = None
     ) -> None:
-        """``instance_reason`` is why an HTTP client's instance was removed, if that is not yet recorded."""
+        """Remove a lease. Pass ``instance_reason`` if the removal of its HTTP instance is not recorded."""
         del self.by_id[lease.id]
         if instance_reason is None and (removed := self._ended_leases.removed_instances.pop(lease.id, None)):
             instance_reason = removed.reason

@@ -108,7 +108,7 @@ def test_the_histories_of_removed_services_are_limited_in_number_and_age(world, 
     assert world.history.list_services() == [ORDERS, key_of("d")]
 
 
-def test_a_burst_of_new_services_is_counted_once_without_an_index_entry_for_each(world):
+def test_new_services_share_a_record_until_their_counts_change(world):
     for number in range(1000):
         world.register(service=f"s{number}")
     world.wait(60)

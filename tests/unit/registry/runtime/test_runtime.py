@@ -136,7 +136,7 @@ def test_old_cycles_are_collected_by_full_collections(runtime_metrics):
         assert len(gone) == 10
 
 
-def test_only_a_new_peak_of_services_is_excluded_from_full_collections(runtime_metrics):
+def test_objects_are_frozen_only_when_the_service_count_reaches_a_new_peak(runtime_metrics):
     services, is_scanned = 0, []
     with make_collector(runtime_metrics, interval=0.0, count_services=lambda: services) as collector:
         for multiple in (1, 2, 0, 2, 4):

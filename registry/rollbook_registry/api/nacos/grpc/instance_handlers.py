@@ -5,6 +5,7 @@ They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -126,11 +127,8 @@ class NamingRequestHandlers:
     async def _publish_entries(
         self, connection: NacosConnection, key: ServiceKey, entries: list[Entry]
     ) -> None:
-        persistence = self._context.service_persistence
-        is_unclaimed = bool(entries) and persistence.check_service_kind(key, ephemeral=True)
-        await connection.publish_service_entries(key, entries)
-        if is_unclaimed:
-            persistence.claim_service(key, ephemeral=True)
+        with self._context.service_persistence.ephemeral_registration(key) if entries else nullcontext():
+            await connection.publish_service_entries(key, entries)
 
     async def handle_service_query(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import time
 
@@ -137,7 +139,25 @@ def test_settings_determine_whether_an_empty_service_is_persistent():
     assert persistence.is_ephemeral_service(ORDERS) is None
 
 
-def test_a_failed_registration_does_not_determine_the_kind_of_a_service():
+def test_an_ephemeral_registration_in_flight_blocks_persistent_instances():
+    registry = make_registry()
+    persistence = ServicePersistence(registry)
+    apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings()))
+    with persistence.ephemeral_registration(ORDERS), pytest.raises(Problem, match="is ephemeral service"):
+        persistence.check_service_kind(ORDERS, ephemeral=False)
+
+
+def test_a_canceled_registration_claims_the_service_that_it_created():
+    registry = make_registry()
+    persistence = ServicePersistence(registry)
+    with contextlib.suppress(asyncio.CancelledError), persistence.ephemeral_registration(ORDERS):
+        register(registry, an_entry())
+        raise asyncio.CancelledError
+    deregister(registry, an_entry())
+    assert persistence.is_ephemeral_service(ORDERS) is True
+
+
+def test_a_failed_store_write_does_not_determine_the_kind_of_a_service():
     registry = make_registry()
     persistence = ServicePersistence(registry)
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings()))
