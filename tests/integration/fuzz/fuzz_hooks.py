@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode
 
 import schemathesis
 
@@ -35,7 +35,16 @@ def map_case(context, case):
 
 @schemathesis.hook
 def filter_case(context, case):
-    return has_valid_timeouts(case.body) and (not isinstance(case.body, dict) or has_valid_check(case.body))
+    return has_valid_timeouts(case.body) and (
+        not isinstance(case.body, dict) or (has_valid_check(case.body) and has_simple_split(case.body))
+    )
+
+
+@schemathesis.hook
+def filter_path_parameters(context, path_parameters):
+    # Schemathesis decodes an IPv6 zone such as %5d as if it were an escape, which makes a valid key invalid.
+    key = unquote(str((path_parameters or {}).get("key", "")))
+    return not key.startswith("[") or bool(re.match(r"\[[0-9A-Fa-f:.]+(%[^]]+)?\]:", key))
 
 
 def map_objects(change, value):
@@ -98,3 +107,15 @@ def has_valid_check(body):
     timeout, interval = check.get("timeout", 1), check.get("interval", 5)
     numbers = isinstance(timeout, int | float) and isinstance(interval, int | float)
     return (not numbers or timeout <= interval) and not ("ip" in body and body.get("ephemeral", True))
+
+
+def has_simple_split(body):
+    """Return whether a split avoids the rules for selector syntax, duplicates, and the total percentage."""
+    balancing = body.get("balancing")
+    match balancing.get("split") if isinstance(balancing, dict) else None:
+        case [{"selector": str(selector)}]:
+            return bool(re.fullmatch(r"([a-z0-9]+=[a-z0-9]+)?", selector))
+        case [_, _, *_]:
+            return False
+        case _:
+            return True
