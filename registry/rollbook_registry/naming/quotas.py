@@ -206,7 +206,7 @@ class QuotaChecks:
         return (
             totals.metadata + metadata <= quotas.max_metadata
             and services.instance_count + new <= quotas.max_instances
-            and services.service_count + new <= quotas.max_services
+            and len(services) + new <= quotas.max_services
             and (
                 share == 1
                 or (

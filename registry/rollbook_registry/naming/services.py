@@ -206,7 +206,6 @@ class ServiceIndex:
         self._services: dict[ServiceKey, Service] = {}
         # Bind dict.get directly to avoid a method call. Each registration calls it several times.
         self.get: Callable[[ServiceKey], Service | None] = self._services.get
-        self.service_count = 0
         self.instance_count = 0
         self.totals = ServiceTotals()
         self._digest = 0
@@ -265,7 +264,6 @@ class ServiceIndex:
             self.namespace_counts[key.namespace] = NamespaceCounts(self.totals)
         service = self._services[key] = Service(key, self.namespace_counts[key.namespace])
         self._namespaces[key.namespace][key] = service
-        self.service_count += 1
         self.totals.podless_services += 1
         return service
 
@@ -276,7 +274,6 @@ class ServiceIndex:
         self.totals.podless_services -= not service.pod_instances
         namespace = self._namespaces[key.namespace]
         del namespace[key]
-        self.service_count -= 1
         if key not in self._service_digests:
             # The service never contributed to the combined digest, so there is nothing to update.
             self._outdated_digests.pop(key, None)
@@ -292,4 +289,4 @@ class ServiceIndex:
         yield from self._namespaces.get(namespace, {}).values()
 
     def __len__(self) -> int:
-        return self.service_count
+        return len(self._services)

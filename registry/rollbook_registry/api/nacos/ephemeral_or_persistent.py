@@ -43,7 +43,7 @@ class ServicePersistence:
         return service.claimed_ephemeral
 
     def check_service_kind(self, key: ServiceKey, *, ephemeral: bool) -> bool:
-        """Check that a service accepts this kind of instance, and return whether it has no kind yet.
+        """Check that a service accepts this kind of instance, and return whether the service is unclaimed.
 
         If this returns ``True``, call :meth:`claim_service` after the registration succeeds.
 
@@ -69,7 +69,7 @@ class ServicePersistence:
 
     @contextmanager
     def ephemeral_registration(self, key: ServiceKey) -> Iterator[None]:
-        """Claim a service for a write that takes several steps and continues if its request is canceled."""
+        """Claim a service as ephemeral, even if the request is canceled while its write continues."""
         if is_unclaimed := self.check_service_kind(key, ephemeral=True):
             self.claim_service(key, ephemeral=True)
         try:

@@ -153,7 +153,11 @@ class LeaseTable:
     def remove_lease(
         self, lease: Lease, reason: EventReason, now: float, instance_reason: EventReason | None = None
     ) -> None:
-        """Remove a lease. Pass ``instance_reason`` if the removal of its HTTP instance is not recorded."""
+        """Remove a lease and remember that it has ended.
+
+        ``instance_reason`` is why a plain HTTP client's instance was removed. It defaults to the reason
+        recorded in `EndedLeases`.
+        """
         del self.by_id[lease.id]
         if instance_reason is None and (removed := self._ended_leases.removed_instances.pop(lease.id, None)):
             instance_reason = removed.reason
