@@ -99,6 +99,7 @@ nav:
       - guides/ingress.md
       - guides/high-availability.md
       - guides/upgrading.md
+      - guides/upgrading-pre-release.md
   - Security:
       - guides/access-control.md
       - guides/users-and-roles.md
