@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import datetime
+import datetime as dt
 import itertools
 import re
 import subprocess
@@ -12,7 +12,7 @@ from tests.support.programs.doc_examples import ROOT
 
 PAGE = (ROOT / "docs/guides/upgrading-pre-release.md").read_text()
 COMMITS = {
-    commit: datetime.datetime.strptime(f"{date} +0000", "%B %d, %Y, %H:%M %z")
+    commit: dt.datetime.strptime(f"{date} +0000", "%B %d, %Y, %H:%M %z")
     for commit, date in re.findall(r"^## Builds before (\w+) \((.*)\)$", PAGE, re.MULTILINE)
 }
 
