@@ -95,7 +95,7 @@ bench: $(VENV)/.dev ## Run the benchmarks and save the results in build/benchmar
 	@$(BIN)/python -m benchmarks
 
 docs: $(VENV)/.docs ## Build the manual as a searchable site in build/site
-	@$(BIN)/mkdocs build --strict
+	@$(BIN)/zensical build --strict --clean
 
 reference: $(VENV)/.dev ## Regenerate the tables of settings, metrics, alerts, chart values and custom resources
 	@$(BIN)/python -m docs.tools.reference

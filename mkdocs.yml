@@ -1,3 +1,4 @@
+# Zensical builds the manual from this file. Run `make docs`.
 site_name: Rollbook
 site_description: A Nacos-compatible service discovery and configuration server for Kubernetes
 site_dir: build/site
@@ -6,13 +7,12 @@ exclude_docs: |
   tools/
 
 theme:
-  name: material
   font: false
   features: [navigation.footer, navigation.sections, search.highlight]
 
 extra_css: [assets/tables.css]
 extra:
-  polyfills: [assets/iframe-worker.js, assets/search-questions.js]
+  polyfills: [assets/iframe-worker.js, assets/search-terms.js]
 
 plugins:
   - search
@@ -38,23 +38,20 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
-hooks:
-  - docs/tools/cli_reference.py
-  - docs/tools/http_reference.py
-
 markdown_extensions:
   - attr_list
+  - docs.tools.cli_reference:CliReference
+  - docs.tools.http_reference:HttpReference
   - mkdocs-click
   - pymdownx.superfences
   - toc:
       permalink: true
 
-# `make docs` builds in strict mode, which turns these warnings into errors.
+# `make docs` builds in strict mode, which turns these warnings into errors. Tests check that the navigation is
+# complete and that the links in generated content resolve.
 validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
+  invalid_links: true
+  invalid_link_anchors: true
 
 nav:
   - Home: index.md

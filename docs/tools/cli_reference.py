@@ -1,19 +1,20 @@
-"""A MkDocs hook that prepares the click commands for mkdocs-click.
+"""Prepares the click commands for mkdocs-click.
 
-Every subcommand's ``--help`` repeats the shared options, which would triple the length of the page. This hook
-gives mkdocs-click copies of the commands that list those options only once. The page imports the copies from
-the module ``cli_reference``.
+Every subcommand's ``--help`` repeats the shared options, which would triple the length of the page. This module
+gives mkdocs-click copies of the commands that list those options only once. It is also a Markdown extension
+that shortens the output of mkdocs-click.
 """
 
 from __future__ import annotations
 
 import inspect
 import re
-import sys
 import textwrap
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from markdown import Extension, Markdown
+from markdown.postprocessors import Postprocessor
 
 from rollbook_cli import commands
 from rollbook_registry.tools.etcd import cli as etcd_cli
@@ -21,10 +22,6 @@ from rollbook_registry.tools.records import cli as records_cli
 
 if TYPE_CHECKING:
     from collections.abc import Collection
-
-    from mkdocs.structure.pages import Page
-
-PAGE: Final = "reference/cli.md"
 
 _CONTEXT_SETTINGS: Final = {"terminal_width": 80, "help_option_names": []}
 _CODE_OR_TOKEN: Final = re.compile(r"`[^`]*`|'([^'\s]+)'|(?<![\w-])(--?[a-z][a-z-]*\*?)")
@@ -72,11 +69,13 @@ rollbook = _copy_command(commands.main)
 rollbook_records = _copy_with_shared_options_first(records_cli.main)
 rollbook_etcd = _copy_command(etcd_cli.main)
 
-sys.modules["cli_reference"] = sys.modules[__name__]
+
+class CliReference(Extension):
+    def extendMarkdown(self, md: Markdown) -> None:  # noqa: N802
+        md.postprocessors.register(_LabelRemover(md), "cli_reference", 0)
 
 
-def on_page_content(html: str, page: Page, **_: object) -> str:
-    """Remove the labels that mkdocs-click repeats above every usage line and list of options."""
-    if page.file.src_uri != PAGE:
-        return html
-    return re.sub(r"<p><strong>(?:Usage|Options):</strong></p>", "", html)
+class _LabelRemover(Postprocessor):
+    def run(self, text: str) -> str:
+        """Remove the labels that mkdocs-click repeats above every usage line and list of options."""
+        return re.sub(r"<p><strong>(?:Usage|Options):</strong></p>", "", text)

@@ -1,8 +1,8 @@
-"""A MkDocs hook that renders the registry's OpenAPI document as Markdown.
+"""A Markdown extension that renders the registry's OpenAPI document as Markdown.
 
 It replaces the comments ``<!-- openapi: routes -->`` and ``<!-- openapi: schemas -->``. General-purpose
 plugins either render in the browser, where the site's search cannot see the text, or repeat the shared
-parameters and errors for every route. This hook describes them once.
+parameters and errors for every route. This extension describes them once.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ import inspect
 import json
 import re
 from typing import TYPE_CHECKING, Any, Final
+
+from markdown import Extension, Markdown
+from markdown.preprocessors import Preprocessor
 
 from rollbook.errors import HTTP_STATUS_BY_CODE, PROBLEM_CONTENT_TYPE
 from rollbook_registry.api.http.old_names import OLD_PATHS
@@ -42,9 +45,17 @@ _SECTIONS: Final = {
 }
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
-    renderers = {"routes": _render_routes, "schemas": _render_schemas}
-    return _MARKER.sub(lambda match: "\n\n".join(renderers[match[1]](_build_document())), markdown)
+class HttpReference(Extension):
+    def extendMarkdown(self, md: Markdown) -> None:  # noqa: N802
+        # Run before the built-in preprocessors, which would set the comments aside as raw HTML.
+        md.preprocessors.register(_MarkerExpander(md), "http_reference", 100)
+
+
+class _MarkerExpander(Preprocessor):
+    def run(self, lines: list[str]) -> list[str]:
+        renderers = {"routes": _render_routes, "schemas": _render_schemas}
+        text = _MARKER.sub(lambda m: "\n\n".join(renderers[m[1]](_build_document())), "\n".join(lines))
+        return text.split("\n")
 
 
 @functools.cache
@@ -187,7 +198,7 @@ def _describe_values(schema: Json) -> str:
     """State the range of a value, and its default unless that is empty, zero or false."""
     sentences = []
     if "minimum" in schema and "maximum" in schema and schema["maximum"] < 2**31 - 1:
-        sentences.append(f"Ranges from {schema['minimum']:g} to {schema['maximum']:g}.")
+        sentences.append(f"Ranges from {schema['minimum']:.10g} to {schema['maximum']:.10g}.")
     if default := schema.get("default"):
         sentences.append(f"Defaults to `{default if isinstance(default, str) else json.dumps(default)}`.")
     return " ".join(sentences)

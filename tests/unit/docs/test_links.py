@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+import yaml
 from tests.support.programs.doc_examples import PAGES, ROOT
 
 DIRECTORIES = (
@@ -56,3 +57,9 @@ def test_relative_links_resolve(page):
         if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(link)
     assert broken == []
+
+
+def test_the_navigation_lists_every_page_of_the_manual_once():
+    navigation = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
+    listed = re.findall(r"[\w/-]+\.md", str(navigation))
+    assert sorted(f"docs/{page}" for page in listed) == sorted(p for p in PAGES if p.startswith("docs/"))
