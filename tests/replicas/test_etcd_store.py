@@ -6,12 +6,11 @@ import asyncio
 import base64
 import random
 import shutil
-import ssl
 
 import pytest
+from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.registry.servers import until
-from tests.support.storage.etcd_cluster import certificates
 from tests.support.storage.record_sink import RecordSink
 
 from rollbook.errors import Problem
@@ -332,8 +331,11 @@ async def test_store_logs_in_as_a_prefix_scoped_user_and_renews_its_token(start_
 
 
 async def test_mutual_tls_requires_valid_client_and_server_certificates(start_etcd, open_store, tmp_path):
-    made = certificates(tmp_path)
-    context = ssl.create_default_context(cafile=str(made["ca.crt"]))
+    authority = Authority(tmp_path)
+    made = {"ca.crt": authority.file}
+    for name in ("server", "client"):
+        made[f"{name}.crt"], made[f"{name}.key"] = authority.issue(into=tmp_path / name)
+    context = authority.trusted()
     context.load_cert_chain(made["client.crt"], made["client.key"])
     etcd = await start_etcd(
         tls={

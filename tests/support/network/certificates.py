@@ -25,9 +25,9 @@ class Authority:
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _name(name)
-        self.certificate = _make_builder(
-            self._name, self._name, self._key.public_key(), days=30, ca=True
-        ).sign(self._key, hashes.SHA256())
+        self.certificate = self._make_builder(self._name, self._key.public_key(), days=30, ca=True).sign(
+            self._key, hashes.SHA256()
+        )
         self.pem = self.certificate.public_bytes(serialization.Encoding.PEM).decode()
         self.file = directory / f"{name}.pem"
         self.file.write_text(self.pem)
@@ -43,7 +43,7 @@ class Authority:
         into = into or self._directory
         into.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = _make_builder(_name("registry"), self._name, key.public_key(), days=days, ca=False)
+        builder = self._make_builder(_name("registry"), key.public_key(), days=days, ca=False)
         builder = builder.add_extension(
             x509.SubjectAlternativeName([_parse_alternative_name(name) for name in names or LOOPBACK]),
             critical=False,
@@ -66,7 +66,44 @@ class Authority:
 
     def trusted(self) -> ssl.SSLContext:
         """Return a client TLS context that trusts only this CA."""
-        return ssl.create_default_context(cadata=self.pem)
+        return strict_client_context(self.pem)
+
+    def _make_builder(
+        self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *, days: float, ca: bool
+    ) -> x509.CertificateBuilder:
+        now = dt.datetime.now(dt.UTC)
+        usage = x509.KeyUsage(
+            digital_signature=not ca,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            key_cert_sign=ca,
+            crl_sign=ca,
+            encipher_only=False,
+            decipher_only=False,
+        )
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return (
+            x509.CertificateBuilder()
+            .subject_name(subject)
+            .issuer_name(self._name)
+            .public_key(key)
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(now - dt.timedelta(days=30))
+            .not_valid_after(now + dt.timedelta(days=days))
+            .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
+            .add_extension(usage, critical=True)
+            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+            .add_extension(issuer, critical=False)
+        )
+
+
+def strict_client_context(authorities: str) -> ssl.SSLContext:
+    """Return a client context that enforces RFC 5280, as Python 3.13 and later do by default."""
+    context = ssl.create_default_context(cadata=authorities)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    return context
 
 
 def _replace(path: Path, content: bytes) -> None:
@@ -84,19 +121,3 @@ def _parse_alternative_name(name: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
         return x509.DNSName(name)
-
-
-def _make_builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, *, days: float, ca: bool
-) -> x509.CertificateBuilder:
-    now = dt.datetime.now(dt.UTC)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key)
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - dt.timedelta(days=30))
-        .not_valid_after(now + dt.timedelta(days=days))
-        .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
-    )

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime as dt
 import functools
-import ipaddress
 import os
 import signal
 import subprocess
@@ -18,9 +16,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from tests.support.network.ports import free_port
 
 from clusters.recipe import CONDA_ENVIRONMENTS
@@ -204,44 +199,3 @@ class Etcd:
                     if status.get("leader") == status["header"]["member_id"]:
                         return member
                 await asyncio.sleep(0.1)
-
-
-def certificates(directory: Path) -> dict[str, Path]:
-    """Create a CA, a server certificate for 127.0.0.1, and a client certificate."""
-    now = dt.datetime.now(dt.UTC)
-    made = {}
-    authority = None
-    for name in ("ca", "server", "client"):
-        key = ec.generate_private_key(ec.SECP256R1())
-        subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"test {name}")])
-        issuer, by = (subject, key) if authority is None else authority
-        builder = (
-            x509.CertificateBuilder()
-            .subject_name(subject)
-            .issuer_name(issuer)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(now - dt.timedelta(days=1))
-            .not_valid_after(now + dt.timedelta(days=1))
-            .add_extension(x509.BasicConstraints(ca=name == "ca", path_length=None), critical=True)
-        )
-        if name == "server":
-            address = x509.IPAddress(ipaddress.ip_address("127.0.0.1"))
-            builder = builder.add_extension(x509.SubjectAlternativeName([address]), critical=False)
-        certificate = builder.sign(by, hashes.SHA256())
-        if authority is None:
-            authority = subject, key
-        for what, content in (
-            ("crt", certificate.public_bytes(serialization.Encoding.PEM)),
-            (
-                "key",
-                key.private_bytes(
-                    serialization.Encoding.PEM,
-                    serialization.PrivateFormat.PKCS8,
-                    serialization.NoEncryption(),
-                ),
-            ),
-        ):
-            made[f"{name}.{what}"] = directory / f"{name}.{what}"
-            made[f"{name}.{what}"].write_bytes(content)
-    return made

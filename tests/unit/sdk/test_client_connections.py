@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime as dt
-import ipaddress
 import logging
 import random
 import socket
@@ -13,10 +11,7 @@ import ssl
 
 import msgspec
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
+from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import a_ref, an_entry
 from tests.support.registry.servers import until
@@ -368,43 +363,12 @@ async def test_token_failure_is_reported_as_a_connection_failure(token, reason, 
 # --- TLS ------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def certificate(tmp_path_factory):
-    """A self-signed certificate for 127.0.0.1."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "registry")])
-    now = dt.datetime.now(dt.UTC)
-    made = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(1)
-        .not_valid_before(now - dt.timedelta(days=1))
-        .not_valid_after(now + dt.timedelta(days=1))
-        .add_extension(
-            x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), critical=False
-        )
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    path = tmp_path_factory.mktemp("tls") / "both.pem"
-    path.write_bytes(
-        made.public_bytes(serialization.Encoding.PEM)
-        + key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
-    )
-    return path
-
-
 @pytest.mark.slow
-async def test_tls_session_is_verified(registry, certificate):
+async def test_tls_session_is_verified(registry, tmp_path):
+    authority = Authority(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(certificate)
-    trusting = ssl.create_default_context(cafile=certificate)
+    context.load_cert_chain(*authority.issue())
+    trusting = authority.trusted()
     async with (
         listening(forwarding(registry.server.session_port), ssl=context) as port,
         listening(forwarding(registry.server.http_port), ssl=context) as http_port,
@@ -416,7 +380,7 @@ async def test_tls_session_is_verified(registry, certificate):
                 assert orders.pick().port == 8080
                 assert [s.service for s in await with_timeout(client.services())] == ["orders"]
             assert client.peer.startswith("wss://")
-        # The default trust store rejects the self-signed certificate.
+        # The default trust store does not contain the CA.
         failed = []
         stranger = Client(address, rng=InOrder())
         stranger.listen(failed.append)

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from kubernetes.aio.client import Configuration
 from tests.support.kubernetes.fake_token_api import Key
-from tests.support.network.certificates import Authority
+from tests.support.network.certificates import Authority, strict_client_context
 
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
@@ -78,7 +78,7 @@ async def running(kube, clock, **settings):
 
 async def post_review(webhook, kube_server, body):
     """Call the webhook like the API server does, verifying the Service name against the CA bundle."""
-    context = ssl.create_default_context(cadata=bundle_of(kube_server).decode())
+    context = strict_client_context(bundle_of(kube_server).decode())
     async with (
         aiohttp.ClientSession() as http,
         http.post(
