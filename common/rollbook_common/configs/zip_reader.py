@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 _ENTRY_SIGNATURE: Final = b"PK\x01\x02"
 _END_SIGNATURE: Final = b"PK\x05\x06"
-_MAX_END_RECORD_BYTES: Final = 22 + 65_536
+_MIN_END_RECORD_BYTES: Final = 22
+_MAX_END_RECORD_BYTES: Final = _MIN_END_RECORD_BYTES + 65_536
 """Maximum size of a zip file's end record, including its comment. Reads up to this size are not checked."""
 _ENCRYPTED_FLAG: Final = 0x1
 
@@ -79,10 +80,10 @@ def iter_zip_files(file: BinaryIO, limits: ArchiveLimits) -> Iterator[SourceFile
 
 
 def _open_zip(file: BinaryIO, limits: ArchiveLimits) -> zipfile.ZipFile:
+    size = file.seek(0, io.SEEK_END)
+    declared_count = _read_declared_count(file, size)
     guarded = _GuardedFile(file, limits)
     try:
-        if not zipfile.is_zipfile(file):
-            raise _make_problem("the central directory is missing, so it is truncated or not a zip file")
         archive = zipfile.ZipFile(guarded)
     except UnicodeDecodeError:
         raise _make_problem("a file name is marked as UTF-8 but has another encoding") from None
@@ -91,10 +92,10 @@ def _open_zip(file: BinaryIO, limits: ArchiveLimits) -> zipfile.ZipFile:
     except zipfile.BadZipFile:
         raise _make_problem(_CORRUPT_DIRECTORY) from None
     guarded.is_opening = False
-    entries, size = archive.infolist(), file.seek(0, io.SEEK_END)
+    entries = archive.infolist()
     if (
         # A damaged entry can swallow the entries that follow it, which ``zipfile`` does not notice.
-        len(entries) < _read_declared_count(file, size)
+        len(entries) < declared_count
         # In a zip bomb, many entries share the same compressed data.
         or sum(entry.compress_size for entry in entries) > size
         or not all(0 <= entry.header_offset < size for entry in entries)
@@ -106,8 +107,13 @@ def _open_zip(file: BinaryIO, limits: ArchiveLimits) -> zipfile.ZipFile:
 def _read_declared_count(file: BinaryIO, size: int) -> int:
     """Return the number of entries according to the end record, or 0 if only a Zip64 record contains it."""
     file.seek(max(0, size - _MAX_END_RECORD_BYTES))
-    record = file.read().rpartition(_END_SIGNATURE)[2]
-    return int.from_bytes(record[6:8], "little") % 0xFFFF
+    tail = file.read()
+    # The signature can also occur by chance inside the record's own fields.
+    start = tail.rfind(_END_SIGNATURE, 0, max(0, len(tail) - _MIN_END_RECORD_BYTES + len(_END_SIGNATURE)))
+    # ``zipfile.is_zipfile`` cannot make this check, because newer versions also reject a corrupt directory.
+    if start < 0:
+        raise _make_problem("the central directory is missing, so it is truncated or not a zip file")
+    return int.from_bytes(tail[start + 10 : start + 12], "little") % 0xFFFF
 
 
 def _read_entry(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, name: str) -> bytes:

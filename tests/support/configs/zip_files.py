@@ -15,7 +15,7 @@ class _RawName(zipfile.ZipInfo):
     """An entry whose name is stored as given, without the UTF-8 flag."""
 
     def _encodeFilenameFlags(self):  # noqa: N802  # overrides zipfile
-        return self.filename.encode("latin-1"), self.flag_bits
+        return self.filename.encode("latin-1"), self.flag_bits & ~0x800
 
 
 def make_entry(name, encoding):
