@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from clusters import pidfd
 from clusters.api import ClusterError
 from clusters.tools import until
 
@@ -93,10 +94,10 @@ def kill_all(candidates: Iterable[int], mine: Callable[[int], bool], *, within: 
     descriptors = []
     for pid in candidates:
         with contextlib.suppress(ProcessLookupError):
-            descriptor = os.pidfd_open(pid)
+            descriptor = pidfd.open_process(pid)
             descriptors.append(descriptor)
             if mine(pid):  # Check after opening the pidfd to avoid a race with PID reuse.
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                pidfd.send_signal(descriptor, signal.SIGKILL)
             else:
                 os.close(descriptors.pop())
     for descriptor in descriptors:
@@ -159,17 +160,17 @@ class Supervisor:
     @staticmethod
     def _terminate(record: Record, grace: float) -> None:
         try:
-            descriptor = os.pidfd_open(record.pid)
+            descriptor = pidfd.open_process(record.pid)
         except ProcessLookupError:
             return
         try:
             if not record.running():
                 return
-            signal.pidfd_send_signal(descriptor, signal.SIGTERM)
+            pidfd.send_signal(descriptor, signal.SIGTERM)
             # A suspended process cannot handle SIGTERM until it resumes.
-            signal.pidfd_send_signal(descriptor, signal.SIGCONT)
+            pidfd.send_signal(descriptor, signal.SIGCONT)
             if not _await_exit(descriptor, grace):
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                pidfd.send_signal(descriptor, signal.SIGKILL)
                 if not _await_exit(descriptor, 10):
                     raise ClusterError(
                         f"process {record.pid} did not exit after SIGKILL and may be stuck in the kernel"

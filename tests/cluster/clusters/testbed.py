@@ -12,7 +12,6 @@ import hashlib
 import http.client
 import json
 import os
-import signal
 import ssl
 import tempfile
 import time
@@ -23,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from clusters import logs, machine
+from clusters import logs, machine, pidfd
 from clusters.api import ClusterError, Level, UnsupportedError
 from clusters.daemons import Record, Supervisor, boot_id, fingerprint
 from clusters.images import canonical
@@ -57,7 +56,8 @@ DNS_PORT = 26053
 DNS_READY_PORT = 26181
 KWOK_PORT = 26247
 
-NODE = "node-a"
+NODE = "rollbook-testbed"
+"""The node's name. As on kind, it contains the name of the release, so tests cannot assume otherwise."""
 BRIDGE = "rollbook0"
 NETWORK = "rollbook-testbed"
 POD_CIDR = "10.244.0.0/24"
@@ -636,11 +636,11 @@ class Testbed:
 
     def host_signal(self, pid: int, sig: int) -> None:
         """Send a signal after checking that the process belongs to a testbed container."""
-        descriptor = os.pidfd_open(pid)
+        descriptor = pidfd.open_process(pid)
         try:
             if not machine.in_cgroup(pid, self.cgroup):
                 raise ClusterError(f"process {pid} is not in one of the test cluster's containers")
-            signal.pidfd_send_signal(descriptor, sig)
+            pidfd.send_signal(descriptor, sig)
         finally:
             os.close(descriptor)
 

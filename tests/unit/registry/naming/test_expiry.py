@@ -306,8 +306,9 @@ def test_change_log_does_not_retain_replaced_instances(state):
     replaced = state.only()
     state.register("a", an_entry(weight=3.0))
     state.take()
-    # The only references are the local variable and the argument to getrefcount().
-    assert sys.getrefcount(replaced) == 2
+    unshared = object()
+    other_references = sys.getrefcount(replaced) - sys.getrefcount(unshared)
+    assert other_references == 0
     assert [i.weight for i in state.catalog.get_service(an_entry().service_key).changes_since(0)[0]] == [3.0]
 
 

@@ -79,6 +79,7 @@ async def test_compaction_releases_everything_that_refers_to_a_removed_service(s
 
     gc.unfreeze()  # The compaction cannot find the caches among frozen objects.
     _make_compaction(core, core.settings).compact_memory()
-    references = sys.getrefcount(key)
-    assert references == 2  # The variable and the argument of getrefcount.
+    unshared = object()
+    other_references = sys.getrefcount(key) - sys.getrefcount(unshared)
+    assert other_references == 0
     assert {sys.getsizeof(index) for index in core.instance_indexes()} == {sys.getsizeof({})}
