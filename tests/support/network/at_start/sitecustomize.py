@@ -1,5 +1,9 @@
-"""Restricts test subprocesses to loopback. Python imports this module from ``PYTHONPATH`` at startup."""
+"""Restricts test subprocesses to loopback, and starts the macOS simulation if it is enabled.
 
+Python imports this module from ``PYTHONPATH`` at startup.
+"""
+
+import os
 import re
 import socket
 import sys
@@ -9,3 +13,8 @@ from tests.support.network import loopback
 # Restrict only Rollbook's own programs, because tools such as pip need the network.
 if any(re.search(r"rollbook[-_](registry|sidecar|operator|webhook|records)", word) for word in sys.orig_argv):
     socket.socket.connect = loopback.connect
+
+if os.environ.get("SIMULATE_MACOS"):
+    from tests.support.platforms import simulated_macos
+
+    simulated_macos.simulate()
