@@ -43,7 +43,7 @@ class SystemdNotifier:
         if not self._address:
             return
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as connection:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
                 connection.settimeout(0)
                 connection.sendto(message.encode(), self._address)
         except OSError as error:

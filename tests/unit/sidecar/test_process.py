@@ -71,15 +71,16 @@ async def get(eventually):
 
 
 async def test_sidecar_serves_without_a_registry_and_exits_cleanly_on_sigterm(
-    start, get, free_port, absent_registry, tmp_path
+    start, get, free_port, absent_registry, tmp_path, monkeypatch
 ):
     port = free_port()
+    monkeypatch.chdir(tmp_path)  # The absolute path can be too long for a Unix socket.
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-        systemd.bind(str(tmp_path / "notify"))
+        systemd.bind("notify")
         sidecar = await start(
             "rollbook-sidecar",
             *("--lookup-port", port, "--hooks-port", 0, "--first-lookup-timeout", "50ms"),
-            env={"ROLLBOOK_REGISTRY": absent_registry, "NOTIFY_SOCKET": str(tmp_path / "notify")},
+            env={"ROLLBOOK_REGISTRY": absent_registry, "NOTIFY_SOCKET": "notify"},
         )
         assert await asyncio.to_thread(systemd.recv, 100) == b"READY=1"
     response, _ = await get(port, "/healthz")

@@ -8,14 +8,16 @@ import secrets
 import socket
 
 import pytest
+from tests.support.platforms.markers import requires_abstract_sockets
 
 from rollbook_sidecar.lifecycle.systemd_notifier import SystemdNotifier
 
 
-@pytest.fixture(params=["path", "abstract"])
-def systemd(request, tmp_path):
+@pytest.fixture(params=["path", pytest.param("abstract", marks=requires_abstract_sockets)])
+def systemd(request, tmp_path, monkeypatch):
     """Yield a fake systemd notification socket and its address."""
-    name = str(tmp_path / "notify") if request.param == "path" else f"@rollbook-{secrets.token_hex(8)}"
+    monkeypatch.chdir(tmp_path)  # The absolute path can be too long for a Unix socket.
+    name = "notify" if request.param == "path" else f"@rollbook-{secrets.token_hex(8)}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(name.replace("@", "\0") if name.startswith("@") else name)
         listener.settimeout(5)
