@@ -26,7 +26,8 @@ LOG_FORMAT_HELP: Final = (
 WRITE_TIMEOUT: Final = 1.0
 """Seconds to wait for a blocked log reader. After that, output is dropped until the reader recovers."""
 
-_WRITE_SIZE: Final = 4096  # a writable pipe can accept this many bytes without blocking
+_WRITE_SIZE: Final = getattr(select, "PIPE_BUF", 4096)
+"""The number of bytes that a writable pipe accepts without blocking: 4,096 on Linux and 512 on macOS."""
 
 
 class NonBlockingStream:

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.platforms.markers import requires_dev_full
 
 from rollbook_common.program import logs
 
@@ -33,7 +34,7 @@ def test_closed_log_reader_is_ignored(pipe):
     sink.write("b\n")
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full")
+@requires_dev_full
 def test_full_disk_drops_lines():
     with Path("/dev/full").open("w") as full:
         sink = logs.NonBlockingStream(full)
@@ -62,7 +63,7 @@ def test_stalled_reader_blocks_logging_only_once_and_lines_stay_separate(pipe, m
 
 def test_long_line_is_written_completely(pipe):
     read, write = pipe
-    line = "é" * 10_000 + "\n"
+    line = "é" * 7_000 + "\n"  # This takes several writes, but fits into a 16 KiB pipe on macOS.
     logs.NonBlockingStream(write).write(line)
     assert read.readline().decode() == line
 
