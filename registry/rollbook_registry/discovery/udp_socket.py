@@ -7,13 +7,19 @@ and when.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import time
 from typing import TYPE_CHECKING, Final, Protocol, Self, cast
 
 import structlog
 
-from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits, UdpPushOutcome, UdpSubscriptions
+from rollbook_registry.discovery.subscriptions.udp_push import (
+    MAX_DATAGRAM_BYTES,
+    UdpPushLimits,
+    UdpPushOutcome,
+    UdpSubscriptions,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -104,9 +110,12 @@ class UdpPushSocket(asyncio.DatagramProtocol):
         # uvloop transports do not inherit from the asyncio classes.
         self._transport = cast("asyncio.DatagramTransport", transport)
         self.port = int(transport.get_extra_info("sockname")[1])
-        transport.get_extra_info("socket").setsockopt(
-            socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES
-        )
+        udp = transport.get_extra_info("socket")
+        # macOS rejects datagrams that are larger than the send buffer, which defaults to 9,216 bytes.
+        if udp.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < MAX_DATAGRAM_BYTES:
+            udp.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_DATAGRAM_BYTES)
+        with contextlib.suppress(OSError):  # Linux caps a size above its limit, but macOS can reject it.
+            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         self._meter.subscriptions.set_function(lambda: len(self.subscriptions))
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:

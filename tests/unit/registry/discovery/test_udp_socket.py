@@ -6,6 +6,7 @@ import asyncio
 import gzip
 import json
 import random
+import socket
 
 import pytest
 from structlog.testing import capture_logs
@@ -14,7 +15,7 @@ from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits
+from rollbook_registry.discovery.subscriptions.udp_push import MAX_DATAGRAM_BYTES, UdpPushLimits
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.naming.events import ServiceChanged
 from rollbook_registry.naming.leases import http_lease_id
@@ -266,6 +267,14 @@ async def test_invalid_acknowledgement_is_counted_and_ignored(registry, open_udp
     await until(lambda: push_count(registry, "unknown") == len(datagrams))
     register(registry, 8080)
     await until(lambda: client.ports.get("orders") == {8080})
+
+
+async def test_a_small_send_buffer_is_enlarged_to_fit_the_largest_datagram(open_udp):
+    udp = await open_udp()
+    sender = udp._transport.get_extra_info("socket")
+    sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 9216)  # the default on macOS
+    udp.connection_made(udp._transport)
+    assert sender.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) >= MAX_DATAGRAM_BYTES
 
 
 async def test_oversized_list_is_logged_once(registry, open_udp, listen):
