@@ -226,7 +226,11 @@ def send_signal(target: ReloadTarget, directory: Path, change: Change) -> None:
     number = signal.Signals[f"SIG{target.signal}"]
     if target.pid_file and not PROCESS_DIRECTORY.exists():
         # Systems without /proc, such as macOS, do not reveal which signals a process handles.
-        os.kill(_read_pid_file(Path(target.pid_file))[0], number)
+        pid, _ = _read_pid_file(Path(target.pid_file))
+        try:
+            os.kill(pid, number)
+        except ProcessLookupError:
+            raise _make_stale_pid_error(target.pid_file, pid) from None
         change.notified.add(target.pid_file)
         return
     errors: list[ReloadError] = []
@@ -273,11 +277,7 @@ def _find_applications(target: ReloadTarget, directory: Path) -> list[Process]:
         pid, written_at = _read_pid_file(Path(target.pid_file))
         process = ProcessTable().read_process(pid)
         if process is None or is_pid_file_stale(process, written_at):
-            raise NotReadyError(
-                f"{target.pid_file} is stale: the process that had PID {pid} when the file was written is no "
-                "longer running; start the application, or correct the path",
-                patience=STARTUP_TIME,
-            )
+            raise _make_stale_pid_error(target.pid_file, pid)
         return [process]
     if not directory.is_mount():
         # On a shared file system, the search would also find unrelated processes.
@@ -293,6 +293,14 @@ def _find_applications(target: ReloadTarget, directory: Path) -> list[Process]:
             "cannot find a process that mounts the files; reloading by signal requires shareProcessNamespace"
         )
     raise NotReadyError("the application is not running")
+
+
+def _make_stale_pid_error(pid_file: str, pid: int) -> NotReadyError:
+    return NotReadyError(
+        f"{pid_file} is stale: the process that had PID {pid} when the file was written is no longer "
+        "running; start the application, or correct the path",
+        patience=STARTUP_TIME,
+    )
 
 
 def _read_pid_file(path: Path) -> tuple[int, float]:

@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import struct
+from pathlib import Path
 
 import pytest
 from tests.support.network.ports import free_port
@@ -153,7 +154,9 @@ async def test_a_closed_port_is_pending_at_first_and_then_a_failure(tmp_path, mo
 
 
 @pytest.mark.parametrize("content", [None, "", "4194305"], ids=["missing", "empty", "exited"])
-async def test_a_pid_file_without_a_running_process_is_waited_for(content, tmp_path):
+@pytest.mark.parametrize("proc", ["/proc", "/nowhere"])
+async def test_a_pid_file_without_a_running_process_is_waited_for(content, proc, tmp_path, monkeypatch):
+    monkeypatch.setattr(reload, "PROCESS_DIRECTORY", Path(proc))
     if content is not None:
         (tmp_path / "pid").write_text(content)
     with pytest.raises(NotReadyError, match="start the application"):
@@ -207,6 +210,7 @@ async def test_nothing_is_signaled_outside_a_pod(tmp_path):
 async def test_error_suggests_share_process_namespace_if_no_process_is_visible(tmp_path, monkeypatch):
     monkeypatch.setattr("pathlib.Path.is_mount", lambda _: True)
     monkeypatch.setattr(ProcessTable, "find_main_processes", lambda *_: [])
+    monkeypatch.setattr(reload, "ProcessTable", lambda: ProcessTable(tmp_path))
     with pytest.raises(ReloadError, match="shareProcessNamespace"):
         await make_reload_function(target("signal:HUP"), tmp_path)(Change())
 
