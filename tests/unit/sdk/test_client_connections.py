@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
+from tests.support.platforms.markers import OTHER_LOOPBACK
 from tests.support.registry.catalog import a_ref, an_entry
 from tests.support.registry.servers import until
 
@@ -186,10 +187,10 @@ async def test_client_finds_the_responsive_address_of_a_hostname(registry, monke
 
     async def resolve(host, *_, **__):
         looked_up.append(host)
-        found = ("127.0.0.2", port), ("127.0.0.1", port)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in found]
+        addresses = OTHER_LOOPBACK, "127.0.0.1"
+        return [found for ip in addresses for found in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM)]
 
-    async with listening(silent, "127.0.0.2", port):
+    async with listening(silent, OTHER_LOOPBACK, port):
         monkeypatch.setattr(dns, "lookup_host", resolve)
         client = Client(f"rollbook.example:{port}", rng=random.Random(3))
         async with client:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from tests.support.platforms.markers import requires_proc
 
 from clusters import ClusterError, UnavailableError, choose, until
 from clusters.daemons import Record, Supervisor, boot_id, fingerprint, kill_all, start_time
@@ -22,8 +23,6 @@ from clusters.kubeconfig import KubeconfigCluster
 from clusters.machine import Claims, Mount, require_port
 from clusters.recipe import SOURCES, Recipe
 from clusters.tools import CommandError, Kubectl, cache_root, locked, run, tool_env
-
-linux = pytest.mark.skipif(sys.platform != "linux", reason="requires the Linux /proc file system")
 
 
 @pytest.fixture(autouse=True)
@@ -182,7 +181,7 @@ def start(supervisor, name="sleeper", *argv):
     return supervisor.find(name)
 
 
-@linux
+@requires_proc
 def test_daemon_is_found_by_its_record_and_stopped(supervisor):
     record = start(supervisor)
     assert record == Supervisor(supervisor.records, supervisor.logs).find("sleeper")
@@ -194,14 +193,14 @@ def test_daemon_is_found_by_its_record_and_stopped(supervisor):
     assert supervisor.running() == {}
 
 
-@linux
+@requires_proc
 def test_daemon_output_is_written_to_its_log(supervisor):
     start(supervisor, "talker", "sh", "-c", "echo hello; echo trouble >&2")
     until(lambda: supervisor.find("talker") is None, 5, "the daemon exits")
     assert supervisor.tail("talker").splitlines() == ["hello", "trouble"]
 
 
-@linux
+@requires_proc
 @pytest.mark.parametrize("mismatch", ["start time", "boot"])
 def test_process_that_reuses_a_recorded_pid_is_not_killed(supervisor, unrelated_process, mismatch):
     started, boot = start_time(unrelated_process.pid), boot_id()
@@ -223,7 +222,7 @@ def test_process_that_reuses_a_recorded_pid_is_not_killed(supervisor, unrelated_
     assert unrelated_process.poll() is None
 
 
-@linux
+@requires_proc
 @pytest.mark.parametrize("text", ["", "123", "x 1 boot r", "1 2 3"])
 def test_corrupt_record_is_ignored(supervisor, text):
     supervisor.records.mkdir()
@@ -232,7 +231,7 @@ def test_corrupt_record_is_ignored(supervisor, text):
     supervisor.stop("daemon")
 
 
-@linux
+@requires_proc
 def test_suspended_daemon_can_be_terminated(supervisor):
     record = start(supervisor)
     os.kill(record.pid, signal.SIGSTOP)
@@ -240,7 +239,7 @@ def test_suspended_daemon_can_be_terminated(supervisor):
     assert start_time(record.pid) is None
 
 
-@linux
+@requires_proc
 def test_daemon_that_ignores_sigterm_is_killed(supervisor):
     record = start(supervisor, "stubborn", "sh", "-c", "trap '' TERM; echo ready; while :; do sleep 1; done")
     until(lambda: "ready" in supervisor.tail("stubborn"), 5, "the daemon ignores SIGTERM")
@@ -248,7 +247,7 @@ def test_daemon_that_ignores_sigterm_is_killed(supervisor):
     assert start_time(record.pid) is None
 
 
-@linux
+@requires_proc
 def test_zombie_is_not_considered_running():
     zombie = subprocess.Popen(["true"])
     os.waitid(os.P_PID, zombie.pid, os.WEXITED | os.WNOWAIT)
@@ -258,7 +257,7 @@ def test_zombie_is_not_considered_running():
         zombie.wait()
 
 
-@linux
+@requires_proc
 def test_process_name_with_parentheses_and_spaces_is_parsed(tmp_path):
     program = tmp_path / "a) Z 1 (b"
     program.symlink_to("/bin/sleep")
@@ -268,7 +267,7 @@ def test_process_name_with_parentheses_and_spaces_is_parsed(tmp_path):
         process.kill()
 
 
-@linux
+@requires_proc
 def test_kill_all_rechecks_each_process_before_killing_it(unrelated_process):
     kill_all([unrelated_process.pid], lambda pid: pid != unrelated_process.pid)
     assert unrelated_process.poll() is None
@@ -286,7 +285,7 @@ def test_fingerprint_changes_with_arguments_and_files(tmp_path):
     assert before != fingerprint(["x", "y"], [file])
 
 
-@linux
+@requires_proc
 def test_claim_keeps_its_first_value_until_reboot(tmp_path):
     claims = Claims(tmp_path / "claims.json")
     assert "bridge" not in claims
@@ -302,7 +301,7 @@ def test_claim_keeps_its_first_value_until_reboot(tmp_path):
     assert not claims.path.exists()
 
 
-@linux
+@requires_proc
 def test_port_conflict_error_names_the_owning_process():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]

@@ -14,6 +14,7 @@ import structlog.testing
 from click import unstyle
 from click.testing import CliRunner
 from tests.support.configs.config_center import ALICE, KEY
+from tests.support.platforms.markers import requires_proc
 from tests.support.registry.servers import until
 
 from rollbook import protocol
@@ -398,6 +399,7 @@ async def test_interrupt_in_the_editor_does_not_abort_the_command(registry, edit
 
 
 @pytest.mark.slow
+@requires_proc
 async def test_interrupt_at_the_prompt_aborts_and_saves_the_edits(registry, editor, tmp_path):
     await publish(registry, b"a: 1\n")
     editor("""echo "a: 3" > "$1" """)

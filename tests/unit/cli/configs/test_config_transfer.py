@@ -14,6 +14,7 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.configs.config_center import ALICE
 from tests.support.configs.zip_files import make_entry, make_zip
+from tests.support.platforms.markers import requires_arbitrary_file_names
 
 from rollbook.model.configs import make_config_key
 from rollbook_cli.commands import main
@@ -111,7 +112,6 @@ async def test_every_file_in_a_directory_is_imported_or_reported(registry, run, 
     decomposed = unicodedata.normalize("NFD", "G/café")
     for name in (decomposed, "G/.env", "G/.DS_Store", ".git/config", ".gitignore", "../elsewhere/a"):
         (source / name).write_text("1")
-    (source / os.fsdecode(b"G/\xb6\xa9")).write_text("1")
     (source / "G/empty").touch()
     (source / "G/link").symlink_to(elsewhere / "a")
     (source / "G/broken").symlink_to("nowhere")
@@ -121,7 +121,18 @@ async def test_every_file_in_a_directory_is_imported_or_reported(registry, run, 
     status, errors = await run("import", source, "--yes")
     assert (status, sorted(stored(registry))) == (1, ["G/café", "G/link", "H/a"])
     named = {line.removeprefix("Warning: skipping ").split(":")[0] for line in errors.splitlines()}
-    assert named == {"G/.env", "G/empty", "G/broken", "G/loop", "G/pipe", r"G/\xb6\xa9"}
+    assert named == {"G/.env", "G/empty", "G/broken", "G/loop", "G/pipe"}
+
+
+@requires_arbitrary_file_names
+async def test_a_file_name_that_is_not_utf8_is_reported(registry, run, tmp_path):
+    source = tmp_path / "source"
+    (source / "G").mkdir(parents=True)
+    for name in (b"G/a", b"G/\xb6\xa9"):
+        (source / os.fsdecode(name)).write_text("1")
+    status, errors = await run("import", source, "--yes")
+    assert (status, sorted(stored(registry))) == (1, ["G/a"])
+    assert errors.startswith(r"Warning: skipping G/\xb6\xa9:")
 
 
 async def test_export_warns_about_omitted_gray_releases(registry, run, tmp_path):

@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.ports import free_port
+from tests.support.platforms.markers import requires_loopback_range
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
@@ -271,6 +272,7 @@ async def test_taking_an_instance_offline_requires_a_token_with_auth(auth_regist
 
 
 @pytest.mark.slow
+@requires_loopback_range
 async def test_replicas_are_shown_side_by_side(tmp_path):
     port, sessions = free_port(), free_port()
     # All replicas use the same port, as they do in Kubernetes. Every address in 127.0.0.0/8 is local.

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
+from tests.support.platforms.markers import requires_proc
 from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
+pytestmark = requires_proc
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ import http.client
 import json
 import os
 import re
-import sys
 import threading
 from pathlib import Path
 from urllib.parse import urlencode
@@ -21,10 +20,11 @@ from urllib.parse import urlencode
 import pytest
 from tests.support.configs.content_samples import EXPENSIVE, fill
 from tests.support.console.html_client import visitor
+from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import RegistryProcess
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+    requires_proc,
     pytest.mark.filterwarnings("ignore:Sending a large body"),
 ]
 

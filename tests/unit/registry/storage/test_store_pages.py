@@ -111,12 +111,13 @@ async def test_a_write_on_a_lost_connection_is_reported_as_not_acknowledged(data
     assert caught.value.detail.startswith("not acknowledged")
 
 
-async def test_socket_protocol_version_mismatch_is_reported(database):
+async def test_socket_protocol_version_mismatch_is_reported(database, monkeypatch):
     def send_all_records(_, writer):
         message = msgspec.msgpack.encode({})
         writer.write(len(message).to_bytes(8, "big") + message)
         writer.close()
 
-    async with await asyncio.start_unix_server(send_all_records, store_socket_path(database.path)):
+    monkeypatch.chdir(database.path.parent)  # The absolute path can be too long for a Unix socket.
+    async with await asyncio.start_unix_server(send_all_records, store_socket_path(database.path).name):
         with pytest.raises(Problem, match="runs a different version"):
             await SocketStore(database.path).open_store(None)

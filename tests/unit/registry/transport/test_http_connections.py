@@ -285,7 +285,7 @@ async def test_tcp_keepalive_is_enabled(start, connect):
         (connection,) = registry.server.connection_monitor.limiter
         transport = await until(lambda made=connection: made.transport)
         taken = transport.get_extra_info("socket")
-        assert taken.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+        assert taken.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) != 0
         for name, value in (
             ("TCP_KEEPIDLE", 6), ("TCP_KEEPINTVL", 2), ("TCP_KEEPCNT", 3), ("TCP_USER_TIMEOUT", 12_000),
         ):  # fmt: skip

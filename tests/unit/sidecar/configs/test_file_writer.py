@@ -4,12 +4,12 @@ import contextlib
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import threading
 from pathlib import Path
 
 import pytest
+from tests.support.platforms.markers import requires_inotify
 
 from rollbook_sidecar.configs.file_writer import ConfigDirectory, ForeignFileError
 from scenes.watcher import Watch, walk
@@ -89,7 +89,7 @@ def test_walkers_find_only_the_current_files(tmp_path):
     assert walk(directory.state_path).keys() == {"..waiting", "..reload", "..GENERATION/..sources"}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="requires inotify")
+@requires_inotify
 def test_watchers_get_the_events_of_a_config_map_volume(tmp_path):
     (tmp_path / "configs.state").mkdir()
     directory = ConfigDirectory(tmp_path / "configs", 0o640)
@@ -154,9 +154,14 @@ def unprivileged_path():
         yield Path(path)
 
 
+def edit_in_place(path):
+    """Return a command that does what GNU ``sed -i.bak`` does, because BSD sed rejects symbolic links."""
+    return f"sed s/1/edited/ {path} > {path}.new && mv {path} {path}.bak && mv {path}.new {path}"
+
+
 EDITS = [
-    "sed -i.bak s/1/edited/ a.yaml",
-    "sed -i.bak s/1/edited/ conf/b.yaml",
+    edit_in_place("a.yaml"),
+    edit_in_place("conf/b.yaml"),
     "mv a.yaml a.yaml~ && echo edited > a.yaml",
     "echo edited > new && cp new a.yaml",
     "ln -sf elsewhere a.yaml",
@@ -166,7 +171,7 @@ EDITS = [
     "rm -r conf/* && rm conf",
     "rm ..data",
     "rm -r ..2*",
-    "rm ..data/..sources && sed -i.bak s/1/edited/ a.yaml",
+    f"rm ..data/..sources && {edit_in_place('a.yaml')}",
     "rm -r ../configs",
     "chmod 0 a.yaml",
     "chmod 666 conf/b.yaml",
@@ -195,7 +200,8 @@ def test_edited_files_are_restored_and_updated(unprivileged_path, command):
 
 def test_edited_files_are_recognized_after_a_restart(tmp_path):
     replace(ConfigDirectory(tmp_path, 0o640), a="1", b="1")
-    subprocess.run(["/bin/sh", "-c", "sed -i.bak s/1/x/ a.yaml; rm conf/b.yaml"], cwd=tmp_path, check=True)
+    command = f"{edit_in_place('a.yaml')}; rm conf/b.yaml"
+    subprocess.run(["/bin/sh", "-c", command], cwd=tmp_path, check=True)
     directory = ConfigDirectory(tmp_path, 0o640)
     assert directory.read_files(SOURCES) == {"a.yaml": b"1"}
     replace(directory, b="2")

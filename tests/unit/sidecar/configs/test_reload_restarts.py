@@ -11,9 +11,10 @@ import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import Sidecar, until
 from tests.support.network.ports import free_port
+from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import RegistryProcess
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
+pytestmark = requires_proc
 
 APPLICATION = """
 import os, signal, sys

@@ -9,6 +9,7 @@ import signal
 import sys
 
 import pytest
+from tests.support.platforms.markers import requires_proc
 
 from rollbook_common.configs.mount_options import ReloadTarget
 from rollbook_sidecar.configs import reload
@@ -16,7 +17,7 @@ from rollbook_sidecar.configs.core.signal_targets import STARTUP_TIME
 from rollbook_sidecar.configs.process_table import get_uptime
 from rollbook_sidecar.configs.reload import Change, NotReadyError, send_signal
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
+pytestmark = requires_proc
 
 PRELUDE = """
 import ctypes, os, signal, sys, threading, time

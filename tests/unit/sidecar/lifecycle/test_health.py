@@ -8,6 +8,7 @@ import time
 import pytest
 import structlog.testing
 from aiohttp import web
+from tests.support.platforms.markers import requires_self_connections
 from tests.support.programs.file_descriptors import no_descriptors
 
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
@@ -281,6 +282,7 @@ def test_check_none_always_passes():
     assert targets(ports="a=80,b=81", ip="10.0.0.1", health_check="none") == [("none", [80, 81])]
 
 
+@requires_self_connections
 async def test_tcp_self_connection_fails_the_check(free_port, monkeypatch):
     connect = asyncio.open_connection
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.sidecar.xds_client import TIMEOUT, AdsStream, Backend, XdsChannel
 
@@ -24,7 +25,7 @@ def make_sidecar(registry, *flags):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@requires_proc
 async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry, free_port, eventually):
     async def measure(port):
         flags = ("--hooks-port", 0, "--subscribe", "orders", "--xds-port", port)

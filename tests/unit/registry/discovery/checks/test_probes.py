@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
+from tests.support.platforms.markers import OTHER_LOOPBACK, requires_self_connections
 from tests.support.programs.file_descriptors import no_descriptors
 from tests.support.registry.servers import until
 
@@ -128,7 +129,7 @@ def full_backlog_port():
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
-        listener.listen(0)
+        listener.listen(1)  # On macOS, 0 selects the maximum.
         port = listener.getsockname()[1]
         for _ in range(16):
             waiting = stack.enter_context(socket.socket())
@@ -148,11 +149,15 @@ async def test_an_unaccepted_connection_times_out(full_backlog_port, kind):
     assert answer == ProbeResult(ProbeOutcome.TIMED_OUT, "no response within 0.1 s")
 
 
+@requires_self_connections
 async def test_socket_connected_to_itself_is_detected():
     with socket.socket() as lonely:
         lonely.bind(("127.0.0.1", 0))
         lonely.connect(lonely.getsockname())
         assert is_self_connection(lonely)
+
+
+async def test_other_sockets_are_not_mistaken_for_self_connections():
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.create_connection(listener.getsockname()) as connection,
@@ -372,9 +377,9 @@ async def test_host_header_contains_the_hostname(instance):
 async def test_probe_passes_if_any_resolved_address_responds(instance, kind):
     service = await instance(respond_with(b"HTTP/1.1 200 OK\r\n\r\n"), kind=kind)
     target = service.target._replace(host="db.example")
-    lookup = fake_resolver(db_example=["127.1.2.3", "127.0.0.1"])
+    lookup = fake_resolver(db_example=[OTHER_LOOPBACK, "127.0.0.1"])
     assert await run_probe(target, lookup=lookup) == ProbeResult(ProbeOutcome.PASSED)
-    refused = await run_probe(target, lookup=fake_resolver(db_example=["127.1.2.3", "127.1.2.4"]))
+    refused = await run_probe(target._replace(port=free_port()), lookup=lookup)
     assert refused.outcome is ProbeOutcome.REFUSED
 
 
@@ -421,9 +426,11 @@ async def test_forbidden_addresses_are_never_connected_to(instance, kind, host):
 
 async def test_only_allowed_addresses_are_tried(instance):
     service = await instance(silent, kind="tcp")
-    reach = AddressFilter(allow=("127.0.0.2/32",))
+    reach = AddressFilter(allow=(OTHER_LOOPBACK,))
     target = service.target._replace(host="db.example")
-    answer = await run_probe(target, reach=reach, lookup=fake_resolver(db_example=["127.0.0.1", "127.0.0.2"]))
+    answer = await run_probe(
+        target, reach=reach, lookup=fake_resolver(db_example=["127.0.0.1", OTHER_LOOPBACK])
+    )
     assert answer.outcome is ProbeOutcome.REFUSED
     assert service.seen == 0
 

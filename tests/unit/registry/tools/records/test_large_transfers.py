@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
+from tests.support.platforms.markers import requires_proc
 from tests.support.storage.record_exports import encode_export
 
 from rollbook.errors import Problem
@@ -67,7 +68,7 @@ def measure_command(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.DEVN
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@requires_proc
 def test_no_command_holds_the_content_in_memory(tmp_path):
     count = 1600  # 38 MiB
     first = write_backup(tmp_path / "first", make_records(count))

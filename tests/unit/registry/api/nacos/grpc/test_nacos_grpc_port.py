@@ -15,6 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support.nacos.grpc_client import TIMEOUT, RawGrpcClient, connected
+from tests.support.platforms.markers import requires_proc
 
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
@@ -107,16 +108,13 @@ def frame(kind, payload):
     return len(payload).to_bytes(3, "big") + bytes([kind]) + bytes(5) + payload
 
 
-linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="requires /proc")
-
-
 def logged_events(lines):
     """Return the logged event names, except for ``stalled``, which depends on the machine's load."""
     return [event for event in (json.loads(line)["event"] for line in lines) if event != "stalled"]
 
 
 @pytest.mark.slow
-@linux
+@requires_proc
 async def test_first_clients_are_all_served_while_libraries_load_on_demand(run):
     process, serving = await run("--grpc-port", "0")
     assert (serving["event"], is_protobuf_loaded(process)) == ("serving", False)
@@ -184,7 +182,7 @@ async def test_goaway_text_is_not_logged(run):
 
 
 @pytest.mark.slow
-@linux
+@requires_proc
 async def test_command_runs_without_grpc(run):
     process, serving = await run("--nacos-grpc", "false")
     assert (serving["event"], serving["grpc"], is_protobuf_loaded(process)) == ("serving", "off", False)
