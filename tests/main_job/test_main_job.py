@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from tests.support.kubernetes.rollbook_processes import TIMES, pod_at, sidecar_variables, until
+from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import RegistryProcess
 
 from sdks import Registry, Replicas, Sdk, entry
@@ -44,6 +45,17 @@ async def test_annotated_pod_is_discoverable_until_it_terminates(world, applicat
     assert sidecar.process.returncode is None, (
         "the pod should be deregistered while its sidecar is still running"
     )
+
+
+@pytest.mark.slow
+async def test_all_components_work_under_the_restrictions_of_macos(world, application, monkeypatch):
+    monkeypatch.setenv("SIMULATE_MACOS", "1")
+    monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")  # This makes the sidecars try to notify systemd.
+    is_simulated = (
+        "import os, socket; assert not (os.path.exists('/proc') or hasattr(socket, 'SOCK_CLOEXEC'))"
+    )
+    subprocess.run([sys.executable, "-c", is_simulated], check=True)
+    await test_annotated_pod_is_discoverable_until_it_terminates(world, application)
 
 
 @pytest.mark.slow
@@ -142,6 +154,7 @@ runpy.run_module("demo", run_name="__main__")
 
 
 @pytest.mark.slow
+@requires_proc
 async def test_closing_the_terminal_stops_all_demo_processes():
     controller, terminal = pty.openpty()
     demo = subprocess.Popen(
