@@ -1,8 +1,8 @@
 """Prepares the click commands for mkdocs-click.
 
-Every subcommand's ``--help`` repeats the shared options, which would triple the length of the page. This module
-gives mkdocs-click copies of the commands that list those options only once. It is also a Markdown extension
-that shortens the output of mkdocs-click.
+Every subcommand's ``--help`` repeats the shared options, which would triple the length of the page. This
+module gives mkdocs-click copies of the commands that list those options only once. It is also a Markdown
+extension that shortens the output of mkdocs-click.
 """
 
 from __future__ import annotations
