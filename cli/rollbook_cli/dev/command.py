@@ -16,7 +16,7 @@ from rollbook_cli.processes.children import is_port_free
 from rollbook_cli.server_choice import is_on_command_line, load_client_settings
 from rollbook_cli.subcommand_base import LocalCommand
 from rollbook_cli.watch_hook import check_command
-from rollbook_common.program.extras import find_missing_modules
+from rollbook_common.program.extras import find_missing_modules, format_install_hint
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, option_type
 
 if TYPE_CHECKING:
@@ -118,6 +118,5 @@ def _check_packages() -> None:
         raise click.ClickException(
             "rollbook dev requires the registry and sidecar dependencies: "
             f"{', '.join(missing)} cannot be imported.\n"
-            "Install them with pip install 'rollbook[registry,sidecar]', or from a source checkout with "
-            "pip install '.[registry,sidecar]'"
+            f"{format_install_hint('registry', 'sidecar')}"
         )

@@ -37,6 +37,7 @@ from rollbook_cli.manifests.apply import files_option, print_differences
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import DriftReport, ExplainedInstance
+from rollbook_common.program.extras import format_install_hint
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
@@ -165,8 +166,7 @@ async def open_kubernetes_client(kubeconfig: str) -> AsyncIterator[KubeApi]:
         from rollbook_common.kubernetes.kubernetes_api import KubeApi  # noqa: PLC0415  # requires the operator extra
     except ImportError as error:
         raise click.ClickException(
-            f"connecting to Kubernetes requires {error.name}; install it with "
-            "pip install 'rollbook[operator]'"
+            f"connecting to Kubernetes requires {error.name}.\n{format_install_hint('operator')}"
         ) from None
     async with contextlib.AsyncExitStack() as stack:
         try:

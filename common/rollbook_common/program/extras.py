@@ -1,7 +1,7 @@
 """Verifies that the optional dependencies of a component are installed.
 
-A user who forgot an extra, as in ``pip install 'rollbook[registry]'``, gets installation instructions at
-startup instead of an ``ImportError`` later.
+A user who forgot an extra, such as ``registry``, gets installation instructions at startup instead of an
+``ImportError`` later.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import importlib.util
 import sys
 from typing import Final
+
+from rollbook import __version__
 
 _UVLOOP: Final = () if sys.platform == "win32" else ("uvloop",)
 
@@ -24,9 +26,22 @@ def check_extra_packages(extra: str) -> None:
     if missing := find_missing_modules(extra):
         sys.exit(
             f"Cannot start the Rollbook {extra}: {', '.join(missing)} cannot be imported.\n"
-            f"To install its dependencies, run: pip install 'rollbook[{extra}]' "
-            f"(in a source checkout: pip install '.[{extra}]')"
+            f"{format_install_hint(extra)}"
         )
+
+
+def format_install_hint(*extras: str) -> str:
+    """Explain how to install the dependencies of some extras.
+
+    Rollbook is not published on a package index, where anyone could claim its name, so both commands must
+    install from a path.
+    """
+    names = ",".join(extras)
+    return (
+        "To install the missing packages, run one of these commands:\n"
+        f"  In a source checkout:      pip install '.[{names}]'\n"
+        f"  Next to the release wheel: pip install './rollbook-{__version__}-py3-none-any.whl[{names}]'"
+    )
 
 
 def find_missing_modules(extra: str) -> list[str]:

@@ -156,4 +156,4 @@ def test_invalid_options_are_rejected_before_startup(monkeypatch):
     assert (status, "--name" in error) == (2, True)
     monkeypatch.setattr(dev, "find_missing_modules", lambda _: ["grpc"])
     status, error = run("--", "true")
-    assert (status, "pip install 'rollbook[registry,sidecar]'" in error) == (1, True)
+    assert (status, "pip install '.[registry,sidecar]'" in error) == (1, True)

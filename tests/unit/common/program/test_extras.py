@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -13,11 +14,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from rollbook_common.program.extras import REQUIRED_MODULES
+from rollbook_common.program.extras import REQUIRED_MODULES, format_install_hint
 
 pytestmark = pytest.mark.slow
 
-PROJECT = tomllib.loads((Path(__file__).parents[4] / "pyproject.toml").read_text())["project"]
+ROOT = Path(__file__).parents[4]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PROGRAMS = {name: target for name, target in PROJECT["scripts"].items() if name != "rollbook"}
 
 BLOCKED = """
@@ -50,11 +52,41 @@ def test_missing_extra_prints_the_install_command(program):
     assert (result.returncode, result.stdout) == (1, "")
     assert result.stderr.splitlines() == [
         f"Cannot start the Rollbook {extra}: {', '.join(REQUIRED_MODULES[extra])} cannot be imported.",
-        (
-            f"To install its dependencies, run: pip install 'rollbook[{extra}]' "
-            f"(in a source checkout: pip install '.[{extra}]')"
-        ),
+        *format_install_hint(extra).splitlines(),
     ]
+
+
+@pytest.mark.parametrize("source", ["checkout", "wheel"])
+def test_the_install_commands_work_without_a_package_index(source, tmp_path):
+    if source == "wheel":
+        build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path]
+        subprocess.run(build, cwd=ROOT, capture_output=True, check=True)
+    command = re.search(rf"{source}: +(.*)", format_install_hint("registry", "operator"))[1]
+    result = subprocess.run(
+        [sys.executable, "-m", *shlex.split(command), "--dry-run", "--no-index", "--no-build-isolation"],
+        cwd=tmp_path if source == "wheel" else ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    assert {"pyjwt", "kopf"} <= {*re.findall(r"already satisfied: (\w+)", result.stdout)}
+
+
+def test_no_text_installs_rollbook_from_a_package_index():
+    by_name = re.compile(r"""(?:pip[3x]?|uv tool) install (?:-\S+ )*['"]?rollbook(?![\w/-])""")
+    directories = ("bridge", "charts", "cli", "common", "demo", "docs", "examples", "operator", "registry")
+    files = [
+        *ROOT.glob("*.md"),
+        *(p for d in (*directories, "sdk", "sidecar") for p in (ROOT / d).rglob("*")),
+    ]
+    found = {
+        str(path.relative_to(ROOT))
+        for path in files
+        if path.is_file() and path.suffix != ".pyc" and by_name.search(path.read_text(errors="replace"))
+    }
+    # The advice of `rollbook doctor` about outdated components still installs the CLI by name.
+    assert found - {"cli/rollbook_cli/diagnose/doctor.py"} == set()
 
 
 def test_command_line_needs_no_extra():
@@ -67,8 +99,7 @@ def test_diff_without_kubernetes_package_prints_the_install_command():
     result = run_without({"kubernetes"}, PROJECT["scripts"]["rollbook"], "--at", "127.0.0.1:1", "diff")
     assert (result.returncode, result.stdout) == (2, "")
     assert result.stderr == (
-        "Error: connecting to Kubernetes requires kubernetes; "
-        "install it with pip install 'rollbook[operator]'\n"
+        f"Error: connecting to Kubernetes requires kubernetes.\n{format_install_hint('operator')}\n"
     )
 
 
