@@ -11,6 +11,8 @@ SDK_WORKERS ?= 4
 workers = $(or $(TEST_WORKERS),$(shell $(PYTHON) -c 'import os; print(min(16, $(1) * (os.cpu_count() or 1)))'))
 QUICK_WORKERS = $(call workers,1)
 SLOW_WORKERS = $(call workers,2)
+# The versions that `make test-pythons` tests, which default to the oldest and the newest supported versions.
+PYTHONS ?= 3.11 3.15
 # How long `make test-faults` injects faults.
 FAULT_SECONDS ?= 240
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' sdk/rollbook/__init__.py)
@@ -35,7 +37,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow test-console test-cluster test-sdks test-all test-faults sdks cluster cluster-down
+.PHONY: help demo test test-pythons test-slow test-console test-cluster test-upgrade test-sdks test-all test-faults
+.PHONY: sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
@@ -47,6 +50,12 @@ demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_
 test: $(VENV)/.dev ## Run the quick unit tests and a local end-to-end test; requires only Python
 	@$(BIN)/pytest tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m "not slow and not thorough"
 
+test-pythons: $(PYTHONS:%=build/python-%/bin/python) ## Run `make test` on the oldest and newest Python (PYTHONS="3.12 3.13"); requires micromamba
+	@set -e; for version in $(PYTHONS); do \
+	  echo "Testing with Python $$version"; \
+	  $(MAKE) --no-print-directory test PYTHON=build/python-$$version/bin/python VENV=build/venv-$$version; \
+	done
+
 test-slow: $(VENV)/.dev ## Run the tests that `make test` omits because they start processes or wait for timeouts
 	@$(BIN)/pytest tests/main_job tests/unit -n $(SLOW_WORKERS) --dist worksteal -m "slow and not thorough"
 
@@ -55,6 +64,9 @@ test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser 
 
 test-cluster: $(VENV)/.dev ## Test the chart on a real Kubernetes cluster (ROLLBOOK_CLUSTER=auto|kind|testbed|kubeconfig)
 	@$(BIN)/pytest tests/cluster -m "not thorough"
+
+test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version under load, and roll them back
+	@$(BIN)/pytest tests/cluster/test_rolling_upgrade.py
 
 test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go, Java) against a registry
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
@@ -114,7 +126,7 @@ chart: ## Package a chart that defaults to this version's images (REGISTRY=regis
 wheel: $(VENV)/.dev ## Build the Python package
 	@$(BIN)/python -m hatchling build --target wheel --directory "$(DIST)"
 
-release: ## Commit, tag and push a release, which the release workflow then publishes (VERSION=1.2.3)
+release: ## Push a release commit, which the release workflow then tests, publishes and tags (VERSION=1.2.3)
 	@$(if $(filter file,$(origin VERSION)),$(error VERSION is required, for example: make release VERSION=1.2.3))
 	@VERSION="$(VERSION)" scripts/release.sh
 
@@ -141,6 +153,10 @@ requirements: | $(VENV)/bin/python ## Regenerate the pinned requirements from py
 
 clean: ## Remove .venv and all build output
 	rm -rf $(VENV) build dist
+
+build/python-%/bin/python:
+	MAMBA_REGISTER_ENVS=false micromamba create --quiet --yes --override-channels --channel conda-forge \
+	  --prefix "$(CURDIR)/build/python-$*" python=$*
 
 $(VENV)/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Rollbook needs Python 3.11 or newer; this is " + sys.version.split()[0] + ". Set PYTHON=/path/to/python3.11.")'

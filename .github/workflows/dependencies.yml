@@ -9,7 +9,7 @@ permissions: {}
 
 jobs:
   update:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
       contents: write # Pushes the branch.

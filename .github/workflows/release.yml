@@ -1,10 +1,16 @@
+# Tests and publishes the commit that `make release` pushes to the release branch. The tag is created last, so a
+# version remains available until everything else has succeeded.
 name: Release
 
 on:
   push:
-    tags: ["v*"]
+    branches: [release]
 
 permissions: {}
+
+# A second attempt must see the tag of the first, or it would overwrite the published images.
+concurrency:
+  group: release
 
 jobs:
   test:
@@ -15,7 +21,7 @@ jobs:
 
   publish:
     needs: test
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:
       contents: write # Creates the GitHub release.
@@ -26,6 +32,12 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+          fetch-depth: 0 # This also fetches the tags.
+      - name: Tag the commit locally, which fails if the version has been released
+        run: |
+          subject=$(git log -1 --format=%s)
+          [[ $subject == Release\ * ]] || { echo "this is not a release commit; use make release" >&2; exit 2; }
+          git tag "v${subject#Release }"
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.11"
@@ -43,11 +55,14 @@ jobs:
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
       - run: make publish REGISTRY="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file dist/notes.md dist/*.whl dist/*.tgz
+      - name: Create the GitHub release and its tag
+        run: |
+          gh release create "$(git describe --tags --exact-match)" --target "$GITHUB_SHA" \
+            --notes-file dist/notes.md dist/*.whl dist/*.tgz
 
   manual:
     needs: publish
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
       contents: read

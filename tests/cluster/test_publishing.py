@@ -25,6 +25,13 @@ VERSION = "98.7.6"
 PRINT_IMAGE_COMMANDS = "make images REGISTRY=a.example CONTAINER_TOOL='echo docker'"
 
 
+def release_step(name):
+    """Return the script of the release workflow's step whose name starts with `name`."""
+    steps = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]["publish"]["steps"]
+    (script,) = (step["run"] for step in steps if step.get("name", "").startswith(name))
+    return script
+
+
 def images_in(text):
     return set(re.findall(r"[\w.:]+/rollbook/\w+:[\w.-]+", text))
 
@@ -55,7 +62,8 @@ def shell(checkout, control_cluster):
 
     execute(
         "git init --bare ../origin; git init -b main; git remote add origin ../origin;"
-        "git config user.name test; git config user.email test@example.com; git add .; git commit -m Start"
+        "git config user.name test; git config user.email test@example.com; git add .; git commit -m Start;"
+        "git push origin main main:refs/tags/v0.0.1"
     )
     return execute
 
@@ -99,13 +107,41 @@ def test_rejected_release_changes_nothing(shell):
     for command, message in {
         "make release": "VERSION is required",
         "make release VERSION=v1.2": "must have the form 1.2.3",
-        "git tag v1.2.3; make release VERSION=1.2.3": "already been released",
+        "make release VERSION=0.0.1": "already been released",
+        release_step("Tag the commit"): "not a release commit",
         "touch notes; make release VERSION=1.2.4": "uncommitted changes",
         "git switch -c topic; make release VERSION=1.2.4": "main branch",
     }.items():
         with pytest.raises(CommandError, match=message):
             shell(command)
-        assert shell("git diff; git log --format=%s; git ls-remote origin") == "Start"
+        assert (
+            shell("git diff; git log --format=%s; git -C ../origin log --all --format=%s") == "Start\nStart"
+        )
+
+
+@pytest.mark.parametrize("attempted", [VERSION, "98.0.0"])
+def test_a_failed_release_does_not_use_up_its_version(shell, checkout, attempted):
+    changelog = checkout / "CHANGELOG.md"
+    for _ in range(2):  # A check can fail by chance, so an attempt must be repeatable without any change.
+        shell(f"make release VERSION={attempted}")
+    assert shell("git -C ../origin tag") == "v0.0.1"
+
+    changelog.write_text("## Unreleased\n\nA fix.\n\n" + changelog.read_text())
+    shell(f"git commit -am Fix; make release VERSION={VERSION}")
+    assert re.sub(r" - [\d-]{10}", "", changelog.read_text()) == (
+        f"## {VERSION}\n\nA fix.\n\nA new feature.\n\n## 0.0.1\n\nAn old feature.\n"
+    )
+    assert shell("git -C ../origin rev-parse main release").split() == [shell("git rev-parse HEAD")] * 2
+
+    # GitHub creates the tag when the workflow succeeds, so this checkout does not have it yet.
+    shell(f"git -C ../origin tag v{VERSION} release")
+    for command, message in {
+        f"make release VERSION={VERSION}": "already been released",
+        "make release VERSION=99.0.0": "must list the changes",
+        f"git fetch --tags; {release_step('Tag the commit')}": "already exists",
+    }.items():
+        with pytest.raises(CommandError, match=message):
+            shell(command)
 
 
 def test_published_chart_installs_the_images_of_its_release(shell, oci_registry, cluster, helm, kubectl):
@@ -117,11 +153,14 @@ def test_published_chart_installs_the_images_of_its_release(shell, oci_registry,
         shell(publish)
     shell(f"{PRINT_IMAGE_COMMANDS} REGISTRY={oci_registry}")  # This tag must not leak into the package.
     shell(f"make release VERSION={VERSION}")
-    assert shell("git -C ../origin describe main") == f"v{VERSION}"
+    shell(release_step("Tag the commit"))
     assert yaml.safe_load(shell("helm show chart charts/rollbook"))["appVersion"] == VERSION
 
     built = re.findall(r"--target (\w+) .* linux/amd64,linux/arm64 --tag=(\S+) --push", shell(publish))
     assert shell("cat dist/notes.md").endswith("A new feature.")
+    created = shell(f'gh() {{ echo "$@"; }}; GITHUB_SHA=commit; {release_step("Create the GitHub release")}')
+    assert created.startswith(f"release create v{VERSION} --target commit ")
+    assert created.endswith(f" dist/rollbook-{VERSION}.tgz")
     cluster.build_images(ROOT, {image: target for target, image in built})
 
     helm_in_namespace = functools.partial(helm, namespace=RELEASE_NAMESPACE)

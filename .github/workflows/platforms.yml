@@ -1,0 +1,74 @@
+# Checks that `.ci/run` cannot reproduce, because they need a Mac or Docker. They report their results on every
+# commit, but a release does not wait for them.
+name: Platforms
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: platforms-${{ github.ref }}
+  cancel-in-progress: true
+
+env:
+  # Some unit tests need Linux, and some cluster tests need the testbed, whose pods can mount the host's files.
+  ROLLBOOK_ALLOW_SKIPS: true
+
+jobs:
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+      - run: make demo DEMO_SECONDS=30
+      - run: make test
+
+  kind:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      ROLLBOOK_CLUSTER: kind
+      ROLLBOOK_KEEP_CLUSTER: 1 # The tests use the cluster that the routes lead to.
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # The upgrade test builds the previous release.
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
+        with:
+          node-version: "20.20.2"
+          package-manager-cache: false
+      - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4 # v4.3.1
+        with:
+          version: v3.19.0
+      - run: sudo cp "$(command -v helm)" /usr/local/bin/helm3
+      - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4 # v4.3.1
+        with:
+          version: v4.2.0
+      - uses: helm/kind-action@ef37e7f390d99f746eb8b610417061a60e82a6cc # v1.14.0
+        with:
+          version: v0.31.0
+          install_only: true
+      - name: Update the package lists, because a test downloads an OCI registry
+        run: sudo apt-get update
+      - run: PYTHONPATH=tests/cluster python -m clusters up
+      - run: tests/cluster/route-to-kind.sh
+      - run: make test-cluster
+      - if: failure()
+        uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        with:
+          name: cluster-logs
+          path: build/cluster-logs
