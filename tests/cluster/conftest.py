@@ -54,6 +54,7 @@ ORDER = {
     "test_manual.py": 2,
     "test_publishing.py": 2,
     "test_upgrade.py": 2,
+    "test_rolling_upgrade.py": 2,
     "test_configs.py": 2,
     "test_config_reload.py": 2,
     "test_config_admission.py": 2,

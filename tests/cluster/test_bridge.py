@@ -38,6 +38,7 @@ class RemoteRegistry:
     """A registry whose Nacos APIs require a login. Tests use its native API, which is open."""
 
     def __init__(self, stage, image, authority):
+        stage.kubectl.require_routes()
         self.host = f"nacos.{stage.namespace}.svc"
         files = {"password": PASSWORD} | issue_certificate(authority, self.host)
         container = {

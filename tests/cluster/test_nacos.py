@@ -23,6 +23,7 @@ GRPC, HTTP = "python", "node"
 @pytest.fixture
 def connect(rollbook, kubectl, tmp_path):
     """Connect clients to the registry in the cluster."""
+    kubectl.require_routes()
     pod = kubectl.json("-n", RELEASE_NAMESPACE, "get", "pod", "rollbook-registry-0")
     server = f"{pod['status']['podIP']}:8848"
     return lambda kind, **options: Sdk(kind, server, tmp_path / kind, **options)

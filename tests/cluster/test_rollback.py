@@ -10,7 +10,7 @@ from clusters import Helm
 from clusters.tools import CommandError
 from scenes import etcd
 from scenes.config_center import VALUES, config_center, md5
-from scenes.release import RELEASE_NAMESPACE, installed, upgrade
+from scenes.release import RELEASE_NAMESPACE, installed, roll_back, upgrade
 from scenes.stage import Stage, wait_until
 from scenes.volumes import volumes
 
@@ -31,10 +31,6 @@ def release(cluster, images, kubectl):
     """A kubectl for the namespace of the release, on a cluster that can run etcd."""
     etcd.load_etcd_image(cluster)
     return kubectl.within(RELEASE_NAMESPACE)
-
-
-def roll_back(helm, revision, *more):
-    helm("rollback", "rollbook", str(revision), "--namespace", RELEASE_NAMESPACE, *more, timeout=400)
 
 
 def wait_for_refusal(release):

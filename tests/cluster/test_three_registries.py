@@ -21,14 +21,7 @@ from sdks import Sdk, entry
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
 
-HA = (
-    *("--values", str(CHART / "values-ha.yaml")),
-    # All three etcd members share one busy disk, so disable fsync and relax the timeouts.
-    *(
-        "--set-json",
-        'etcd.settings={"unsafe-no-fsync":true,"heartbeat-interval":200,"election-timeout":2000}',
-    ),
-)
+HA = ("--values", str(CHART / "values-ha.yaml"), *etcd.SLOW_DISK)
 REGISTRY = "statefulset/rollbook-registry"
 
 
@@ -52,7 +45,8 @@ def three_registries(single_registry, kubectl, helm):
 
 @pytest.fixture
 def address(rollbook, kubectl):
-    """The registry Service's cluster IP, which is reachable from the node."""
+    """The registry Service's cluster IP."""
+    kubectl.require_routes()
     return kubectl.json("get", "service", "rollbook", namespace=RELEASE_NAMESPACE)["spec"]["clusterIP"]
 
 

@@ -7,32 +7,22 @@ import json
 import pytest
 
 from clusters import Helm
-from clusters.session import build_project_images
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
-from scenes.release import PREVIOUS_RELEASE, RELEASE_NAMESPACE, check_out_previous_release, upgrade
+from scenes.release import LATEST_RELEASE, RELEASE_NAMESPACE, upgrade
 from scenes.stage import Stage, wait_until
+from scenes.upgrades import ALICE, ORDERS, STORED, build_revision, image_tags, store_data
 
 # The timeout includes building the previous release's images.
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-ALICE = {"username": "alice", "password": "correct-horse"}
-ORDERS = "/configs/orders.yaml"
-STORED = (
-    *(ORDERS, f"{ORDERS}?tag=blue", f"{ORDERS}/history/1"),
-    *("/configs/large.yaml", "/configs/deleted.yaml/history/1"),
-    *("/users", "/persistent-instances"),
-)
-"""Requests whose responses must be the same before and after the upgrade."""
+PREVIOUS_RELEASE = LATEST_RELEASE or "7a3431ea"
 
 
 @pytest.fixture(scope="module")
 def previous_chart(cluster, images, tmp_path_factory):
     """The chart of the previous release, whose images are loaded into the node."""
-    sources = tmp_path_factory.mktemp("previous-release")
-    check_out_previous_release(sources)
-    build_project_images(cluster, sources, PREVIOUS_RELEASE)
-    return sources / "charts/rollbook"
+    return build_revision(cluster, PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous-release"))
 
 
 @pytest.fixture(params=[3, 4], ids="helm{}".format)
@@ -48,31 +38,6 @@ def registry(previous_chart, cluster, kubectl, helm):
     tag = ("--set-string", f"image.tag={PREVIOUS_RELEASE}")
     with config_center(cluster, kubectl, helm, *tag, chart=previous_chart) as registry:
         yield registry
-
-
-def store_data(registry):
-    registry.call("PUT", "/users/alice", json.dumps({"password": ALICE["password"]}))
-    role = {"users": ["alice"], "grants": [{"access": "write", "data_id": "orders*"}]}
-    registry.call("PUT", "/roles/orders-team", json.dumps(role))
-    for content in ("pool: 10\n", "pool: 20\ngreeting: 你好\n"):
-        registry.call("PUT", ORDERS, content)
-    registry.call("PUT", f"{ORDERS}/gray/tag_blue", "pool: 30\n")
-    registry.call("PUT", "/configs/large.yaml", yaml_of_size(150_000, 1))
-    registry.call("PUT", "/configs/deleted.yaml", "obsolete: true\n")
-    registry.call("DELETE", "/configs/deleted.yaml")
-    instance = {"ip": "127.0.0.1", "port": 9100, "ephemeral": False}
-    registry.call("POST", "/services/printers/instances", json.dumps(instance))
-
-
-def image_tags(pods, prefix="rollbook"):
-    """Return the image tags of the running pods' containers whose names start with `prefix`."""
-    return {
-        container["image"].rpartition(":")[2]
-        for pod in pods
-        if "deletionTimestamp" not in pod["metadata"]
-        for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"])
-        if container["name"].startswith(prefix)
-    }
 
 
 def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm, kubectl, namespace):

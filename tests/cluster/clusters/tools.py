@@ -7,6 +7,7 @@ import fcntl
 import json
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -240,6 +241,18 @@ class Kubectl:
         return self(
             "apply", "--filename", "-", namespace=namespace, input="\n---\n".join(texts), timeout=timeout
         )
+
+    def require_routes(self) -> None:
+        """Raise `UnsupportedError` unless this machine can connect to Services and pods directly."""
+        if self._cluster.name == "testbed":
+            return  # This machine is the node.
+        address = self.json("get", "service", "kubernetes", namespace="default")["spec"]["clusterIP"]
+        try:
+            socket.create_connection((address, 443), timeout=5).close()
+        except OSError:
+            raise UnsupportedError(
+                "this test needs routes to the cluster's pods and Services; see tests/cluster/README.md"
+            ) from None
 
     def within(self, namespace: str) -> Kubectl:
         """Return a copy with a different default namespace."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import copy
 import hashlib
 import http.client
 import random
@@ -33,9 +34,17 @@ class InstalledRegistry:
     """The registry of the installed release, reached through its Service."""
 
     def __init__(self, kubectl: Kubectl) -> None:
+        kubectl.require_routes()
         self._kubectl = kubectl.within(RELEASE_NAMESPACE)
         self.address = f"{self._kubectl.json('get', 'service', 'rollbook')['spec']['clusterIP']}:8848"
         self._token = self._kubectl("create", "token", "default", "--audience=rollbook").strip()
+
+    def replica(self, ordinal: int) -> InstalledRegistry:
+        """Return a copy that sends its requests to one pod instead of the Service."""
+        replica = copy.copy(self)
+        pod = self._kubectl.json("get", "pod", f"rollbook-registry-{ordinal}")
+        replica.address = f"{pod['status']['podIP']}:8848"
+        return replica
 
     def request(self, method: str, path: str, body: str = "") -> tuple[int, str]:
         """Send a request to the native API as an administrator, and return the status and the body."""

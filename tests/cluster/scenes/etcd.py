@@ -1,4 +1,4 @@
-"""Provides the image of the chart's etcd on the testbed, whose node cannot pull images."""
+"""Provides the image of the chart's etcd to nodes that cannot pull it."""
 
 from __future__ import annotations
 
@@ -15,6 +15,12 @@ from scenes.release import CHART
 if TYPE_CHECKING:
     from clusters import Cluster
 
+SLOW_DISK = (
+    "--set-json",
+    'etcd.settings={"unsafe-no-fsync":true,"heartbeat-interval":200,"election-timeout":2000}',
+)
+"""Helm options that disable fsync and relax the timeouts, because all members share one busy disk."""
+
 
 def image(registry: str = "") -> str:
     """Return the chart's etcd image reference when ``image.registry`` is set to `registry`."""
@@ -23,11 +29,15 @@ def image(registry: str = "") -> str:
 
 
 def load_etcd_image(cluster: Cluster, registry: str = "") -> None:
-    """Build the etcd version that the chart uses, and load it under the official image's name."""
-    if not isinstance(cluster, Testbed):
-        return
+    """Load the chart's etcd into the node, under the name that it has in the image registry `registry`."""
+    if not isinstance(cluster, Testbed) and not registry:
+        return  # The node can pull the official image.
     with tempfile.TemporaryDirectory(dir=cluster.state_dir) as context:
-        # The container expects the binary to be named etcd.
-        os.link(cluster.etcd().resolve(), Path(context) / "etcd")
-        (Path(context) / "Dockerfile").write_text("FROM scratch AS etcd\nCOPY etcd /usr/local/bin/etcd\n")
+        if isinstance(cluster, Testbed):
+            # The container expects the binary to be named etcd.
+            os.link(cluster.etcd().resolve(), Path(context) / "etcd")
+            dockerfile = "FROM scratch AS etcd\nCOPY etcd /usr/local/bin/etcd\n"
+        else:
+            dockerfile = f"FROM {image()} AS etcd\n"
+        (Path(context) / "Dockerfile").write_text(dockerfile)
         cluster.build_images(Path(context), {image(registry): "etcd"})

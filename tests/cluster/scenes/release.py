@@ -6,8 +6,7 @@ import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from clusters.api import ClusterError
-from clusters.tools import CommandError, run
+from clusters.tools import run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -17,9 +16,9 @@ RELEASE_NAMESPACE = "rollbook-system"
 
 
 CHART = ROOT / "charts/rollbook"
-_FIND_LATEST_TAG = ["git", "describe", "--abbrev=0", "--match=v*", "HEAD^"]
-PREVIOUS_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip() or "7a3431ea"
-"""The release tag that upgrade tests start from, or a commit if there is none. It is also the image tag."""
+_FIND_LATEST_TAG = ["git", "describe", "--tags", "--abbrev=0", "--match=v*", "HEAD^"]
+LATEST_RELEASE = run(_FIND_LATEST_TAG, cwd=ROOT, check=False).stdout.strip()
+"""The tag of the latest release before this commit, or an empty string if there is none."""
 
 WITH_LEGACY_NAMES = ROOT / "tests/cluster/released/rollbook-0.1.0-7b3767a.tgz"
 """An older chart, whose cluster-scoped objects do not have the release's namespace in their names."""
@@ -46,6 +45,10 @@ def upgrade(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> None:
     )
 
 
+def roll_back(helm: Callable[..., Any], revision: int, *more: str) -> None:
+    helm("rollback", "rollbook", str(revision), "--namespace", RELEASE_NAMESPACE, *more, timeout=400)
+
+
 def uninstall(helm: Callable[..., Any]) -> None:
     """Uninstall Rollbook if it is installed."""
     wait = ("--ignore-not-found", "--wait", "--timeout", "120s")
@@ -62,24 +65,13 @@ def installed(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> Iter
         uninstall(helm)
 
 
-def check_out_previous_release(directory: Path) -> None:
-    """Extract the sources and the chart of `PREVIOUS_RELEASE` from the repository's history."""
-    archive = directory / "sources.tar"
-    try:
-        # With the file modes of a checkout, image builds can reuse the layers that install dependencies.
-        run(["git", "-c", "tar.umask=user", "archive", f"--output={archive}", PREVIOUS_RELEASE], cwd=ROOT)
-    except CommandError as error:
-        raise ClusterError(f"{error}\nIn a shallow clone, run `git fetch --unshallow` first.") from None
-    run(["tar", "--extract", f"--file={archive}"], cwd=directory)
-
-
 def leftover_objects(kubectl: Callable[..., str], *, name: str, namespace: str) -> set[str]:
     """Return the objects in a release's namespace and the cluster-scoped objects named after it.
 
-    This excludes objects that Kubernetes creates in every namespace. It also excludes CRDs, which are
-    retained deliberately, and their APIServices.
+    This excludes nodes and the objects that Kubernetes creates in every namespace. It also excludes CRDs,
+    which are retained deliberately, and their APIServices.
     """
-    ignored_kinds = ("events", "namespaces", "customresourcedefinitions", "apiservices")
+    ignored_kinds = ("events", "namespaces", "nodes", "csinodes", "customresourcedefinitions", "apiservices")
 
     def list_objects(*where: str, namespaced: bool) -> set[str]:
         scope = f"--namespaced={str(namespaced).lower()}"

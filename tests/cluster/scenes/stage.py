@@ -106,6 +106,7 @@ class Stage:
         *,
         replicas: int = 3,
         labels: dict[str, str] | None = None,
+        annotations: dict[str, str] | None = None,
         script: str = "orders.py",
         **more: Any,
     ) -> None:
@@ -115,6 +116,7 @@ class Stage:
             service: the name of the Deployment and the service.
             replicas: the number of pods.
             labels: pod labels in addition to ``app``.
+            annotations: pod annotations in addition to those that register the pods.
             script: the script that the pods run.
             more: additional container fields.
         """
@@ -140,7 +142,11 @@ class Stage:
                     "template": {
                         "metadata": {
                             "labels": {"app": service, **(labels or {})},
-                            "annotations": {"rollbook.io/register": "true", "rollbook.io/port": "http"},
+                            "annotations": {
+                                "rollbook.io/register": "true",
+                                "rollbook.io/port": "http",
+                                **(annotations or {}),
+                            },
                         },
                         "spec": spec,
                     },

@@ -1,0 +1,58 @@
+"""Earlier versions of Rollbook, and the data that must survive an upgrade from them."""
+
+from __future__ import annotations
+
+import json
+
+from clusters.api import ClusterError
+from clusters.session import build_project_images
+from clusters.tools import CommandError, run
+from scenes.config_center import yaml_of_size
+from scenes.release import ROOT
+
+ALICE = {"username": "alice", "password": "correct-horse"}
+ORDERS = "/configs/orders.yaml"
+STORED = (
+    *(ORDERS, f"{ORDERS}?tag=blue", f"{ORDERS}/history/1"),
+    *("/configs/large.yaml", "/configs/deleted.yaml/history/1"),
+    *("/users", "/persistent-instances"),
+)
+"""Requests whose responses must be the same before and after the upgrade."""
+
+
+def build_revision(cluster, revision, directory):
+    """Load the images of a Git revision into the node, tagged with that revision, and return its chart."""
+    archive = directory / "sources.tar"
+    try:
+        # With the file modes of a checkout, image builds can reuse the layers that install dependencies.
+        run(["git", "-c", "tar.umask=user", "archive", f"--output={archive}", revision], cwd=ROOT)
+    except CommandError as error:
+        raise ClusterError(f"{error}\nIn a shallow clone, run `git fetch --unshallow` first.") from None
+    run(["tar", "--extract", f"--file={archive}"], cwd=directory)
+    build_project_images(cluster, directory, revision)
+    return directory / "charts/rollbook"
+
+
+def store_data(registry):
+    registry.call("PUT", "/users/alice", json.dumps({"password": ALICE["password"]}))
+    role = {"users": ["alice"], "grants": [{"access": "write", "data_id": "orders*"}]}
+    registry.call("PUT", "/roles/orders-team", json.dumps(role))
+    for content in ("pool: 10\n", "pool: 20\ngreeting: 你好\n"):
+        registry.call("PUT", ORDERS, content)
+    registry.call("PUT", f"{ORDERS}/gray/tag_blue", "pool: 30\n")
+    registry.call("PUT", "/configs/large.yaml", yaml_of_size(150_000, 1))
+    registry.call("PUT", "/configs/deleted.yaml", "obsolete: true\n")
+    registry.call("DELETE", "/configs/deleted.yaml")
+    instance = {"ip": "127.0.0.1", "port": 9100, "ephemeral": False}
+    registry.call("POST", "/services/printers/instances", json.dumps(instance))
+
+
+def image_tags(pods, prefix="rollbook"):
+    """Return the image tags of the running pods' containers whose names start with `prefix`."""
+    return {
+        container["image"].rpartition(":")[2]
+        for pod in pods
+        if "deletionTimestamp" not in pod["metadata"]
+        for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"])
+        if container["name"].startswith(prefix)
+    }
