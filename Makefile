@@ -37,8 +37,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-pythons test-slow test-console test-cluster test-upgrade test-sdks test-all test-faults
-.PHONY: sdks cluster cluster-down
+.PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
+.PHONY: test-all test-faults sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
@@ -55,6 +55,10 @@ test-pythons: $(PYTHONS:%=build/python-%/bin/python) ## Run `make test` on the o
 	  echo "Testing with Python $$version"; \
 	  $(MAKE) --no-print-directory test PYTHON=build/python-$$version/bin/python VENV=build/venv-$$version; \
 	done
+
+test-macos: ## Run `make test` on Linux under a simulation of the restrictions of macOS
+	@SIMULATE_MACOS=1 ROLLBOOK_ALLOW_SKIPS=true $(MAKE) --no-print-directory test \
+	  PYTHONPATH="$(CURDIR)/tests/support/network/at_start:$(PYTHONPATH)"
 
 test-slow: $(VENV)/.dev ## Run the tests that `make test` omits because they start processes or wait for timeouts
 	@$(BIN)/pytest tests/main_job tests/unit -n $(SLOW_WORKERS) --dist worksteal -m "slow and not thorough"

@@ -7,7 +7,7 @@
 nameOverride: ""
 # -- Overrides the full name, which prefixes object names and is the name of the registry's Service. By default, it is derived from the release name and the chart name.
 fullnameOverride: ""
-# -- Omit the release namespace from the names of cluster-scoped objects. See `docs/guides/upgrading.md` for when to enable this.
+# -- Omit the release namespace from the names of cluster-scoped objects. See `docs/guides/upgrading-pre-release.md` for when to enable this.
 legacyClusterNames: false
 # -- Labels to add to all objects.
 commonLabels: {}

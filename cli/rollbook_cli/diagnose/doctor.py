@@ -543,8 +543,8 @@ def compare_versions(versions: dict[str, str]) -> Finding:
     detail = ", ".join(f"{part} is running {version}" for part, version in older.items())
     advice = (
         "Adjacent versions are compatible, but older components may lack features. Use `helm upgrade` for "
-        "the registry and operator, recreate pods to upgrade their sidecars, and use "
-        "`pip install --upgrade rollbook` for the CLI."
+        "the registry and operator, recreate pods to upgrade their sidecars, and reinstall the CLI from a "
+        "newer checkout or release wheel."
     )
     return Finding("warning", "versions", f"the newest version is {newest}, but {detail}", advice)
 

@@ -114,7 +114,8 @@ class Kind:
 
     def host_signal(self, pid: int, sig: int) -> None:
         """Send the signal from inside the node container, because the host may not see the process."""
-        self.node_exec("kill", f"-{signal.Signals(sig).value}", str(pid))
+        # Pass the signal's name, because macOS and Linux number their signals differently.
+        self.node_exec("kill", f"-{signal.Signals(sig).name.removeprefix('SIG')}", str(pid))
 
     def node_exec(self, *argv: str, timeout: float = 30) -> str:
         return run(["docker", "exec", NODE, *argv], timeout=timeout).stdout

@@ -23,6 +23,7 @@ from clusters.kubeconfig import KubeconfigCluster
 from clusters.machine import Claims, Mount, require_port
 from clusters.recipe import SOURCES, Recipe
 from clusters.tools import CommandError, Kubectl, cache_root, locked, run, tool_env
+from scenes import etcd
 
 
 @pytest.fixture(autouse=True)
@@ -499,6 +500,16 @@ def test_kind_uses_a_dedicated_cluster_and_kubeconfig(fakes, tmp_path):
     assert not kind.kubeconfig.exists()
 
 
+def test_kind_receives_etcd_under_the_name_of_a_private_image_registry(fakes):
+    kind = Kind()
+    kind.up("node")
+    fakes()
+    etcd.load_etcd_image(kind)
+    assert fakes() == [], "the node pulls the official image itself"
+    etcd.load_etcd_image(kind, "registry.example.com")
+    assert fakes()[-1] == f"kind load docker-image {etcd.image('registry.example.com')} --name rollbook-test"
+
+
 def test_kind_cluster_is_recreated_if_it_fails_to_restart(fakes, tmp_path):
     kind = Kind()
     kind.up("node")
@@ -523,7 +534,7 @@ def test_kind_sends_signals_inside_the_node_container(fakes, tmp_path):
     assert kind.node_pid("u-1", "sidecar", "shop") == 4711
     assert fakes()[-1].endswith("crictl inspect --output go-template --template {{.info.pid}} 0815")
     kind.host_signal(4711, signal.SIGSTOP)
-    assert fakes() == [f"docker exec rollbook-test-control-plane kill -{int(signal.SIGSTOP)} 4711"]
+    assert fakes() == ["docker exec rollbook-test-control-plane kill -STOP 4711"]
     with pytest.raises(ClusterError, match="pod shop/orders has no container nonsense; it has sidecar"):
         kind.node_pid("orders", "nonsense", "shop")
     status[0]["state"] = {"waiting": {"reason": "CrashLoopBackOff"}}

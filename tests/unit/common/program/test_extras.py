@@ -85,8 +85,7 @@ def test_no_text_installs_rollbook_from_a_package_index():
         for path in files
         if path.is_file() and path.suffix != ".pyc" and by_name.search(path.read_text(errors="replace"))
     }
-    # The advice of `rollbook doctor` about outdated components still installs the CLI by name.
-    assert found - {"cli/rollbook_cli/diagnose/doctor.py"} == set()
+    assert found == set()
 
 
 def test_command_line_needs_no_extra():
