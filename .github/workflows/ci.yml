@@ -1,4 +1,4 @@
-# The checks that a release must pass. They run as root on Debian 12, like `.ci/run`, because some tests download
+# The checks that a release must pass. They run as root in a Debian 12 container, because some tests download
 # Debian 12 packages by name. The checks that need another environment are in platforms.yml.
 name: CI
 
@@ -35,7 +35,8 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: python:3.11-bookworm
-      options: --init # Without an init process, killed orphans remain as zombies and appear to be running.
+      # Without an init process, killed orphans remain as zombies. Some tests need the IPv6 loopback address.
+      options: --init --sysctl net.ipv6.conf.all.disable_ipv6=0
     timeout-minutes: 45
     env:
       LANG: C.UTF-8 # Java 17 takes its default encoding from the locale.
@@ -62,6 +63,9 @@ jobs:
       - name: Install Java and Maven
         if: matrix.target == 'test-sdks'
         run: apt-get update && apt-get install --yes --no-install-recommends openjdk-17-jdk-headless maven
+      - name: Install systemd-analyze
+        if: matrix.target == 'test-slow'
+        run: apt-get update && apt-get install --yes --no-install-recommends systemd
       - if: matrix.target == 'test-console'
         run: tests/console/install-chromium.sh
       - run: make ${{ matrix.target }}

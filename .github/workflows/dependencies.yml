@@ -36,3 +36,4 @@ jobs:
           git push --set-upstream origin "$BRANCH"
           gh pr create --fill
           gh workflow run ci.yml --ref "$BRANCH"
+          gh workflow run platforms.yml --ref "$BRANCH"

@@ -38,7 +38,7 @@ jobs:
     timeout-minutes: 60
     env:
       ROLLBOOK_CLUSTER: kind
-      ROLLBOOK_KEEP_CLUSTER: 1 # The tests use the cluster that the routes lead to.
+      ROLLBOOK_KEEP_CLUSTER: 1 # Reuse the cluster that is started below, because the routes point to its node.
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -62,7 +62,7 @@ jobs:
         with:
           version: v0.31.0
           install_only: true
-      - name: Update the package lists, because a test downloads an OCI registry
+      - name: Update the package lists, because a test downloads the docker-registry package
         run: sudo apt-get update
       - run: PYTHONPATH=tests/cluster python -m clusters up
       - run: tests/cluster/route-to-kind.sh

@@ -1,5 +1,5 @@
-# Tests and publishes the commit that `make release` pushes to the release branch. The tag is created last, so a
-# version remains available until everything else has succeeded.
+# Tests and publishes the commit that `make release` pushes to the release branch. The tag is created after the
+# images and the chart have been published, so a failed attempt can be repeated with the same version.
 name: Release
 
 on:

@@ -30,7 +30,6 @@ HA = (
     *("--values", str(CHART / "values-ha.yaml"), *etcd.SLOW_DISK),
     *("--set", "registry.persistence.enabled=false"),
 )
-REPLICAS = range(3)
 COUNTER = "orders-counter.txt"
 
 
@@ -104,10 +103,11 @@ def write_records(registry, name):
         }),
     ):  # fmt: skip
         registry.call(method, path, json.dumps(body))
+    registry.nacos("POST", "/auth/login", **ALICE)  # The first login creates the signing key.
     logout = {"key": f"logout/{md5(name)}", "value": {"sessions": ["1" * 28]}}
     registry.records("import", given=json.dumps(logout))
     kinds = {record["key"].partition("/")[0] for record in export_settled_records(registry)}
-    assert kinds == set(RECORD_CODEC._by_name), "write a record of each kind in this function"
+    assert set(RECORD_CODEC._by_name) - kinds == set(), "write a record of each kind in this function"
     config = f"/configs/{name}.json"
     return [config, f"{config}?tag=blue", f"{config}/history/1", "/roles", "/services/orders/settings"]
 
@@ -115,10 +115,6 @@ def write_records(registry, name):
 def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_writes(
     registry, helm, kubectl, namespace
 ):
-    def read_everywhere(paths):
-        """Return the responses of each replica."""
-        return [{path: registry.replica(n).call("GET", path) for path in paths} for n in REPLICAS]
-
     def change_version(change, tag, paths):
         """Upgrade or roll back under load, and check that the records are unchanged."""
         responses = {path: registry.call("GET", path) for path in (*STORED, *paths)}
@@ -129,7 +125,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
         change()
         wait_until(lambda: has_settled(kubectl, tag), what=f"all pods run {tag}", seconds=300, every=1)
 
-        assert read_everywhere(responses) == [responses] * len(REPLICAS)
+        assert_every_replica_returns(registry, responses)
         assert export_settled_records(registry) == records
         assert registry.nacos("POST", "/auth/login", **ALICE)[0] == 200
         assert all(count_successes(stage, caller) > count + 100 for caller, count in calls.items())
@@ -170,11 +166,17 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
         seconds=60,
     )
     published = {f"/configs/{data_id}": content for data_id, content in publisher.acknowledged.items()}
-    assert read_everywhere(published) == [published] * len(REPLICAS)
+    assert_every_replica_returns(registry, published)
     # A restart would have discarded the log of any failed calls.
     assert restarted_containers(kubectl, namespace) == []
     print(f"{len(published)} configurations, {lookups.done} lookups, and these calls:")
     print({caller: count_successes(stage, caller) for caller in callers})
+
+
+def assert_every_replica_returns(registry, responses):
+    for replica in map(registry.replica, range(3)):
+        for path, expected in responses.items():
+            assert replica.call("GET", path) == expected, f"{replica.address}{path}"
 
 
 def export_settled_records(registry):

@@ -139,8 +139,8 @@ class _HtmlCheck(HTMLParser):
         # Never call close(), which takes quadratic time for unterminated markup in many Python versions.
         # Without it, such markup stays in `rawdata`.
         for start in range(0, len(text), _HTML_CHUNK_SIZE):
-            # Newer Python versions postpone parsing until the new input is as long as the unparsed rest, so
-            # pass the rest in again.
+            # Newer Python versions defer parsing until the new input is at least as long as the buffered
+            # input. Feed the buffer again with each chunk to force parsing.
             rest, self.rawdata = self.rawdata, ""
             self.feed(rest + text[start : start + _HTML_CHUNK_SIZE])
             if self._is_in_tag() and len(_SEPARATOR.findall(self.rawdata)) > MAX_HTML_TAG_SEPARATORS:

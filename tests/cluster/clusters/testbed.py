@@ -57,7 +57,7 @@ DNS_READY_PORT = 26181
 KWOK_PORT = 26247
 
 NODE = "rollbook-testbed"
-"""The node's name. As on kind, it contains the name of the release, so tests cannot assume otherwise."""
+"""The node's name. As on kind, it contains "rollbook", so searches for leftover objects must exclude it."""
 BRIDGE = "rollbook0"
 NETWORK = "rollbook-testbed"
 POD_CIDR = "10.244.0.0/24"
