@@ -180,9 +180,9 @@ def assert_every_replica_returns(registry, responses):
 
 
 def export_settled_records(registry):
-    """Return the exported records, except for those that the publisher is writing."""
+    """Return the exported records, without their count and the publisher's configurations."""
     records = map(json.loads, registry.records("export").splitlines())
-    return [record for record in records if "key" in record and ".txt/" not in record["key"]]
+    return [record for record in records if "/" in record["key"] and ".txt/" not in record["key"]]
 
 
 def has_settled(kubectl, tag):

@@ -60,7 +60,7 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     callers = start_traffic(stage)
     assert release_tags() == image_tags(stage.pods("orders")) == {PREVIOUS_RELEASE}
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
-    responses = {path: registry.call("GET", path) for path in STORED}
+    responses = {path: registry.call("GET", path) for path in (*STORED, "/persistent-instances")}
     roles = json.loads(registry.call("GET", "/roles"))["roles"]
     records = registry.records("export")
     requests_before = {caller: count_successes(stage, caller) for caller in callers}
@@ -70,7 +70,7 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
 
     assert release_tags() == {"dev"}
     assert registry.records("export").splitlines()[1:] == records.splitlines()[1:]
-    assert {path: registry.call("GET", path) for path in STORED} == responses
+    assert {path: registry.call("GET", path) for path in responses} == responses
     # Compare only the roles, because the new response also reports whether service permissions are enforced.
     assert json.loads(registry.call("GET", "/roles"))["roles"] == roles
     assert as_alice("GET", "orders.yaml") == (200, responses[ORDERS])

@@ -14,8 +14,7 @@ ALICE = {"username": "alice", "password": "correct-horse"}
 ORDERS = "/configs/orders.yaml"
 STORED = (
     *(ORDERS, f"{ORDERS}?tag=blue", f"{ORDERS}/history/1"),
-    *("/configs/large.yaml", "/configs/deleted.yaml/history/1"),
-    *("/users", "/persistent-instances"),
+    *("/configs/large.yaml", "/configs/deleted.yaml/history/1", "/users"),
 )
 """Requests whose responses must be the same before and after the upgrade."""
 
