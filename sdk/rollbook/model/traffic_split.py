@@ -2,6 +2,9 @@
 
 Subsets are identified by their index in the split. The instances that match no selector form one more subset,
 the remainder, which comes last. Every kind of caller derives its behavior from :func:`compute_shares`.
+
+A split exists to limit the damage that a new version can do, so each percentage is an upper bound. Requests
+that their own subset cannot serve all go to one subset, the fallback (see :func:`find_fallback`).
 """
 
 from __future__ import annotations
@@ -81,18 +84,54 @@ def find_subset(split: Sequence[Subset], instance: Instance) -> int:
     return len(split)
 
 
+def find_fallback(split: Sequence[Subset], available: Sequence[bool]) -> int:
+    """Return the subset that takes over from the others, given which subsets have an eligible instance.
+
+    This is the remainder, which usually runs the stable version. If the remainder is unavailable or at 0%, it
+    is the available subset with the highest percentage.
+    """
+    percentages = list_percentages(split)
+    if available[-1] and percentages[-1]:
+        return len(split)
+    return max(range(len(percentages)), key=lambda n: (available[n], percentages[n], n == len(split)))
+
+
 def compute_shares(split: Sequence[Subset], available: Sequence[bool]) -> list[float]:
     """Return each subset's fraction of the requests, given which subsets have an eligible instance.
 
-    The share of an unavailable subset goes to the others in proportion to their percentages. If only subsets
-    at 0% are available, they must keep the service reachable. The remainder is then preferred, because it
-    usually runs the stable version.
+    The fallback receives the shares of the unavailable subsets. It is a subset at 0% only if no other subset
+    can keep the service reachable.
     """
-    weights = [percent * is_up for percent, is_up in zip(list_percentages(split), available, strict=True)]
-    if not any(weights):
-        weights = [0.0] * len(split) + [1.0] if available[-1] else list(map(float, available))
-    total = sum(weights) or 1.0
-    return [weight / total for weight in weights]
+    shares = [
+        percent * is_up / _PERCENT for percent, is_up in zip(list_percentages(split), available, strict=True)
+    ]
+    if any(available):
+        fallback = find_fallback(split, available)
+        shares[fallback] += sum(
+            percent / _PERCENT
+            for percent, is_up in zip(list_percentages(split), available, strict=True)
+            if not is_up
+        )
+    return shares
+
+
+def exclude_idle_subsets(
+    split: Sequence[Subset], candidates: Iterable[Instance], service_wide: Iterable[Instance]
+) -> tuple[Instance, ...]:
+    """Remove the candidates in subsets at 0%, unless the whole service depends on those subsets.
+
+    A caller that is limited to some instance clusters must not treat a subset at 0% as its last resort while
+    other subsets can serve elsewhere.
+
+    Args:
+        split: The service's split.
+        candidates: The eligible instances in the caller's instance clusters.
+        service_wide: The eligible instances in all instance clusters.
+    """
+    percentages = list_percentages(split)
+    if all(percentages) or not any(percentages[find_subset(split, i)] for i in service_wide):
+        return tuple(candidates)
+    return tuple(i for i in candidates if percentages[find_subset(split, i)])
 
 
 def divide_instances(split: Sequence[Subset], instances: Iterable[Instance]) -> list[tuple[Instance, ...]]:
