@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook.model import is_protected
 from rollbook.model.identifiers import MAX_CLUSTER_LENGTH, check_cluster
+from rollbook.model.protect_threshold import eligible
+from rollbook.model.traffic_split import exclude_idle_subsets
 from rollbook.selector import MATCH_ALL, Selector
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from rollbook.model import Instance
+    from rollbook.model.traffic_split import Subset
 
 MAX_FILTER_CLUSTERS: Final = 32
 
@@ -36,6 +39,22 @@ class InstanceFilter(NamedTuple):
             and (healthy is None or i.healthy is healthy)
             and (not selector.terms or selector.matches_metadata(i.metadata))
         ]
+
+    def exclude_idle_subsets(
+        self,
+        candidates: tuple[Instance, ...],
+        instances: Sequence[Instance],
+        threshold: float | None,
+        split: Sequence[Subset] | None,
+    ) -> tuple[Instance, ...]:
+        """Remove the candidates in subsets at 0% if another subset can serve in any instance cluster.
+
+        The selector still applies, so a caller can use it to test a subset at 0%.
+        """
+        if not split:
+            return candidates
+        selected = self._replace(clusters=None).filter_instances(instances)
+        return exclude_idle_subsets(split, candidates, (*candidates, *eligible(selected, threshold)))
 
     def is_protection_reached(self, instances: Iterable[Instance], threshold: float | None) -> bool:
         """Return whether the healthy fraction of matching instances is at or below the protect threshold.

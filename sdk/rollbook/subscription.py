@@ -135,13 +135,16 @@ class Selection:
         eligible = balance.eligible(self._filtered_instances, view.protect_threshold)
         if instance_filter.healthy is not None:
             eligible = tuple([i for i in eligible if i.healthy is instance_filter.healthy])
+        self._balancer.apply_service_settings(view.balancing)
+        eligible = instance_filter.exclude_idle_subsets(
+            eligible, instances, view.protect_threshold, self._balancer.split
+        )
         self._seen_instances, self._seen_threshold, self._service_balancing, self._eligible_instances = (
             instances,
             view.protect_threshold,
             view.balancing,
             eligible,
         )
-        self._balancer.apply_service_settings(view.balancing)
 
     def _no_instance_problem(self) -> Problem:
         view, state = self._view, self._subscription_state
@@ -155,7 +158,8 @@ class Selection:
         return Problem(
             "no_instance",
             f"{view.service} has no eligible instance{among} ({len(view.instances)} registered); "
-            "an instance must be healthy and enabled, with a nonzero weight and port",
+            "an instance must be healthy and enabled, with a nonzero weight and port"
+            + (", in a subset above 0%" if view.balancing.split else ""),
         )
 
 

@@ -13,7 +13,7 @@ from rollbook.errors import Problem
 from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings, replace_split
-from rollbook.model.traffic_split import Subset, check_split, divide_traffic
+from rollbook.model.traffic_split import Subset, check_split, divide_traffic, find_fallback
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.output.formats import output_option, print_result
@@ -83,9 +83,16 @@ def _parse_percent(text: str) -> float:
 def describe_split(settings: ServiceSettings, listed: ServiceList) -> list[dict[str, Any]]:
     split = (settings.balancing or DEFAULT_BALANCING).split
     subsets = divide_traffic(split, eligible(listed.instances, listed.protect_threshold)) if split else []
+    fallback = find_fallback(split, [bool(subset.instances) for subset in subsets]) if split else None
     return [
-        {"subset": name, "percent": percent, "expected": round(share * 100, 4), "eligible": len(instances)}
-        for name, percent, share, instances in subsets
+        {
+            "subset": name,
+            "percent": percent,
+            "expected": round(share * 100, 4),
+            "eligible": len(instances),
+            "fallback": n == fallback and bool(instances),
+        }
+        for n, (name, percent, share, instances) in enumerate(subsets)
     ]
 
 
@@ -95,8 +102,16 @@ def format_split(rows: list[dict[str, Any]]) -> str:
     table: list[tuple[str, ...]] = [("SUBSET", "CONFIGURED", "EXPECTED", "ELIGIBLE")]
     table += [(r["subset"], f"{r['percent']:g}%", f"{r['expected']:.4g}%", str(r["eligible"])) for r in rows]
     notes = [
-        make_visible(f"Subset {r['subset']} has no eligible instance, so its share goes to the others.")
+        make_visible(f"Subset {r['subset']} has no eligible instance, so its share goes to the fallback.")
         for r in rows
         if r["percent"] and not r["eligible"] and any(other["eligible"] for other in rows)
+    ]
+    notes += [
+        make_visible(
+            f"The fallback is {r['subset']}. It takes over from subsets that fail, and it keeps its own "
+            "share even if a caller ejects all of its instances."
+        )
+        for r in rows
+        if r["fallback"]
     ]
     return "\n".join([format_table(table, width=0), *notes])

@@ -7,6 +7,7 @@ an ejection starts or ends, or slow start reaches its next step.
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 from typing import TYPE_CHECKING, Final
@@ -15,7 +16,7 @@ from rollbook._old_names import resolve_alias
 from rollbook.balance.random_choice import WeightedRandom
 from rollbook.balance.retries import RetryPicker
 from rollbook.balance.strategies import DEFAULT_STRATEGY, strategy
-from rollbook.balance.subsets import SubsetStrategy
+from rollbook.balance.subsets import SubsetStrategy, admit_by_subset, list_retry_targets
 from rollbook.balance.weights import (
     SlowStart,
     compute_local_share,
@@ -24,7 +25,7 @@ from rollbook.balance.weights import (
 )
 from rollbook.errors import Problem
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
-from rollbook.model.traffic_split import divide_instances, divide_traffic
+from rollbook.model.traffic_split import divide_instances
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.balancing_settings import Balancing
     from rollbook.model.identifiers import InstanceKey
+    from rollbook.model.traffic_split import Subset
 
 log = logging.getLogger("rollbook.balance")
 
@@ -97,6 +99,11 @@ class Balancer:
         self._outliers_version = 0
         self._next_refresh = math.inf
 
+    @property
+    def split(self) -> tuple[Subset, ...]:
+        """The traffic split that is in effect, which is empty if there is none."""
+        return self._policy.split or ()
+
     def apply_service_settings(self, balancing: Balancing) -> None:
         """Apply the service's settings. The strategy and slow start are reset only if they have changed."""
         if balancing is self._service_balancing:
@@ -157,10 +164,14 @@ class Balancer:
         chosen = self._pick_untried(key, tried)
         if chosen is not None:
             return chosen
-        # As a last resort, try an ejected instance or a subset at 0% instead of failing the request.
+        # As a last resort, try an ejected instance instead of failing the request.
+        if self.split:
+            fit = list_retry_targets(self.split, fit, tried)
         return WeightedRandom(self._surroundings.rng).pick(tuple([i for i in fit if i.key not in tried]))
 
     def _pick_untried(self, key: str, tried: Collection[InstanceKey]) -> Instance | None:
+        if isinstance(self._strategy, SubsetStrategy):
+            return self._strategy.pick_again(self._weighted_instances, key, tried)
         if self._retries is None:
             self._retries = RetryPicker(self._strategy, self._surroundings.rng)
         return self._retries.pick_untried(self._weighted_instances, key, tried)
@@ -183,13 +194,11 @@ class Balancer:
         self._seen_instances = fit
         self._next_refresh = math.inf
         ready = fit
-        if split := self._policy.split:
-            # Drop the subsets without a share first, so that an ejection never sends traffic to them.
-            ready = tuple(i for each in divide_traffic(split, fit) if each.share for i in each.instances)
-        if self._outliers is not None:
-            self._outliers_version = self._outliers.version
-            self._next_refresh = self._outliers.next_change(now)
-            ready = self._outliers.admitted(ready, now)
+        if (outliers := self._outliers) is not None:
+            self._outliers_version = outliers.version
+            self._next_refresh = outliers.next_change(now)
+            admit = functools.partial(outliers.admitted, now=now)
+            ready = admit_by_subset(self.split, fit, admit) if self.split else admit(fit)
         self._original_instances = {}
         factors = self._compute_weight_factors(ready, listed, now)
         if factors:
@@ -208,9 +217,8 @@ class Balancer:
         if zone is None:
             self._next_refresh = min(self._next_refresh, now + ZONE_RETRY_SECONDS)
         if sufficient_share and zone:
-            split = self._policy.split or ()
             for members, all_members in zip(
-                divide_instances(split, ready), divide_instances(split, listed), strict=True
+                divide_instances(self.split, ready), divide_instances(self.split, listed), strict=True
             ):
                 local_share = compute_local_share(members, all_members, zone, sufficient_share)
                 local, remote = compute_zone_factors(members, zone, local_share)
@@ -222,8 +230,7 @@ class Balancer:
         def create() -> Strategy:
             return self._custom_strategy or strategy(name or DEFAULT_STRATEGY, self._surroundings)
 
-        split = self._policy.split
-        return SubsetStrategy(split, create, self._surroundings) if split else create()
+        return SubsetStrategy(self.split, create, self._surroundings) if self.split else create()
 
     def _create_strategy_or_default(self, name: str | None) -> Strategy:
         try:

@@ -102,17 +102,11 @@ def compute_shares(split: Sequence[Subset], available: Sequence[bool]) -> list[f
     The fallback receives the shares of the unavailable subsets. It is a subset at 0% only if no other subset
     can keep the service reachable.
     """
-    shares = [
-        percent * is_up / _PERCENT for percent, is_up in zip(list_percentages(split), available, strict=True)
-    ]
-    if any(available):
-        fallback = find_fallback(split, available)
-        shares[fallback] += sum(
-            percent / _PERCENT
-            for percent, is_up in zip(list_percentages(split), available, strict=True)
-            if not is_up
-        )
-    return shares
+    percentages, fallback = list_percentages(split), find_fallback(split, available)
+    kept = [percent * is_up for percent, is_up in zip(percentages, available, strict=True)]
+    if available[fallback]:
+        kept[fallback] += sum(percentages) - sum(kept)
+    return [percent / _PERCENT for percent in kept]
 
 
 def exclude_idle_subsets(

@@ -60,7 +60,11 @@ class ListSnapshot:
                 if instance_filter == NO_FILTER
                 else tuple(instance_filter.filter_instances(self.instances))
             )
-            candidates = InstanceCandidates(balance.eligible(matching, self.protect_threshold), matching)
+            threshold = self.protect_threshold
+            eligible = instance_filter.exclude_idle_subsets(
+                balance.eligible(matching, threshold), self.instances, threshold, self.balancing.split
+            )
+            candidates = InstanceCandidates(eligible, matching)
             _store_bounded(self._candidates_by_filter, instance_filter, candidates)
         return candidates
 

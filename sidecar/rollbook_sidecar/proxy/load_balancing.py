@@ -30,6 +30,15 @@ class UpstreamService:
             self.cached.current_snapshot, instance_filter=instance_filter, key=key, tried=tried
         )
 
+    def is_canary(self, instance: Instance) -> bool:
+        """Return whether the instance matches a selector of the traffic split.
+
+        Status 500 usually depends on the request, so it counts as a failure only for such an instance, whose
+        version is suspect and whose share another subset can take over.
+        """
+        split = self.cached.current_snapshot.balancing.split
+        return bool(split and find_subset(split, instance) < len(split))
+
     def record_start(self, instance: Instance) -> None:
         self.cached.picker.feedback.begun(instance.key)
 

@@ -316,6 +316,7 @@ class ProxyHandler:
         finally:
             # Some servers respond to a canceled request with 502 or 503.
             failed = connection.response_truncated or not (response.acceptable or connection.half_closed)
+            failed |= message.code == HTTPStatus.INTERNAL_SERVER_ERROR and upstream.is_canary(instance)
             upstream.record_end(instance, seconds, failed=failed, answered=True)
             if complete and proxied.fully_sent:
                 connection.finish_request()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.balance import DEFAULT_STRATEGY, eligible
 from rollbook.balance.weights import compute_local_share, compute_zone_factors
-from rollbook.model.traffic_split import divide_instances, divide_traffic
+from rollbook.model.traffic_split import divide_instances, divide_traffic, find_fallback
 from rollbook_registry.console.translation import gettext, gettext_noop
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ class RequestShares(NamedTuple):
     text: str
     zone: str
     subsets: list[SubsetShare]
+    fallback: int
 
 
 def compute_request_shares(
@@ -69,6 +70,7 @@ def compute_request_shares(
     return RequestShares(
         of=shares,
         subsets=subsets if split else [],
+        fallback=find_fallback(split, [bool(subset.instances) for subset in subsets]),
         strategy=strategy,
         text=gettext(_STRATEGY_TEXTS[strategy])
         if strategy in _STRATEGY_TEXTS

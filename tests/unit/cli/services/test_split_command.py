@@ -13,6 +13,7 @@ from tests.support.console.html_client import visitor
 from tests.support.kubernetes.crd_validation import admit_spec
 from tests.support.registry.servers import until
 
+from rollbook.errors import Problem
 from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook_bridge.services.remote_connection_pool import decode_instance
 from rollbook_common.nacos.messages import GrpcInstance
@@ -59,14 +60,44 @@ async def test_sdk_follows_the_split_until_it_is_cleared(rollbook, registry):
 
 
 @pytest.mark.slow
+async def test_sdk_does_not_pick_an_instance_cluster_that_is_at_zero_percent(rollbook, registry):
+    await write_instance(registry, "POST", 4, clusterName="east", metadata={"version": "v2"})
+    await rollbook("split", "orders", "version=v2", "0%")
+    orders = await (await registry.client()).subscribe("orders")
+    east = orders.where(cluster="east")
+    with pytest.raises(Problem, match="in a subset above 0%"):
+        east.pick()
+    assert orders.where(cluster="east", selector="version=v2").pick().port == 4
+    for port in (1, 2):
+        await write_instance(registry, "DELETE", port)
+    await orders.wait_for(lambda instances: len(instances) == 2)
+    assert east.pick().port == 4
+
+
+@pytest.mark.slow
 async def test_empty_subset_is_reported(rollbook, registry):
     await rollbook("split", "orders", "version='<b>'", "5%")
-    assert "its share goes to the others" in (await rollbook("describe", "orders")).stdout
+    assert "its share goes to the fallback" in (await rollbook("describe", "orders")).stdout
     rows = json.loads((await rollbook("split", "orders", "-o", "json")).stdout)
     assert [(row["percent"], row["expected"]) for row in rows] == [(5, 0), (95, 100)]
     async with visitor(registry) as browser:
-        assert "its share goes to the others" in await browser.open(PAGE)
+        assert "its share goes to the fallback" in await browser.open(PAGE)
         assert "&lt;b&gt;" in browser.text
+
+
+@pytest.mark.parametrize(("percent", "fallback"), [("1%", "(remainder)"), ("100%", "version=v2")])
+@pytest.mark.slow
+async def test_the_subset_that_keeps_its_share_after_ejections_is_shown(
+    rollbook, registry, percent, fallback
+):
+    rows = json.loads((await rollbook("split", "orders", "version=v2", percent, "-o", "json")).stdout)
+    assert [row["subset"] for row in rows if row["fallback"]] == [fallback]
+    assert f"The fallback is {fallback}." in (await rollbook("describe", "orders")).stdout
+    async with visitor(registry) as browser:
+        page = await browser.open(PAGE)
+    (row,) = (line for line in page.splitlines() if "(fallback)" in line)
+    assert ("version=v2" in row) is (fallback == "version=v2")
+    assert "even if a caller ejects all of its instances" in page
 
 
 @pytest.mark.slow

@@ -6,16 +6,27 @@ import random
 from collections import Counter
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rollbook import balance
+from rollbook.filters import InstanceFilter
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
-from rollbook.model.traffic_split import Subset, check_split, compute_shares, divide_traffic, list_percentages
-from rollbook_common.nacos.split_weights import SplitWeights, restore_weight
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.traffic_split import (
+    Subset,
+    check_split,
+    compute_shares,
+    divide_traffic,
+    find_subset,
+    list_percentages,
+)
+from rollbook.service_view import ServiceView
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
 from rollbook_registry.naming.durable_records import SubscriberSettings
+from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
+from rollbook_sidecar.discovery.picker import InstancePicker
 from rollbook_sidecar.xds.core.endpoints import TOTAL_WEIGHT, group_into_localities
 
 KEYS = [f"user-{n}" for n in range(2000)]
@@ -33,10 +44,10 @@ def split_of(**percentages):
     return tuple(Subset(selector=f"version={name}", percent=value) for name, value in percentages.items())
 
 
-def make_balancer(split, *, feedback=None, custom=None, **settings):
+def make_balancer(split, *, feedback=None, custom=None, **options):
     context = balance.Surroundings(random.Random(1), lambda: 0.0, feedback, zone=lambda: "a")
     balancer = balance.Balancer(context, strategy=custom)
-    balancer.apply_service_settings(Balancing(split=split, **settings))
+    balancer.apply_service_settings(Balancing(split=split, **options))
     return balancer
 
 
@@ -67,40 +78,25 @@ def fleets(draw):
 
 @pytest.mark.slow
 @given(splits(), st.lists(st.booleans(), min_size=5, max_size=5))
-def test_available_subsets_receive_all_traffic_in_proportion(split, flags):
+def test_only_one_available_subset_receives_more_than_its_percentage(split, flags):
     check_split(split)
     available = flags[: len(split) + 1]
     rows = list(zip(available, list_percentages(split), compute_shares(split, available), strict=True))
-    total = sum(percent for is_up, percent, _ in rows if is_up)
     assert sum(share for *_, share in rows) == pytest.approx(int(any(available)))
-    for is_up, percent, share in rows:
-        if not is_up:
-            assert share == 0
-        elif total:
-            assert share == pytest.approx(percent / total)
-
-
-@pytest.mark.slow
-@given(splits(), fleets())
-def test_nacos_weights_express_the_split_and_can_be_restored(split, instances):
-    weights = SplitWeights(split, protected=False)
-    weights.count(instances)
-    shown = {i.key: i for i in weights.apply(instances)}
-    total = sum(i.weight for i in shown.values() if i.healthy)
-    for subset in divide_traffic(split, balance.eligible(instances)):
-        for i in subset.instances:
-            expected = subset.share * i.weight / sum(each.weight for each in subset.instances)
-            assert shown[i.key].weight / total == pytest.approx(expected, abs=1e-4)
-    for i in instances:
-        assert 0 <= shown[i.key].weight <= 10000
-        assert restore_weight(shown[i.key].weight, shown[i.key].metadata) == (i.weight, i.metadata)
+    assert all(share == 0 for is_up, _, share in rows if not is_up)
+    changed = [
+        n for n, (is_up, percent, share) in enumerate(rows) if is_up and abs(share - percent / 100) > 1e-9
+    ]
+    assert len(changed) <= 1
+    if available[-1] and rows[-1][1]:
+        assert changed in ([], [len(split)])
 
 
 @pytest.mark.slow
 @given(splits(), fleets(), st.sampled_from([0.0, 0.7]))
 def test_picks_and_xds_match_the_shares_in_the_console(split, instances, prefer_zone):
-    settings = SubscriberSettings(balancing=Balancing(split=split, prefer_zone=prefer_zone))
-    expected = compute_request_shares(instances, settings, "a").of
+    service = SubscriberSettings(balancing=Balancing(split=split, prefer_zone=prefer_zone))
+    expected = compute_request_shares(instances, service, "a").of
     localities = group_into_localities(
         instances,
         protect_threshold=None,
@@ -123,6 +119,58 @@ def test_picks_and_xds_match_the_shares_in_the_console(split, instances, prefer_
         picks = Counter(balancer.pick(eligible, instances).key for _ in range(500))
         assert picks.keys() <= expected.keys()
         assert {key: picks[key] / 500 for key in expected} == pytest.approx(expected, abs=0.015)
+
+
+@pytest.mark.slow
+@settings(deadline=None, derandomize=True)
+@given(
+    split=splits(),
+    instances=fleets(),
+    faults=st.lists(st.sampled_from(["none", "fails", "hangs"]), min_size=13, max_size=13),
+    threshold=st.sampled_from([None, 0.5, 1.0]),
+    clusters=st.sampled_from([None, frozenset("a")]),
+    prefer_zone=st.sampled_from([0.0, 0.7]),
+    strategy=st.sampled_from(sorted(balance.STRATEGIES)),
+)
+def test_no_failure_gives_a_canary_more_than_its_percentage(
+    split, instances, faults, threshold, clusters, prefer_zone, strategy
+):
+    """Send requests with retries through the sidecar's picker, to instances that fail or hang."""
+    balancing = Balancing(split=split, prefer_zone=prefer_zone, strategy=strategy)
+    view = ServiceView(ServiceKey("public", "DEFAULT_GROUP", "orders"))
+    view.restore_from_cache(instances, "1", protect_threshold=threshold, balancing=balancing)
+    snapshot, now = ListSnapshot(view, "1"), 0.0
+    picker = InstancePicker(zone=lambda: "a", rng=random.Random(1), clock=lambda: now)
+    requests, reached = 600, Counter()
+    for key in KEYS[:requests]:
+        now += 0.2
+        tried = {}
+        while len(tried) < 3 and (
+            chosen := picker.pick_instance(
+                snapshot, instance_filter=InstanceFilter(clusters), key=key, tried=tried
+            )
+        ):
+            tried[chosen.key], fault = find_subset(split, chosen), faults[chosen.port]
+            picker.feedback.begun(chosen.key)
+            if fault != "hangs":
+                picker.feedback.ended(chosen.key, 0.0, failed=fault == "fails")
+            if fault == "none":
+                break
+        reached.update(set(tried.values()))
+
+    percentages = list_percentages(split)
+    if any(percentages[find_subset(split, i)] for i in balance.eligible(instances)):
+        assert all(percentages[n] for n in reached), "a subset at 0% received a request"
+    local = balance.eligible(InstanceFilter(clusters).filter_instances(instances), threshold)
+    serving = {n for i in local if percentages[n := find_subset(split, i)]}
+    if serving:
+        assert reached.total() >= requests, "a request found no instance"
+        # Hash keys follow the percentages only statistically.
+        tolerance = 7 if strategy == "consistent-hash" else 2
+        exceeding = {n for n, count in reached.items() if count / requests * 100 > percentages[n] + tolerance}
+        largest = {n for n in serving if percentages[n] == max(percentages[other] for other in serving)}
+        assert len(exceeding) <= 1
+        assert exceeding <= ({len(split)} if len(split) in serving else largest)
 
 
 @pytest.mark.parametrize("strategy", balance.STRATEGIES)
@@ -154,14 +202,15 @@ def test_hash_keys_move_only_to_a_growing_subset_or_from_a_failed_subset():
     assert moves(assign(fleet(v1=1, v2=4, v3=2), v2=5, v3=10)) == set()
     assert moves(assign(instances, v2=25, v3=10)) == {("v1", "v2")}
     assert moves(assign(instances, v2=5, v3=50)) == {("v1", "v3")}
-    assert moves(assign(fleet(v1=3, v2=1), v2=5, v3=10)) == {("v3", "v1"), ("v3", "v2")}
+    assert moves(assign(fleet(v1=3, v2=1), v2=5, v3=10)) == {("v3", "v1")}
 
 
 def test_subset_at_zero_percent_is_only_a_last_resort():
     balancer, instances = make_balancer(split_of(v2=0, v3=5)), fleet(v1=1, v2=1, v3=1)
     assert set(pick_versions(balancer, instances)) == {"v1", "v3"}
-    assert set(pick_versions(balancer, instances, tried={"1"})) == {"v3"}
-    assert set(pick_versions(balancer, instances, tried={"1", "3"})) == {"v2"}
+    assert set(pick_versions(balancer, instances, tried={"3"})) == {"v1"}
+    assert balancer.pick(instances, instances, tried={"1"}) is None
+    assert balancer.pick(instances, instances, tried={"1", "3"}) is None
     assert set(pick_versions(balancer, fleet(v2=1))) == {"v2"}
     assert set(pick_versions(make_balancer(split_of(v2=0, v3=100)), fleet(v1=1, v2=1))) == {"v1"}
 

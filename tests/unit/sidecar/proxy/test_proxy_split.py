@@ -66,7 +66,7 @@ async def test_proxy_follows_the_percentage_and_counts_each_subset(proxy, regist
 @pytest.mark.slow
 async def test_selector_header_reaches_a_subset_at_zero_percent(proxy, registry, instances):
     registry.balancing = split(0)
-    selecting = GET.replace(b"\r\n\r\n", f"\r\nX-Rollbook-Selector: {CANARY}\r\n\r\n".encode())
+    selecting = with_header("X-Rollbook-Selector", CANARY)
     async with proxy(*instances) as caller:
         assert await call(port_of(caller), 5, selecting) == {"v2": 5}
         assert await call(port_of(caller), 20) == {"v1": 20}
@@ -75,7 +75,7 @@ async def test_selector_header_reaches_a_subset_at_zero_percent(proxy, registry,
 @pytest.mark.parametrize("outcome", ["5xx", "none"])
 @pytest.mark.slow
 async def test_retried_failure_counts_against_its_subset(proxy, registry, outcome):
-    registry.balancing = split(100)
+    registry.balancing = split(99.999999)
     async with (
         Backend(answer(b"v1")) as stable,
         Backend(answer(b"", status="503 Unavailable") if outcome == "5xx" else None) as canary,
@@ -85,6 +85,64 @@ async def test_retried_failure_counts_against_its_subset(proxy, registry, outcom
         attempts = await read_metric(caller, "attempts_total", "subset", "answer")
         assert attempts == {(CANARY, outcome): 1, (REMAINDER, "2xx"): 1}
         assert ((CANARY,) in await read_metric(caller, "seconds_count", "subset")) == (outcome == "5xx")
+
+
+def with_header(name, value):
+    return GET.replace(b"\r\n\r\n", f"\r\n{name}: {value}\r\n\r\n".encode())
+
+
+@pytest.mark.parametrize("percent", [0, 0.000001])
+@pytest.mark.slow
+async def test_a_slow_stable_instance_is_not_hedged_to_the_canary(proxy, registry, percent):
+    async def respond_slowly(*_):
+        await asyncio.sleep(1.5)  # A hedged request would start after one second.
+        return answer(b"v1")
+
+    registry.balancing = split(percent)
+    async with (
+        Backend(respond_slowly) as stable,
+        Backend(answer(b"v2")) as canary,
+        proxy(*with_versions(stable, canary)) as caller,
+    ):
+        assert await call(port_of(caller), 1, with_header("X-Rollbook-Deadline", "3s")) == {"v1": 1}
+
+
+@pytest.mark.parametrize(("percent", "limit"), [(0, 0), (1, 2)])
+@pytest.mark.slow
+async def test_retries_and_ejection_of_the_only_stable_instance_spare_the_canary(
+    proxy, registry, percent, limit
+):
+    registry.balancing = split(percent)
+    async with (
+        Backend(answer(b"v1", status="503 Unavailable")) as stable,
+        Backend(answer(b"v2")) as canary,
+        proxy(*with_versions(stable, canary)) as caller,
+    ):
+        assert (await call(port_of(caller), 100))["v2"] <= limit
+
+
+@pytest.mark.parametrize(("failing", "expected"), [("v2", {"v1": 95, "v2": 5}), ("v1", {"v1": 50, "v2": 50})])
+@pytest.mark.slow
+async def test_status_500_ejects_only_a_canary(proxy, registry, failing, expected):
+    def backend(version):
+        return Backend(answer(version.encode(), status="500 Error" if version == failing else "200 OK"))
+
+    registry.balancing = split(50)
+    async with (
+        backend("v1") as stable,
+        backend("v2") as canary,
+        proxy(*with_versions(stable, canary)) as caller,
+    ):
+        assert await call(port_of(caller), 100) == pytest.approx(expected, rel=0.05)
+
+
+@pytest.mark.slow
+async def test_an_instance_cluster_with_only_a_subset_at_zero_percent_is_not_picked(proxy, registry):
+    registry.balancing = split(0)
+    instances = at(1, cluster="west"), at(2, cluster="east", metadata={"version": "v2"})
+    async with proxy(*instances) as caller:
+        assert (await caller.get("/services/orders/pick?cluster=east"))[0].status == 503
+        assert (await caller.get(f"/services/orders/pick?cluster=east&selector={CANARY}"))[0].status == 200
 
 
 async def test_service_without_a_split_has_no_subset_metrics(proxy, instances):
