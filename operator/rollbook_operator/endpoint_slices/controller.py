@@ -289,7 +289,9 @@ class SliceController:
             # before the removal arrives.
             tracked.pod_hosts = (tracked.pod_hosts & {(i.ip, i.port) for i in view.instances}) | nodes.keys()
             tracked.inherited = []
-            desired = self._builder.build_endpoints(service, view.instances, view.protect_threshold, nodes)
+            desired = self._builder.build_endpoints(
+                service, view.instances, view.protect_threshold, nodes, view.balancing.split
+            )
             tracked.has_had_instances |= bool(desired.groups or desired.skipped)
             if not tracked.has_had_instances:
                 self._record_warning(name, "NoInstances", service.describe_empty_source())
@@ -301,7 +303,9 @@ class SliceController:
         tracked.inherited = [e for e in tracked.inherited if listed.isdisjoint(e.hosts)]
         tracked.pod_hosts.update(nodes)
         instances = self._pods.correct_instances(service.source, view.instances, tracked.pod_hosts)
-        desired = self._builder.build_endpoints(service, instances, view.protect_threshold, nodes)
+        desired = self._builder.build_endpoints(
+            service, instances, view.protect_threshold, nodes, view.balancing.split
+        )
         transitions.keep_inherited(desired.groups, tracked.inherited)
         return desired
 

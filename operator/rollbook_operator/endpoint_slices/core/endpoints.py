@@ -17,9 +17,10 @@ from rollbook_common.net.address_filter import AddressFilter
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from rollbook.model import Instance
+    from rollbook.model.traffic_split import Subset
     from rollbook_operator.endpoint_slices.core.service_annotations import ExposedService, ServicePort
 
 MAX_EXAMPLES: Final = 3
@@ -83,15 +84,20 @@ class EndpointBuilder:
     def build_endpoints(
         self,
         service: ExposedService,
-        instances: Iterable[Instance],
+        instances: Sequence[Instance],
         protect_threshold: float | None = None,
         nodes: Mapping[tuple[str, int], str] | None = None,
+        split: Sequence[Subset] | None = None,
     ) -> DesiredEndpoints:
         """``nodes`` contains the nodes of the instances that are pods, keyed by address and port."""
         selected = service.instance_filter.filter_instances(instances)
         # At a threshold of 1, health is ignored, but disabled instances still receive no traffic.
         threshold = 1 if service.publishes_not_ready else protect_threshold
-        eligible = {instance.key for instance in balance.eligible(selected, threshold)}
+        ready = balance.eligible(selected, threshold)
+        if not service.publishes_not_ready:
+            # Endpoints have no weights, so 0% is the only percentage that they can express.
+            ready = service.instance_filter.exclude_idle_subsets(ready, instances, threshold, split)
+        eligible = {instance.key for instance in ready}
         names = {instance.metadata.get(PORT_NAME_KEY, "") for instance in selected}
         match_ports = functools.cache(functools.partial(_match_ports, ports=service.ports, known_names=names))
         desired, unmatched, exposed = DesiredEndpoints({}, {}), [], set()

@@ -146,6 +146,20 @@ async def test_slices_are_kept_in_sync_with_the_registry(scene, operator):
     await until(lambda: read_metric(operator, "writes_total", operation="update") == 5)
 
 
+async def test_a_subset_at_zero_percent_is_ready_only_as_a_last_resort(scene, operator):
+    async def set_split(percent):
+        body = {"balancing": {"split": [{"selector": "version=v2", "percent": percent}]}}
+        await scene.registry.request("PUT", "/services/orders/settings", json=body)
+
+    await scene.register("10.0.0.1")
+    await scene.register("10.0.0.2", metadata={"version": "v2"})
+    for percent, ready in ((0, ["10.0.0.1"]), (5, ["10.0.0.1", "10.0.0.2"]), (100, ["10.0.0.2"])):
+        await set_split(percent)
+        await scene.expect(*ready)
+    await scene.register("10.0.0.2", metadata={"version": "v2"}, alive=False)
+    await scene.expect("10.0.0.1")
+
+
 async def test_slices_are_deleted_when_the_service_no_longer_qualifies(scene, operator):
     scene.api.store(make_service("twin"))
     for change in ({"selector": {"app": "a"}}, {"annotations": {}}, {"type": "ExternalName"}):
