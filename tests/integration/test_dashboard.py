@@ -18,6 +18,7 @@ from tests.support.programs import prometheus_server
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
+from tests.support.sidecar.proxy_peers import Backend
 
 from rollbook import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
@@ -133,13 +134,18 @@ async def generate_activity(api_server, standalone, three, webhook, sidecar):
         Client(three[2].address) as client,
         Client(standalone.url.removeprefix("http://")) as reader,
         reader.config("app.yaml"),
+        Backend() as canary,
+        client.register(an_entry(canary.port, ip="127.0.0.1", service="stock", metadata={"version": "v2"})),
     ):
 
         async def ask(url, *, method="GET", **more):
             async with http.request(method, url, **more) as response:
                 return await response.read()
 
+        split = {"balancing": {"split": [{"selector": "version=v2", "percent": 5}]}}
+        await ask(f"{three[0].url}/services/stock/settings", method="PUT", json=split)
         for turn in range(100_000):
+            await ask(f"http://127.0.0.1:{sidecar.lookup_port}/proxy/stock/")
             ready = [{"type": "Ready", "status": str(turn % 2 == 0)}]
             pod = api_server.make_pod(f"orders-{turn % 7}", status__conditions=ready)
             api_server.put(pod)
