@@ -51,6 +51,7 @@ class BridgeApp:
             token=partial(read_token_file, token_file) if token_file else None,
             ssl=self._tls,
             http_port=self._settings.registry_http_port or None,
+            follows_splits=False,
         )
 
     async def run_until_stopped(self) -> None:

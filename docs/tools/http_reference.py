@@ -40,7 +40,7 @@ _SECTIONS: Final = {
     "Configurations": r"/config(?!.*/gray).*",
     "Gray releases": r".*/gray.*",
     "Users and roles": r"/(users|roles|permissions).*",
-    "Diagnostics": r".*/(events|explain|drift|rejections|cluster)|/outages.*",
+    "Diagnostics": r".*/(events|explain|split-callers|drift|rejections|cluster)|/outages.*",
     "Other routes": r".*",
 }
 

@@ -87,6 +87,8 @@ class Client:
         rng: Random number generator for jitter and load balancing.
         clock: Function that returns monotonic time in seconds.
         zone: Zone that this process runs in, used by :attr:`Balancing.prefer_zone`.
+        follows_splits: Whether to tell the registry that this process follows traffic splits. Pass ``False``
+            if it chooses instances without the SDK's load balancing, so that ``rollbook split`` reports it.
 
     Raises:
         Problem: 400 ``bad_value`` if an argument is invalid.
@@ -105,6 +107,7 @@ class Client:
         rng: random.Random | None = None,
         clock: Callable[[], float] = time.monotonic,
         zone: str = "",
+        follows_splits: bool = True,
     ) -> None:
         if not addresses:
             raise missing_value("registry", "one or more registry addresses")
@@ -126,6 +129,7 @@ class Client:
             clock=clock,
             deliver_events=self._deliver_events,
             notify_event=self._on_connection_event,
+            follows_splits=follows_splits,
         )
         self._subscriptions = SubscriptionTable(self.session, self._make_surroundings, self._schedule_retry)
         self._configs = ConfigTable(self.session, self._schedule_retry)

@@ -39,6 +39,12 @@ MSGPACK_SUBPROTOCOL: Final = "rollbook.v1.msgpack"
 JSON_SUBPROTOCOL: Final = "rollbook.v1.json"
 SUBPROTOCOLS: Final = (MSGPACK_SUBPROTOCOL, JSON_SUBPROTOCOL)
 
+FOLLOWS_SPLITS_HEADER: Final = "X-Rollbook-Follows-Splits"
+"""Announces in the handshake, as ``true`` or ``false``, whether the client applies traffic splits.
+
+It is a header because older registries reject unknown fields in messages.
+"""
+
 SessionKind = Literal["session", "operator"]
 
 

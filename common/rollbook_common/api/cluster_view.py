@@ -66,6 +66,8 @@ class ClusterView(msgspec.Struct, kw_only=True):
             unused.
         etcd_space: How close etcd is to its space quota. Null if the registry does not use etcd, or if no
             member reports its status.
+        temporary_records: Whether the durable records are on an ``emptyDir`` volume, so that they are lost
+            when the registry's pod is replaced. Older registries omit this field.
     """
 
     ordinal: int
@@ -82,3 +84,4 @@ class ClusterView(msgspec.Struct, kw_only=True):
     store_failure: str = ""
     store_copy_failure: str = ""
     etcd_space: EtcdSpace | None = None
+    temporary_records: bool | None = None

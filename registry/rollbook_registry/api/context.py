@@ -16,3 +16,5 @@ class ApiContext:
     registry: Registry
     settings: ApiSettings
     metrics: ApiMetrics
+    has_temporary_records: bool = False
+    """Whether the durable records are lost when the registry's pod is replaced."""

@@ -130,7 +130,13 @@ class RegistryServer:
             has_replicas=bool(settings.peers),
             has_anonymous_clients=settings.has_anonymous_clients,
         )
-        self.api = ApiContext(registry=self.registry, settings=settings, metrics=ApiMetrics(metrics))
+        is_data_dir_temporary = is_on_empty_dir(settings.data_dir)
+        self.api = ApiContext(
+            registry=self.registry,
+            settings=settings,
+            metrics=ApiMetrics(metrics),
+            has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,
+        )
         self._record_store = make_store(
             settings,
             make_outcome_counter(metrics),
@@ -170,7 +176,7 @@ class RegistryServer:
             max_failures=settings.nacos_login_failures,
             has_configs=lambda: self.configs.catalog.stored_bytes > 0,
             is_store_local=not settings.etcd_endpoints,
-            is_data_dir_temporary=is_on_empty_dir(settings.data_dir),
+            is_data_dir_temporary=is_data_dir_temporary,
         )
         self.logins.external_series = settings.oidc_series
         self.revocations = Revocations(self.logins.check_identity)
@@ -487,6 +493,7 @@ class RegistryServer:
                 registry=self.registry,
                 settings=self.settings,
                 metrics=self.api.metrics,
+                has_temporary_records=self.api.has_temporary_records,
                 dashboard_links=self.settings.dashboard_links,
                 replication=self.replication,
                 store=self._record_store,

@@ -21,6 +21,7 @@ from rollbook.events import Connected, Disconnected, Event, Unreachable
 from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook.net import websocket
 from rollbook.net.registry_address import make_authorization_header
+from rollbook.protocol import FOLLOWS_SPLITS_HEADER
 
 if TYPE_CHECKING:
     import random
@@ -65,6 +66,7 @@ class RegistryConnection:
         clock: Callable[[], float],
         deliver_events: Callable[[], None],
         notify_event: Callable[[Event], None],
+        follows_splits: bool,
     ) -> None:
         self._session = session
         self._codec = codec
@@ -75,6 +77,7 @@ class RegistryConnection:
         self._clock = clock
         self._deliver_events = deliver_events
         self._notify_event = notify_event
+        self._handshake_headers = {FOLLOWS_SPLITS_HEADER: "true" if follows_splits else "false"}
         self._has_frames = asyncio.Event()
         self._fast_reconnect = asyncio.Event()
         self._is_running = False
@@ -183,7 +186,7 @@ class RegistryConnection:
         return await websocket.connect_websocket(
             url,
             subprotocol=self._codec.subprotocol,
-            headers=await self._make_identity_headers(),
+            headers=await self._make_identity_headers() | self._handshake_headers,
             tls=self._get_tls_context(),
             # Shuffling spreads clients across the replicas behind a headless Service. It also keeps a client
             # from always starting with a replica that accepts connections but never responds.

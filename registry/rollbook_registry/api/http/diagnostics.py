@@ -1,4 +1,4 @@
-"""Diagnostic routes: instance events, state explanations, drift, rejected clients, and replica status."""
+"""Diagnostic routes: instance events, state explanations, drift, clients, and replica status."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from rollbook_common.api.responses import (
     ServiceEvent,
     ServiceEvents,
 )
+from rollbook_common.api.split_callers import SplitCallers
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.http import parameters
@@ -50,6 +51,8 @@ EVENT_LIMIT: Final = parameters.make_integer_parameter(
     maximum=MAX_EVENTS_PER_SERVICE,
     description="The maximum number of events to return.",
 )
+
+MAX_SPLIT_CALLERS: Final = 50
 
 
 async def collect_rejections(
@@ -103,6 +106,15 @@ class DiagnosticsApi:
                     ResponseSpec(
                         200, "The explanation and the instance's recent events.", type=ExplainedInstance
                     ),
+                ),
+            ),
+            Route(
+                "GET",
+                "/services/{service}/split-callers",
+                handler=self.list_split_callers,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(
+                    ResponseSpec(200, "The matching subscribers on all replicas.", type=SplitCallers),
                 ),
             ),
             Route(
@@ -196,6 +208,30 @@ class DiagnosticsApi:
             )
         )
 
+    async def list_split_callers(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the subscribers of a service that are not known to follow traffic splits.
+
+        Nacos clients are not listed, because they receive a split as weights. Clients that poll over HTTP are
+        not subscribers. Only authenticated clients receive the names of the subscribers.
+        """
+        key, subscriptions = parameters.build_service_key(values), self._registry.subscriptions
+        with_names = await request.can_see_authors()
+        reports = await collect_reports(
+            self._replication,
+            lambda others: others.ask_subscribers(key, limit=MAX_SPLIT_CALLERS, timeout=REPLICA_TIMEOUT),
+            lambda: subscriptions.describe_subscribers(key, MAX_SPLIT_CALLERS),
+        )
+        known = {o: r for o, r in reports.items() if r is not None and r.split_caller_count is not None}
+        callers = [caller for ordinal in sorted(known) for caller in known[ordinal].split_callers]
+        return make_json_response(
+            SplitCallers(
+                callers=callers if with_names else [msgspec.structs.replace(c, name="") for c in callers],
+                total=sum(report.split_caller_count or 0 for report in known.values()),
+                missing_replicas=sorted(reports.keys() - known.keys()),
+                settled=subscriptions.initial_sync_complete,
+            )
+        )
+
     async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List pods whose state in the registry disagrees with Kubernetes.
 
@@ -248,6 +284,7 @@ class DiagnosticsApi:
         view.store_failure = self._store.failure or ""
         view.store_copy_failure = self._store.copy_failure or ""
         view.etcd_space = self._store.etcd_space
+        view.temporary_records = self._context.has_temporary_records
         return make_json_response(view)
 
     def _make_service_event(self, past: PastEvent) -> ServiceEvent:

@@ -22,6 +22,7 @@ from aiohttp import WSCloseCode
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.limits import MAX_FRAME_BYTES
+from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY
 from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.http.route_types import ResponseSpec, Route
@@ -164,8 +165,10 @@ class SessionServer:
             raise bad_value("Upgrade", request.headers.get("Upgrade", ""), "websocket")
         if not set(offered) & set(protocol.SUBPROTOCOLS):
             raise bad_value("Sec-WebSocket-Protocol", offered, " or ".join(protocol.SUBPROTOCOLS))
+        announced = request.headers.get(protocol.FOLLOWS_SPLITS_HEADER, "")
+        follows_splits = {"true": True, "false": False}.get(announced)
         upgrade = upgrade_to_websocket(
-            lambda socket: self._add_connection(socket, identity),
+            lambda socket: self._add_connection(socket, identity, follows_splits=follows_splits),
             subprotocols=protocol.SUBPROTOCOLS,
             max_message=MAX_FRAME_BYTES,
         )
@@ -176,7 +179,9 @@ class SessionServer:
         # The WebSocket stays open after this handler returns.
         return upgrade
 
-    def _add_connection(self, socket: ServerWebSocket, identity: ClientIdentity) -> SessionConnection:
+    def _add_connection(
+        self, socket: ServerWebSocket, identity: ClientIdentity, *, follows_splits: bool | None = None
+    ) -> SessionConnection:
         connection = SessionConnection(
             self._context,
             socket,
@@ -185,6 +190,7 @@ class SessionServer:
             config_services=self._config_services,
             access=self._access,
         )
+        connection.follows_splits = follows_splits
         # Only users depend on roles for the permission to register.
         needs_role = self._access is not None and identity.role is Role.USER
         self._connections[connection] = self._revocations.watch(
@@ -311,6 +317,7 @@ class SessionConnection(SessionTransport):
         "_socket",
         "_unsent",
         "_unsent_bytes",
+        "follows_splits",
         "idle_since",
         "is_caller",
         "session",
@@ -339,6 +346,7 @@ class SessionConnection(SessionTransport):
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
+        self.follows_splits: bool | None = None
         self.idle_since = -math.inf
         self.session = RegistrySession(
             context,
@@ -382,6 +390,14 @@ class SessionConnection(SessionTransport):
 
     def describe_client(self) -> tuple[str, str]:
         return self.session.describe_client(), self.client_ip
+
+    def describe_split_support(self) -> str:
+        # Older bridges announce nothing, but their role identifies them if clients are authenticated.
+        if self.follows_splits is False or self.session.client_identity.role is Role.BRIDGE:
+            return NO_SUPPORT
+        if self.follows_splits is None:
+            return UNKNOWN_SUPPORT
+        return ZERO_ONLY if self.feeds_proxies else FULL_SUPPORT
 
     def record_rejection(self, problem: Problem) -> None:
         self._context.metrics.rejections.record_rejection(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey  # msgspec needs this at runtime
+from rollbook_common.api.split_callers import FULL_SUPPORT, UNKNOWN_SUPPORT, SplitCaller
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -53,13 +54,17 @@ class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """A summary of the subscribers on one replica, of which ``current`` out of ``total`` are up to date.
 
     ``subscribers`` is a truncated list that starts with the subscribers that are behind. ``callers`` lists
-    the services that account for the most subscribers.
+    the services that account for the most subscribers. ``split_callers`` is a truncated list of the
+    ``split_caller_count`` subscribers that are not known to follow traffic splits. Older replicas omit that
+    count.
     """
 
     total: int = 0
     current: int = 0
     subscribers: list[SubscriberProgress] = []
     callers: list[CallerCount] = []
+    split_callers: list[SplitCaller] = []
+    split_caller_count: int | None = None
 
 
 class SubscriberReporter:
@@ -81,7 +86,10 @@ class SubscriberReporter:
     def describe_subscribers(self, key: ServiceKey, limit: int) -> SubscriberReport:
         """Summarize a service's subscribers, listing at most ``limit`` of them individually."""
         others = (subscription.progress for subscription in self._describe_udp_subscriptions(key, ""))
-        return summarize_subscribers([*self._iterate_progress(key), *others], limit)
+        report = summarize_subscribers([*self._iterate_progress(key), *others], limit)
+        found = list(self._iterate_split_callers(key))
+        listed = heapq.nsmallest(limit, found, key=lambda c: (c.support == UNKNOWN_SUPPORT, c.name, c.ip))
+        return msgspec.structs.replace(report, split_callers=listed, split_caller_count=len(found))
 
     def count_callers(self, key: ServiceKey) -> int:
         """Count the clients that depend on a service. Pattern subscribers and long polls only observe it."""
@@ -102,6 +110,13 @@ class SubscriberReporter:
         ]
         found += self._describe_udp_subscriptions(None, ip)
         return sorted(found, key=lambda subscription: subscription.service)[:limit]
+
+    def _iterate_split_callers(self, key: ServiceKey) -> Iterator[SplitCaller]:
+        topic = self._topics.get(key)
+        for subscription in topic.subscriptions if topic else ():
+            if (support := subscription.subscriber.describe_split_support()) != FULL_SUPPORT:
+                name, ip = subscription.subscriber.describe_client()
+                yield SplitCaller(name=name, ip=ip, support=support)
 
     def _iterate_progress(self, key: ServiceKey) -> Iterator[SubscriberProgress]:
         topic = self._topics.get(key)

@@ -6,6 +6,7 @@ import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem, over_limit
+from rollbook_common.api.split_callers import FULL_SUPPORT
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
 from rollbook_registry.naming.service_filter import any_service
 
@@ -88,6 +89,10 @@ class Subscriber:
     def describe_client(self) -> tuple[str, str]:
         """Return the client's display name and IP address."""
         return "", ""
+
+    def describe_split_support(self) -> str:
+        """Return how far the client follows traffic splits, as a value of ``SplitCaller.support``."""
+        return FULL_SUPPORT
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         """Return the services in which the client has registered instances."""

@@ -22,7 +22,8 @@ import structlog
 from rollbook import protocol
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
-from rollbook_common.nacos.messages import NotifySubscriber, encode_message
+from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT
+from rollbook_common.nacos.messages import BRIDGE_USER_AGENT, NotifySubscriber, encode_message
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
@@ -159,6 +160,10 @@ class GrpcSubscriber(Subscriber):
     def describe_client(self) -> tuple[str, str]:
         peer = self._connection.peer
         return peer.app or peer.user_agent, peer.ip
+
+    def describe_split_support(self) -> str:
+        # Nacos clients receive a split as weights, but a bridge restores the registered weights.
+        return NO_SUPPORT if self._connection.peer.user_agent.startswith(BRIDGE_USER_AGENT) else FULL_SUPPORT
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         return self._connection.published_entries

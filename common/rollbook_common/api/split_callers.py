@@ -1,0 +1,42 @@
+"""Response types for ``GET /services/{service}/split-callers``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+FULL_SUPPORT: Final = "full"
+ZERO_ONLY: Final = "zero_only"
+NO_SUPPORT: Final = "none"
+UNKNOWN_SUPPORT: Final = "unknown"
+
+
+class SplitCaller(msgspec.Struct, frozen=True, kw_only=True):
+    """A subscriber that is not known to follow traffic splits.
+
+    Attributes:
+        name: The name of the client's pod, service account, user, or program. It can be empty.
+        support: ``none`` if the client ignores splits, ``zero_only`` if it can only exclude subsets at 0%,
+            or ``unknown`` if it has not announced whether it follows splits.
+    """
+
+    name: str
+    ip: str
+    support: str
+
+
+class SplitCallers(msgspec.Struct, frozen=True, kw_only=True):
+    """The subscribers of a service that are not known to follow traffic splits.
+
+    Attributes:
+        callers: Up to 50 of these subscribers for each replica.
+        total: The number of these subscribers, including any that are not listed.
+        missing_replicas: The replicas that did not respond or are too old to report their subscribers.
+        settled: Whether the registry has completed its initial sync. Until then, clients may still reconnect.
+    """
+
+    callers: list[SplitCaller]
+    total: int
+    missing_replicas: list[int]
+    settled: bool
