@@ -77,6 +77,13 @@ async def running_component(component):
         await task
 
 
+def make_sidecar(registry):
+    ports = {"lookup_port": 0, "hooks_port": free_port()}
+    return Sidecar(
+        SidecarSettings(registry=(registry,), hooks_metrics=True, subscribe=("orders",), linger=0, **ports)
+    )
+
+
 @contextlib.asynccontextmanager
 async def running_components(directory, api_server):
     """Run three registries, an operator, a webhook, and a sidecar.
@@ -105,16 +112,7 @@ async def running_components(directory, api_server):
         await stack.enter_async_context(running_component(operator))
         await stack.enter_async_context(running_component(webhook))
         await until(lambda: webhook.certificate_manager.served)
-        sidecar = Sidecar(
-            SidecarSettings(
-                registry=(three[1].address,),
-                lookup_port=0,
-                hooks_port=free_port(),
-                hooks_metrics=True,
-                subscribe=("orders",),
-                linger=0,
-            )
-        )
+        sidecar = make_sidecar(three[1].address)
         await stack.enter_async_context(sidecar.running())
         jobs = {
             "rollbook": [replica.url.removeprefix("http://") for replica in three],
@@ -125,7 +123,7 @@ async def running_components(directory, api_server):
         yield jobs, three, webhook, sidecar
 
 
-async def generate_activity(api_server, standalone, three, webhook, sidecar):
+async def generate_activity(api_server, standalone, three, webhook, sidecar, caller):
     """Repeat every kind of activity that the dashboard shows."""
     trusting = ssl.create_default_context()
     trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
@@ -135,7 +133,7 @@ async def generate_activity(api_server, standalone, three, webhook, sidecar):
         Client(standalone.url.removeprefix("http://")) as reader,
         reader.config("app.yaml"),
         Backend() as canary,
-        client.register(an_entry(canary.port, ip="127.0.0.1", service="stock", metadata={"version": "v2"})),
+        reader.register(an_entry(canary.port, ip="127.0.0.1", service="stock", metadata={"version": "v2"})),
     ):
 
         async def ask(url, *, method="GET", **more):
@@ -143,9 +141,9 @@ async def generate_activity(api_server, standalone, three, webhook, sidecar):
                 return await response.read()
 
         split = {"balancing": {"split": [{"selector": "version=v2", "percent": 5}]}}
-        await ask(f"{three[0].url}/services/stock/settings", method="PUT", json=split)
+        await ask(f"{standalone.url}/services/stock/settings", method="PUT", json=split)
         for turn in range(100_000):
-            await ask(f"http://127.0.0.1:{sidecar.lookup_port}/proxy/stock/")
+            await ask(f"http://127.0.0.1:{caller.lookup_port}/proxy/stock/")
             ready = [{"type": "Ready", "status": str(turn % 2 == 0)}]
             pod = api_server.make_pod(f"orders-{turn % 7}", status__conditions=ready)
             api_server.put(pod)
@@ -164,11 +162,15 @@ async def generate_activity(api_server, standalone, three, webhook, sidecar):
 
 
 async def test_every_query_finds_data(prometheus, tmp_path, api_server, start_registry):
-    # The event loop and record store metrics need a separate registry process with a data directory.
+    # The event loop and record store metrics, and traffic splits, need a registry process with a store.
     standalone = await start_registry()
-    async with running_components(tmp_path, api_server) as (jobs, three, webhook, sidecar):
+    caller = make_sidecar(standalone.url.removeprefix("http://"))
+    async with running_components(tmp_path, api_server) as (jobs, three, webhook, sidecar), caller.running():
+        jobs["rollbook-sidecar"].append(f"127.0.0.1:{caller.hooks_port}")
         jobs["rollbook"].append(standalone.url.removeprefix("http://"))
-        activity = asyncio.create_task(generate_activity(api_server, standalone, three, webhook, sidecar))
+        activity = asyncio.create_task(
+            generate_activity(api_server, standalone, three, webhook, sidecar, caller)
+        )
         try:
             assert await queries_without_data(prometheus, tmp_path, jobs, activity) == {}
         finally:
