@@ -15,11 +15,14 @@ from rollbook_cli.manifests.prune_inventory import PruneSet
 from rollbook_cli.manifests.schema import (
     Configuration,
     GrayRelease,
+    InstanceOverride,
     Record,
+    ServicePolicy,
     make_spec,
     record_id,
 )
 from rollbook_cli.output.yaml_output import format_yaml
+from rollbook_cli.services.traffic_warnings import warn_of_temporary_records
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.wording import format_count
@@ -79,6 +82,8 @@ async def apply_manifests(
         await prune_set.check_can_prune([change.identity for change in deletions])
     _warn_of_syntax_errors(writes, wanted)
     await validate_changes(api, [*writes, *deletions], places, prints_plan=dry_run)
+    if any(_holds_back_traffic(change.new) for change in writes):
+        await warn_of_temporary_records(api, "each traffic split and override")
     if dry_run:
         click.echo(_summarize(len(wanted), len(writes) + len(deletions), "would change"))
         return
@@ -89,6 +94,12 @@ async def apply_manifests(
     await write_changes(api, writes, later=deletions)
     deleted = await prune_records(api, prune_set, deletions) if prune_set is not None else 0
     click.echo(_summarize(len(wanted), len(writes) + deleted, "changed"))
+
+
+def _holds_back_traffic(record: Record | None) -> bool:
+    if isinstance(record, ServicePolicy):
+        return record.balancing is not None and bool(record.balancing.split)
+    return isinstance(record, InstanceOverride) and (record.enabled is False or record.weight == 0)
 
 
 def _warn_of_syntax_errors(writes: Sequence[Change], wanted: dict[str, Record]) -> None:

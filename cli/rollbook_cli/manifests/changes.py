@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from rollbook_cli.api_client import RefusedError
+from rollbook_cli.manifests.field_changes import describe_field_changes
 from rollbook_cli.manifests.registry_requests import (
     StoredRecord,
     delete_record,
@@ -56,6 +57,11 @@ class Change(NamedTuple):
     def result(self) -> str:
         return "deleted" if self.new is None else "created" if self.present is None else "changed"
 
+    def print_fields(self) -> None:
+        if self.present is not None and self.new is not None:
+            for line in describe_field_changes(self.present.record, self.new):
+                click.echo(f"  {line}")
+
 
 async def validate_changes(
     api: ApiClient,
@@ -70,6 +76,7 @@ async def validate_changes(
         for change in changes:
             if change.identity not in refusals:
                 click.echo(f"{change.identity} would be {change.result}")
+                change.print_fields()
     for identity, reason in refusals.items():
         place = f" (defined at {places[identity]})" if identity in places else ""
         click.echo(f"cannot {verb} {identity}: {reason}{place}", err=True)
@@ -198,6 +205,7 @@ async def write_changes(api: ApiClient, changes: Sequence[Change], *, later: Seq
             click.echo("Run the same command again to apply the remaining changes.", err=True)
             raise
         click.echo(f"{change.identity} {change.result}")
+        change.print_fields()
 
 
 async def write_change(api: ApiClient, change: Change) -> None:

@@ -384,3 +384,32 @@ async def test_rerunning_apply_resumes_after_a_partial_failure(run, registry, mo
         "Configuration/public/DEFAULT_GROUP/d created",
         "2 records changed (4 in the manifests)",
     ]
+
+
+@pytest.mark.slow
+async def test_apply_shows_that_it_removes_a_split(run):
+    policy = f"{HEAD}ServicePolicy\nspec: {{service: orders, proxy: {{timeout: 3s}}}}"
+    await run("settings", "set", "orders", "--proxy-timeout", "1s")
+    await run("split", "orders", "version=v2", "0%")
+    for arguments, result in [(["--dry-run"], "would be changed"), ([], "changed")]:
+        status, output = await apply(run, policy, *arguments)
+        assert status == 0, output
+        assert output.splitlines()[:-1] == [
+            f"ServicePolicy/public/DEFAULT_GROUP/orders {result}",
+            '  balancing.split: [{"selector": "version=v2", "percent": 0.0}] -> (unset)',
+            '  proxy.timeout: "1s" -> "3s"',
+        ]
+
+
+@pytest.mark.slow
+async def test_apply_does_not_show_values_that_can_be_secret(run):
+    await apply(run, ALL)
+    changed = ALL.replace("role: primary", "dsn: hunter2").replace("/up", "'/up?token=hunter2'")
+    _, output = await apply(run, changed.replace('"pool: 5"', '"pool: hunter2", encryptedDataKey: hunter2'))
+    assert [line for line in output.splitlines() if line.startswith(" ")] == [
+        "  clusters.DEFAULT.check.path: changed (value not shown)",
+        "  metadata.role: removed (value not shown)",
+        "  metadata.dsn: added (value not shown)",
+        "  text: changed (value not shown)",
+        "  encryptedDataKey: added (value not shown)",
+    ]

@@ -1,0 +1,123 @@
+"""Warns when a traffic split or an offline instance may not have the intended effect.
+
+A check never fails its command. If it cannot obtain its data, it prints a warning, because silence would
+suggest that the check has passed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+from rollbook.balance import eligible
+from rollbook.model import ServiceList
+from rollbook.model.balancing_settings import DEFAULT_BALANCING
+from rollbook.model.traffic_split import REMAINDER, divide_traffic
+from rollbook.net.http_client import service_url_path
+from rollbook_cli.api_client import RefusedError
+from rollbook_cli.services.settings import fetch_settings
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.split_callers import NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY, SplitCallers
+from rollbook_common.program.tables import make_visible
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection
+
+    from rollbook_cli.api_client import ApiClient
+
+CHECK_TIMEOUT: Final = 5
+"""Time limit for each check in seconds, so that a check cannot hold up an urgent change for long."""
+
+_TOO_OLD: Final = "the registry is too old to report this"
+
+_SUPPORT_TEXTS: Final = {
+    NO_SUPPORT: "ignores splits; if it is a bridge, so do the callers on its Nacos side",
+    ZERO_ONLY: "is the operator, whose Kubernetes Services follow only 0%",
+    UNKNOWN_SUPPORT: "has not announced support for splits, so it may be too old to follow them",
+}
+
+
+async def warn_of_split_callers(api: ApiClient, service: str) -> None:
+    """Name the subscribers of a service that are not known to follow its split."""
+    async with _optional_check("which callers follow the split"):
+        found = await api.fetch_json(f"{service_url_path(service)}/split-callers", SplitCallers)
+        if found.total:
+            _warn(f"{format_count(found.total, 'connected caller')} may not follow the split:")
+        for caller in found.callers:
+            name = f"{caller.name} ({caller.ip})" if caller.name else caller.ip
+            text = _SUPPORT_TEXTS.get(caller.support, "does not fully support splits")
+            click.echo(make_visible(f"  {name} {text}"), err=True)
+        if unlisted := found.total - len(found.callers):
+            click.echo(f"  and {unlisted:,} more", err=True)
+        for ordinal in found.missing_replicas:
+            _warn(f"the callers of replica {ordinal} were not checked, because it is unreachable or too old.")
+        if not found.settled:
+            _warn("the registry has just started, so callers that have not reconnected were not checked.")
+
+
+async def warn_of_temporary_records(api: ApiClient, subject: str) -> None:
+    """Warn if the registry cannot keep a record. ``subject`` names it, as in ``the traffic split``."""
+    async with _optional_check(f"whether {subject} will survive a restart"):
+        view = await api.fetch_json("/cluster", ClusterView, scoped=False)
+        # Older registries omit the field, but several replicas always store their records in etcd.
+        if view.temporary_records is None and view.replicas == 1 and view.etcd_space is None:
+            raise click.ClickException(_TOO_OLD)
+        if view.temporary_records:
+            _warn(
+                f"the registry has no persistent volume, so {subject} will be lost when its pod is replaced, "
+                "and the affected instances will receive their full share of traffic. To prevent this, "
+                "install the chart with registry.persistence.enabled=true."
+            )
+
+
+async def warn_before_offline(api: ApiClient, service: str, keys: Collection[str]) -> None:
+    await _warn_of_last_instance(api, service, keys)
+    await warn_of_temporary_records(api, "the override")
+
+
+async def _warn_of_last_instance(api: ApiClient, service: str, keys: Collection[str]) -> None:
+    """Warn if taking instances offline leaves no healthy instance, or shifts their traffic to a canary."""
+    async with _optional_check(f"whether service {service} has other instances"):
+        path = service_url_path(service)
+        listed = await api.fetch_json(path, ServiceList)
+        if not any(i.enabled and i.key in keys for i in listed.instances):
+            return
+        after = [msgspec.structs.replace(i, enabled=False) if i.key in keys else i for i in listed.instances]
+        if not eligible(after):
+            _warn(f"this leaves service {service} without a healthy, enabled instance, so calls may fail.")
+            return
+        settings = await fetch_settings(api, f"{path}/settings")
+        split = (settings.balancing or DEFAULT_BALANCING).split or ()
+        old_shares, new_shares = (
+            divide_traffic(split, eligible(instances, listed.protect_threshold))
+            for instances in (listed.instances, after)
+        )
+        for old, new in zip(old_shares, new_shares, strict=True):
+            # The remainder is expected to take over from a canary, unless it is at 0% itself.
+            if new.share > old.share and (new.name != REMAINDER or not new.percent):
+                _warn(
+                    f"this takes the last instance of a subset offline, so subset {new.name} will receive "
+                    f"{new.share * 100:.4g}% of the requests to service {service} instead of "
+                    f"{old.share * 100:.4g}%."
+                )
+
+
+@contextlib.asynccontextmanager
+async def _optional_check(question: str) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT):
+            yield
+    except TimeoutError:
+        _warn(f"cannot check {question}: no response within {CHECK_TIMEOUT}s")
+    except click.ClickException as error:
+        lacks_route = isinstance(error, RefusedError) and error.code in {"not_found", "method_not_allowed"}
+        _warn(f"cannot check {question}: {_TOO_OLD if lacks_route else error.message}")
+
+
+def _warn(text: str) -> None:
+    click.echo(make_visible(f"Warning: {text}"), err=True)
