@@ -21,7 +21,7 @@ from scenes.config_center import VALUES, config_center, md5
 from scenes.lookups import Lookups
 from scenes.release import CHART, LATEST_RELEASE, RELEASE_NAMESPACE, roll_back, upgrade
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import ALICE, STORED, build_revision, image_tags, store_data
+from scenes.upgrades import ALICE, STORED, build_revision, fetch_stored, image_tags, store_data
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]
 
@@ -117,7 +117,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
 ):
     def change_version(change, tag, paths):
         """Upgrade or roll back under load, and check that the records are unchanged."""
-        responses = {path: registry.call("GET", path) for path in (*STORED, *paths)}
+        responses = {path: fetch_stored(registry, path) for path in (*STORED, *paths)}
         records = export_settled_records(registry)
         calls = {caller: count_successes(stage, caller) for caller in callers}
         published = len(publisher.acknowledged)
@@ -176,7 +176,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
 def assert_every_replica_returns(registry, responses):
     for replica in map(registry.replica, range(3)):
         for path, expected in responses.items():
-            assert replica.call("GET", path) == expected, f"{replica.address}{path}"
+            assert fetch_stored(replica, path) == expected, f"{replica.address}{path}"
 
 
 def export_settled_records(registry):

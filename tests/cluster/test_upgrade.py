@@ -11,7 +11,7 @@ from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
 from scenes.release import LATEST_RELEASE, RELEASE_NAMESPACE, upgrade
 from scenes.stage import Stage, wait_until
-from scenes.upgrades import ALICE, ORDERS, STORED, build_revision, image_tags, store_data
+from scenes.upgrades import ALICE, ORDERS, STORED, build_revision, fetch_stored, image_tags, store_data
 
 # The timeout includes building the previous release's images.
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
@@ -60,8 +60,8 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     callers = start_traffic(stage)
     assert release_tags() == image_tags(stage.pods("orders")) == {PREVIOUS_RELEASE}
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
-    responses = {path: registry.call("GET", path) for path in (*STORED, "/persistent-instances")}
-    roles = json.loads(registry.call("GET", "/roles"))["roles"]
+    responses = {path: fetch_stored(registry, path) for path in (*STORED, "/persistent-instances")}
+    roles = json.loads(fetch_stored(registry, "/roles"))["roles"]
     records = registry.records("export")
     requests_before = {caller: count_successes(stage, caller) for caller in callers}
 
@@ -70,9 +70,9 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
 
     assert release_tags() == {"dev"}
     assert registry.records("export").splitlines()[1:] == records.splitlines()[1:]
-    assert {path: registry.call("GET", path) for path in responses} == responses
+    assert {path: fetch_stored(registry, path) for path in responses} == responses
     # Compare only the roles, because the new response also reports whether service permissions are enforced.
-    assert json.loads(registry.call("GET", "/roles"))["roles"] == roles
+    assert json.loads(fetch_stored(registry, "/roles"))["roles"] == roles
     assert as_alice("GET", "orders.yaml") == (200, responses[ORDERS])
     assert as_alice("GET", "large.yaml")[0] == 403
     assert registry.nacos("POST", "/auth/login", **ALICE)[0] == 200

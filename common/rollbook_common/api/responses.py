@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from rollbook.model import Instance
-from rollbook.model.records import Namespace, Override
+from rollbook.model.records import Namespace, Override, PersistentInstance
 
 
 class RegistrationResult(msgspec.Struct, kw_only=True):
@@ -31,8 +31,25 @@ class OverrideShown(msgspec.Struct, kw_only=True):
     instance: Instance | None
 
 
+class PersistentInstanceListed(PersistentInstance, frozen=True, gc=False, kw_only=True):
+    """An instance that stays registered until it is deleted.
+
+    `check` defaults to the service's health check, and `made_by` is the role and name of the creator, if they
+    are known. Send `etag` in `If-Match` to make a write conditional.
+    """
+
+    etag: str = ""
+
+
+class PersistentInstances(msgspec.Struct, kw_only=True):
+    definitions: list[PersistentInstanceListed]
+
+
 class OverrideListed(msgspec.Struct, kw_only=True):
-    """An override in a listing. `present` indicates whether its instance is currently registered."""
+    """An override in a listing. `present` indicates whether its instance is currently registered.
+
+    Send `etag` in `If-Match` to make a write conditional.
+    """
 
     namespace: str
     group: str
@@ -40,22 +57,25 @@ class OverrideListed(msgspec.Struct, kw_only=True):
     key: str
     present: bool
     override: Override
+    etag: str = ""
 
 
 class Overrides(msgspec.Struct, kw_only=True):
     overrides: list[OverrideListed]
 
 
-class NamespaceShown(msgspec.Struct, kw_only=True):
+class NamespaceShown(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A Rollbook namespace with its service and instance counts.
 
     `record` is null if the namespace exists only because it contains services, overrides or configurations.
+    Otherwise, you can send `etag` in `If-Match` to make a write conditional.
     """
 
     namespace: str
     services: int
     instances: int
     record: Namespace | None
+    etag: str = ""
 
 
 class Namespaces(msgspec.Struct, kw_only=True):

@@ -2,7 +2,9 @@
 
 Other modules describe an operation as an `Action`. This module renders its form, explains its effect, shows
 the equivalent ``curl`` command, and executes it on submission. The action is rebuilt from the current state
-for every request, so a changed version reveals that someone else has edited the record.
+for every request, so a changed version reveals that someone else has edited the record. The version is
+compared with this replica's copy, so the API call also needs a precondition to cover a change that is still
+being committed or replicated (see `ApiCall.if_unchanged`).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from rollbook_registry.console.allowed_actions import find_refusal
 from rollbook_registry.console.forms import MAX_FIELDS, FormField, FormValues, read_form
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.storage.core.preconditions import IF_MATCH, IF_NONE_MATCH
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Sequence
@@ -38,8 +41,8 @@ VERSION_FIELD: Final = "version"
 ADD_ROW_STEP: Final = "add"
 REMOVE_ROW_STEP: Final = "remove-{}"
 
-_OUTDATED: Final = "If-Match"
-"""The `Problem.field` with which both the API and `_check_version` report a concurrent change."""
+_OUTDATED: Final = (IF_MATCH, IF_NONE_MATCH)
+"""The values of `Problem.field` with which both the API and `_check_version` report a concurrent change."""
 
 _FIELD_PART: Final = re.compile(r"[\[.]")
 
@@ -58,6 +61,7 @@ class Action:
         deletion: The path of the page that deletes the same record, if there is one.
         difference: A diff of the content that the action changes.
         check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
+        holds_back_traffic: Whether losing the record would release traffic, which deserves a warning.
     """
 
     title: str
@@ -72,6 +76,7 @@ class Action:
     deletion: str = ""
     difference: Sequence[DiffLine] = ()
     is_destructive: bool = False
+    holds_back_traffic: bool = False
     check_new: Callable[[FormValues], None] = lambda _: None
 
 
@@ -144,7 +149,7 @@ class ActionPages:
     ) -> web.Response:
         # Keep the form's original version until the viewer has seen the conflict error. Otherwise, adding a
         # row or correcting a value would hide a concurrent change.
-        is_outdated = problem is not None and problem.field == _OUTDATED
+        is_outdated = problem is not None and problem.field in _OUTDATED
         if is_outdated:
             values = values.replace(version=action.version)
         view = ActionView(
@@ -202,7 +207,7 @@ def _check_version(values: FormValues, action: Action) -> None:
                 "this record has changed since you opened the form. Nothing was written. Review the current "
                 "values, or submit the form again to overwrite them"
             ),
-            field=_OUTDATED,
+            field=IF_MATCH,
         )
 
 

@@ -23,6 +23,7 @@ from rollbook_registry.api.http.middleware import CONTEXT_KEY
 from rollbook_registry.api.http.route_types import TEXT
 from rollbook_registry.auth.audit import AuditedRequest, get_audited_request
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY
+from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -59,6 +60,12 @@ class ApiCall(NamedTuple):
 
     def __repr__(self) -> str:
         return f"ApiCall({self.operation_id})"  # the content may contain secrets
+
+    def if_unchanged(self, record: msgspec.Struct | None) -> ApiCall:
+        """Return a call that fails unless the stored record is still ``record``, or is still absent."""
+        if record is None:
+            return self._replace(must_be_new=True)
+        return self._replace(if_match=compute_etag(record))
 
     def make_conditions(self) -> dict[str, str]:
         """Return the precondition headers that guard against concurrent changes."""

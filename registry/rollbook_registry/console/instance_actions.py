@@ -84,6 +84,7 @@ class InstanceActions:
                 service=service.name,
             ),
             button=gettext("Take offline"),
+            holds_back_traffic=True,
             fields=(_make_reason_field(),),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_offline(viewer, ref),
@@ -127,7 +128,8 @@ class InstanceActions:
     async def open_override(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
         instance = self._find_instance(ref)
-        override = self._records.overrides.get(ref, Override())
+        stored = self._records.overrides.get(ref)
+        override = stored or Override()
 
         def make_call(values: FormValues) -> ApiCall:
             # The API replaces the entire override, so carry over `enabled`, which is not in the form.
@@ -137,7 +139,8 @@ class InstanceActions:
                 "metadata": values.get_pairs("metadata"),
                 "reason": values.get_text("reason"),
             }
-            return make_service_call("set_override", service, drop_empty(body), instance=ref.key)
+            call = make_service_call("set_override", service, drop_empty(body), instance=ref.key)
+            return call.if_unchanged(stored)
 
         weight = FormField(
             name="weight",
@@ -178,6 +181,8 @@ class InstanceActions:
 
     async def open_override_deletion(self, request: PageRequest) -> Action:
         service, ref = read_instance(request)
+        stored = self._records.overrides.get(ref)
+        call = make_service_call("delete_override", service, instance=ref.key).if_unchanged(stored)
         return Action(
             title=gettext("Delete override for %(address)s", address=_format_address(ref)),
             effect=gettext(
@@ -186,10 +191,11 @@ class InstanceActions:
                 service=service.name,
             ),
             button=gettext("Delete override"),
-            make_call=lambda _: make_service_call("delete_override", service, instance=ref.key),
+            make_call=lambda _: call,
             check_permission=lambda viewer: self._can.check_override(viewer, ref, "delete an override"),
             result=gettext("Override deleted for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
+            version=compute_version(stored),
             is_destructive=True,
         )
 

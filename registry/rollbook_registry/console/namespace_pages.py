@@ -89,7 +89,7 @@ class NamespacePages:
             ),
             button=gettext("Create namespace"),
             fields=(name, *_make_fields(Namespace())),
-            make_call=lambda values: _make_call(check_namespace(values.get_text("namespace")), values),
+            make_call=lambda values: _make_call(check_namespace(values.get_text("namespace")), values, None),
             check_permission=require_administrator(_CHANGE),
             check_new=lambda values: check_name_is_free(
                 "namespace", values.get_text("namespace"), self._records.namespaces
@@ -100,7 +100,8 @@ class NamespacePages:
 
     async def open_namespace(self, request: PageRequest) -> Action:
         name = check_namespace(request.path["namespace"])
-        record = self._records.namespaces.get(name, Namespace())
+        stored = self._records.namespaces.get(name)
+        record = stored or Namespace()
         return Action(
             title=gettext("Edit namespace %(name)s", name=format_namespace(name)),
             effect=gettext(
@@ -108,7 +109,7 @@ class NamespacePages:
             ),
             button=gettext("Save namespace"),
             fields=_make_fields(record),
-            make_call=lambda values: _make_call(name, values),
+            make_call=lambda values: _make_call(name, values, stored),
             check_permission=require_administrator(_CHANGE),
             result=gettext("Namespace %(name)s saved.", name=name),
             back=NAMESPACES_PATH,
@@ -117,6 +118,7 @@ class NamespacePages:
 
     async def open_deletion(self, request: PageRequest) -> Action:
         name = check_namespace(request.path["namespace"])
+        stored = self._records.namespaces.get(name)
         counts = {
             "service": self._catalog.services.namespace_usage(name).services,
             "configuration": (await self._configs.count_readable(request.viewer))[name],
@@ -136,10 +138,11 @@ class NamespacePages:
                 else gettext("It contains no services or configurations, so it will be removed.")
             ),
             button=gettext("Delete record"),
-            make_call=lambda _: ApiCall("delete_namespace", {"namespace": name}),
+            make_call=lambda _: ApiCall("delete_namespace", {"namespace": name}).if_unchanged(stored),
             check_permission=require_administrator(_CHANGE),
             result=gettext("Record deleted for namespace %(name)s.", name=format_namespace(name)),
             back=NAMESPACES_PATH,
+            version=compute_version(stored),
             is_destructive=True,
         )
 
@@ -165,11 +168,11 @@ def _make_fields(record: Namespace) -> tuple[FormField, ...]:
     )
 
 
-def _make_call(name: str, values: FormValues) -> ApiCall:
+def _make_call(name: str, values: FormValues, stored: Namespace | None) -> ApiCall:
     body = {
         "title": values.get_text("title"),
         "description": values.get_text("description"),
         "max_services": values.get_integer("max_services"),
         "max_instances": values.get_integer("max_instances"),
     }
-    return ApiCall("set_namespace", {"namespace": name}, body=drop_empty(body))
+    return ApiCall("set_namespace", {"namespace": name}, body=drop_empty(body)).if_unchanged(stored)

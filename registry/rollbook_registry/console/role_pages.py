@@ -9,7 +9,6 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.patterns import WILDCARD
-from rollbook_registry.api.http.roles import compute_role_etag
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     MAX_GRANTS,
@@ -136,7 +135,7 @@ class RolePages:
             if is_built_in(name, role) and not values.get_rows(_make_grants_field()):
                 detail = f"the built-in role {name} needs a permission; to revoke it, remove its members"
                 raise Problem("bad_value", detail, field=_make_grants_field().name)
-            return _make_call(name, values)._replace(if_match=compute_role_etag(role))
+            return _make_call(name, values).if_unchanged(role)
 
         return Action(
             title=gettext("Edit role %(name)s", name=name),
@@ -154,17 +153,18 @@ class RolePages:
 
     async def open_deletion(self, request: PageRequest) -> Action:
         name = check_role_name(request.path["role"])
-        await self._find_role(request, name)
+        role = await self._find_role(request, name)
         return Action(
             title=gettext("Delete role %(name)s", name=name),
             effect=gettext(
                 "Users and applications will immediately lose any permissions that only this role grants."
             ),
             button=gettext("Delete role"),
-            make_call=lambda _: ApiCall("delete_role", {"role": name}),
+            make_call=lambda _: ApiCall("delete_role", {"role": name}).if_unchanged(role),
             check_permission=self._roles.check_can_manage_roles,
             result=gettext("Role %(name)s deleted.", name=name),
             back=ROLES_PATH,
+            version=compute_version(role),
             is_destructive=True,
         )
 

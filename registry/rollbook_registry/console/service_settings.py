@@ -171,7 +171,8 @@ class SettingsActions:
 
     async def open_settings(self, request: PageRequest) -> Action:
         service = read_service(request)
-        settings = self._records.service_settings.get(service, ServiceSettings())
+        stored = self._records.service_settings.get(service)
+        settings = stored or ServiceSettings()
 
         def make_call(values: FormValues) -> ApiCall:
             # The API replaces all settings at once, so carry over any that the form does not expose.
@@ -194,7 +195,8 @@ class SettingsActions:
                 "check": read_check(values, settings.check),
                 "metadata": values.get_pairs("metadata"),
             }
-            return make_service_call("set_settings", service, drop_empty({**kept, **changed}))
+            body = drop_empty({**kept, **changed})
+            return make_service_call("set_settings", service, body).if_unchanged(stored)
 
         return Action(
             title=gettext("Settings for %(service)s", service=service.name),
@@ -217,16 +219,17 @@ class SettingsActions:
 
     async def open_split(self, request: PageRequest) -> Action:
         service = read_service(request)
-        settings = self._records.service_settings.get(service, ServiceSettings())
+        stored = self._records.service_settings.get(service)
+        settings = stored or ServiceSettings()
         split = (settings.balancing or Balancing()).split or (Subset(selector="", percent=0),)
         rows = tuple((subset.selector, format_number_field(subset.percent)) for subset in split)
 
         def make_call(values: FormValues) -> ApiCall:
             changed = msgspec.to_builtins(replace_split(settings, _read_split(values)))
             changed.pop("made_by", None)
-            if not changed and service in self._records.service_settings:
-                return make_service_call("delete_settings", service)
-            return make_service_call("set_settings", service, changed)
+            if not changed and stored is not None:
+                return make_service_call("delete_settings", service).if_unchanged(stored)
+            return make_service_call("set_settings", service, changed).if_unchanged(stored)
 
         return Action(
             title=gettext("Traffic split for %(service)s", service=service.name),
@@ -242,6 +245,7 @@ class SettingsActions:
                 )
             ),
             button=gettext("Save split"),
+            holds_back_traffic=RESOURCE_METADATA_KEY not in settings.metadata,
             fields=(dataclasses.replace(_make_split_field(), rows=rows),),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
@@ -252,7 +256,8 @@ class SettingsActions:
 
     async def open_cluster(self, request: PageRequest) -> Action:
         service, name = read_service(request), check_cluster(request.path["cluster"])
-        settings = self._records.service_settings.get(service, ServiceSettings())
+        stored = self._records.service_settings.get(service)
+        settings = stored or ServiceSettings()
         cluster = settings.clusters.get(name, ClusterSettings())
 
         def make_call(values: FormValues) -> ApiCall:
@@ -260,7 +265,8 @@ class SettingsActions:
             kept.pop("made_by", None)
             changed = {"check": read_check(values, cluster.check), "metadata": values.get_pairs("metadata")}
             clusters = {**kept.get("clusters", {}), name: drop_empty(changed)}
-            return make_service_call("set_settings", service, {**kept, "clusters": drop_empty(clusters)})
+            body = {**kept, "clusters": drop_empty(clusters)}
+            return make_service_call("set_settings", service, body).if_unchanged(stored)
 
         return Action(
             title=gettext(
@@ -327,6 +333,7 @@ class SettingsActions:
 
     async def open_deletion(self, request: PageRequest) -> Action:
         service = read_service(request)
+        stored = self._records.service_settings.get(service)
         return Action(
             title=gettext("Delete settings for %(service)s", service=service.name),
             effect=gettext(
@@ -334,9 +341,10 @@ class SettingsActions:
                 "are not affected. If the service has no instances, it will be removed."
             ),
             button=gettext("Delete settings"),
-            make_call=lambda _: make_service_call("delete_settings", service),
+            make_call=lambda _: make_service_call("delete_settings", service).if_unchanged(stored),
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=gettext("Settings deleted for %(service)s.", service=service.name),
             back=make_service_url(service),
+            version=compute_version(stored),
             is_destructive=True,
         )

@@ -118,8 +118,10 @@ class UserPages:
 
         def make_call(values: FormValues) -> ApiCall:
             selected = set(values.get_flags(_ROLE_PREFIX))
+            wanted = values.has_flag("administrator")
+            # Send only the differences, so that a concurrent change to the rest is preserved.
             body = {
-                "administrator": values.has_flag("administrator"),
+                "administrator": None if wanted == is_administrator else wanted,
                 "add_roles": sorted(selected.difference(roles)),
                 "remove_roles": [role for role in roles if role not in selected],
             }

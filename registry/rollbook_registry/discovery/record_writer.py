@@ -3,7 +3,8 @@
 The APIs authorize the caller before calling into this module, which adds the checks that depend on the record
 itself. It enforces quotas, and it protects the records that an administrator or the operator created.
 
-Each write returns once the store has committed the record and the catalog has applied it.
+Each write returns once the store has committed the record and the catalog has applied it. A write that has a
+precondition, or that keeps part of the existing record, commits only if that record is still in the store.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -39,6 +40,7 @@ from rollbook_registry.naming.record_kinds import (
     ServiceSettingsChange,
 )
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
+from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.quotas import Demand
     from rollbook_registry.naming.record_creators import CreatedRecord
-    from rollbook_registry.naming.record_kinds import Namespace
+    from rollbook_registry.naming.record_kinds import CatalogChange, Namespace
     from rollbook_registry.storage.record_service import RecordService
 
 MAX_CLIENT_OVERRIDES: Final = 10_000
@@ -94,6 +96,18 @@ class RecordWriter:
     def _current_creator(self) -> str:
         return format_record_creator(CURRENT_IDENTITY.get()) if self._checks_creators else ""
 
+    async def _commit(self, change: CatalogChange, precondition: Precondition) -> None:
+        if precondition == UNCONDITIONAL:
+            await self._record_service.write_records(change)
+            return
+
+        def replace_stored(stored: CatalogChange) -> CatalogChange:
+            precondition.check(stored[1])
+            return change
+
+        kind: Any = type(change)
+        await self._record_service.update_record(kind(change[0], None), replace_stored)
+
     def check_planned_records(
         self, entries: list[Entry], services: list[ServiceKey], namespaces: dict[str, Namespace]
     ) -> Steps[None]:
@@ -117,7 +131,13 @@ class RecordWriter:
     def find_persistent_instance(self, ref: EntryRef) -> PersistentInstance | None:
         return self._records.persistent_instances.get(ref)
 
-    async def write_persistent_instance(self, instance: PersistentInstance) -> Instance:
+    async def write_persistent_instance(
+        self,
+        instance: PersistentInstance,
+        *,
+        precondition: Precondition = UNCONDITIONAL,
+        keeps_check: bool = False,
+    ) -> Instance:
         entry = instance.entry
         ref = entry.ref
         known = self.find_persistent_instance(ref)
@@ -127,9 +147,19 @@ class RecordWriter:
         self._catalog.quotas.check_instance_limits(
             PERSISTENT_LEASE_ID, [*self._pending_instances.values(), entry], trusted=_may_use_reserved_quota()
         )
+
+        def keep_check(stored: PersistentInstanceChange) -> PersistentInstanceChange:
+            precondition.check(stored.instance)
+            self._check_may_change(stored.instance)
+            check = stored.instance.check if stored.instance else None
+            return PersistentInstanceChange(ref, msgspec.structs.replace(instance, check=check))
+
         self._pending_instances[ref] = entry
         try:
-            await self._record_service.write_records(PersistentInstanceChange(ref, instance))
+            if keeps_check:
+                await self._record_service.update_record(PersistentInstanceChange(ref, None), keep_check)
+            else:
+                await self._commit(PersistentInstanceChange(ref, instance), precondition)
         finally:
             if self._pending_instances.get(ref) is entry:
                 del self._pending_instances[ref]
@@ -137,10 +167,7 @@ class RecordWriter:
 
     async def write_persistent_entry(self, entry: Entry) -> None:
         """Register a persistent instance and keep its health check, which Nacos clients cannot send."""
-        known = self.find_persistent_instance(entry.ref)
-        await self.write_persistent_instance(
-            PersistentInstance(entry=entry, check=known.check if known else None)
-        )
+        await self.write_persistent_instance(PersistentInstance(entry=entry), keeps_check=True)
 
     async def update_persistent_instance(
         self, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
@@ -157,9 +184,11 @@ class RecordWriter:
         await self._record_service.update_record(PersistentInstanceChange(ref, None), update_instance)
         return self._get_written_instance(ref)
 
-    async def delete_persistent_instance(self, ref: EntryRef) -> None:
+    async def delete_persistent_instance(
+        self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
         self._check_may_change(self.find_persistent_instance(ref))
-        await self._record_service.write_records(PersistentInstanceChange(ref, None))
+        await self._commit(PersistentInstanceChange(ref, None), precondition)
 
     def _check_health_check_change(self, before: Check | None, after: Check | None) -> None:
         if after is not None and after != before:
@@ -212,10 +241,12 @@ class RecordWriter:
                 CURRENT_IDENTITY.get(), "change an instance that only the operator has registered"
             )
 
-    async def write_override(self, ref: EntryRef, override: Override) -> None:
+    async def write_override(
+        self, ref: EntryRef, override: Override, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
         stamped = self._authorize_and_stamp(ref, self._records.overrides.get(ref), override)
         self._check_pod_not_ended(ref)
-        await self._record_service.write_records(OverrideChange(ref, stamped))
+        await self._commit(OverrideChange(ref, stamped), precondition)
 
     async def update_override(self, ref: EntryRef, update: Callable[[Override], Override]) -> None:
         self._check_pod_not_ended(ref)
@@ -255,9 +286,9 @@ class RecordWriter:
 
         await self._record_service.update_record(OverrideChange(ref, None), update_stored)
 
-    async def delete_override(self, ref: EntryRef) -> None:
+    async def delete_override(self, ref: EntryRef, *, precondition: Precondition = UNCONDITIONAL) -> None:
         self.check_may_override(ref, self._records.overrides.get(ref))
-        await self._record_service.write_records(OverrideChange(ref, None))
+        await self._commit(OverrideChange(ref, None), precondition)
 
     async def delete_override_if(self, ref: EntryRef, *, condition: Callable[[Override], bool]) -> bool:
         """Delete the stored override if it satisfies ``condition``. Return whether it was deleted."""
@@ -278,14 +309,16 @@ class RecordWriter:
 
     # --- service settings --------------------------------------------------------------------------------
 
-    async def write_service_settings(self, key: ServiceKey, settings: ServiceSettings) -> None:
+    async def write_service_settings(
+        self, key: ServiceKey, settings: ServiceSettings, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
         known = self._records.service_settings.get(key)
         self._check_may_change(known)
         self._check_native_settings(known or ServiceSettings(), settings)
         self._check_settings_limits(key, settings)
         settings = msgspec.structs.replace(settings, made_by=self._current_creator())
-        with self._reserve_service_quota(key):
-            await self._record_service.write_records(ServiceSettingsChange(key, settings))
+        with self._reserve_service_quota(key), _explain_settings_limit():
+            await self._commit(ServiceSettingsChange(key, settings), precondition)
 
     async def update_service_settings(
         self, key: ServiceKey, update: Callable[[ServiceSettings], ServiceSettings]
@@ -298,19 +331,18 @@ class RecordWriter:
                 key, msgspec.structs.replace(settings, made_by=self._current_creator())
             )
 
-        with self._reserve_service_quota(key):
-            try:
-                await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
-            except Problem as problem:
-                if problem.code == "too_large":
-                    raise request_too_large(_SETTINGS_LIMIT) from None
-                raise
+        with self._reserve_service_quota(key), _explain_settings_limit():
+            await self._record_service.update_record(ServiceSettingsChange(key, None), update_stored)
 
-    async def delete_service_settings(self, key: ServiceKey) -> None:
+    async def delete_service_settings(
+        self, key: ServiceKey, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
         self._check_may_change(self._records.service_settings.get(key))
-        await self._record_service.write_records(ServiceSettingsChange(key, None))
+        await self._commit(ServiceSettingsChange(key, None), precondition)
 
-    async def write_resource_settings(self, key: ServiceKey, settings: ServiceSettings | None) -> None:
+    async def write_resource_settings(
+        self, key: ServiceKey, settings: ServiceSettings | None, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
         """Write the service settings from a custom resource, or delete them if ``settings`` is ``None``.
 
         The operator does not manage instance cluster settings or ``ephemeral``. Nacos clients set those
@@ -318,6 +350,7 @@ class RecordWriter:
         """
 
         def update_stored(stored: ServiceSettingsChange) -> ServiceSettingsChange:
+            precondition.check(stored.settings)
             before = stored.settings or ServiceSettings()
             wanted = msgspec.structs.replace(
                 settings or ServiceSettings(),
@@ -359,11 +392,37 @@ class RecordWriter:
 
     # --- namespaces ------------------------------------------------------------------------------------
 
-    async def write_namespace_record(self, namespace: str, record: Namespace | None) -> None:
+    async def write_namespace_record(
+        self, namespace: str, record: Namespace | None, *, precondition: Precondition = UNCONDITIONAL
+    ) -> None:
         self._check_may_change(self._records.namespaces.get(namespace))
         if record is not None:
             record = msgspec.structs.replace(record, made_by=self._current_creator())
-        await self._record_service.write_records(NamespaceChange(namespace, record))
+        await self._commit(NamespaceChange(namespace, record), precondition)
+
+    async def update_namespace_record(
+        self, namespace: str, update: Callable[[Namespace | None], Namespace | None]
+    ) -> None:
+        """Create, update, or delete a namespace record. ``None`` stands for a record that does not exist."""
+
+        def update_stored(stored: NamespaceChange) -> NamespaceChange:
+            record = update(stored.record)
+            self._check_may_change(stored.record)
+            if record is not None:
+                record = msgspec.structs.replace(record, made_by=self._current_creator())
+            return NamespaceChange(namespace, record)
+
+        await self._record_service.update_record(NamespaceChange(namespace, None), update_stored)
+
+
+@contextlib.contextmanager
+def _explain_settings_limit() -> Iterator[None]:
+    try:
+        yield
+    except Problem as problem:
+        if problem.code == "too_large":
+            raise request_too_large(_SETTINGS_LIMIT) from None
+        raise
 
 
 def _format_override_author() -> str:

@@ -246,11 +246,14 @@ class PersistentInstanceList(msgspec.Struct, kw_only=True):
     definitions: list[PersistentInstance]
 
 
-class SettingsListed(msgspec.Struct, kw_only=True):
+class SettingsListed(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The settings of a service in a listing. Send `etag` in `If-Match` to make a write conditional."""
+
     namespace: str
     group: str
     service: str
     settings: ServiceSettings
+    etag: str = ""
 
 
 class AllSettings(msgspec.Struct, kw_only=True):

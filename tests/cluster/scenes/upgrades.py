@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 from clusters.api import ClusterError
 from clusters.session import build_project_images
@@ -17,6 +18,11 @@ STORED = (
     *("/configs/large.yaml", "/configs/deleted.yaml/history/1", "/users"),
 )
 """Requests whose responses must be the same before and after the upgrade."""
+
+
+def fetch_stored(registry, path):
+    """Return a response without the ``etag`` fields of lists, which earlier versions do not send."""
+    return re.sub(r',"etag":"\\"\w+\\""', "", registry.call("GET", path))
 
 
 def build_revision(cluster, revision, directory):

@@ -227,6 +227,7 @@ class InstancesApi:
                         "store_unavailable",
                         "not_supported",
                         "conflict",
+                        "precondition_failed",
                     ),
                     requires_write_access=True,
                 )
@@ -295,6 +296,8 @@ class InstancesApi:
                     "store_unavailable",
                     "registry_unreachable",
                     "not_supported",
+                    "precondition_failed",
+                    "conflict",
                 ),
                 requires_write_access=True,
             ),
@@ -383,6 +386,9 @@ class InstancesApi:
         An ephemeral instance must send a heartbeat every 5 seconds. With `"ephemeral": false`, the instance
         is persistent, and the registry checks its health instead. A new persistent instance is alive until
         its first check, unless `alive` is false.
+
+        With `If-Match`, a persistent instance is replaced only if its `etag` in the list of persistent
+        instances matches. With `If-None-Match: *`, an existing persistent instance is never replaced.
         """
         identity = await request.authenticate()
         body = await request.read_json(InstanceBody)

@@ -21,8 +21,8 @@ RELEASED_SCHEMA_NAMES: Final = {
     "InstanceChange": "Change",
     "InstanceExplanation": "Explanation",
     "OverrideExplanation": "OverrideExplained",
-    "PersistentInstance": "Definition",
-    "PersistentInstanceList": "Definitions",
+    "PersistentInstanceListed": "Definition",
+    "PersistentInstances": "Definitions",
     "RegistrationResult": "Stored",
 }
 RELEASED_OPERATION_IDS: Final = {

@@ -6,7 +6,6 @@ administrators can use ``If-Match`` to avoid overwriting each other's changes.
 
 from __future__ import annotations
 
-import hashlib
 from collections import defaultdict
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -38,6 +37,7 @@ from rollbook_registry.auth.core.role_records import (
     check_role_name,
 )
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+from rollbook_registry.storage.core.preconditions import IF_MATCH, Precondition, compute_etag
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.api_request import ApiRequest
@@ -143,9 +143,11 @@ class RoleShown(RoleBody, kw_only=True, forbid_unknown_fields=False):
     Attributes:
         role: The name of the role.
         built_in: Whether the role is `viewer` or `editor` and has the built-in grants.
+        etag: The role's ETag, for use in `If-Match`. It is included only in the list of roles.
     """
 
     role: str
+    etag: str | msgspec.UnsetType = msgspec.UNSET
     built_in: bool | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -307,7 +309,10 @@ class RolesApi:
         Requires an administrator.
         """
         found = await self._role_service.list_roles(by=await request.authenticate())
-        roles = (_show_role(name, role) for name, role in found.items())
+        roles = (
+            msgspec.structs.replace(_show_role(name, role), etag=compute_etag(role))
+            for name, role in found.items()
+        )
         return await make_large_response(encode_in_parts({"roles": roles, **self._warning}))
 
     async def get_role(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -436,25 +441,11 @@ def _show_role(name: str, role: RoleRecord) -> RoleShown:
 
 
 def _make_role_response(name: str, role: RoleRecord) -> web.Response:
-    return make_json_response(_show_role(name, role), headers={"ETag": compute_role_etag(role)})
-
-
-def compute_role_etag(role: RoleRecord) -> str:
-    return f'"{hashlib.sha256(msgspec.json.encode(role)).hexdigest()[:32]}"'
+    return make_json_response(_show_role(name, role), headers={"ETag": compute_etag(role)})
 
 
 def _check_if_match(request: ApiRequest, current: RoleRecord | None) -> None:
-    expected = request.headers.get("If-Match")
-    if expected is None:
-        return
-    found = compute_role_etag(current) if current is not None else ""
-    if not found or expected not in {"*", found}:
-        raise Problem(
-            "precondition_failed",
-            "the role has changed since it was read" if found else "the role does not exist",
-            field="If-Match",
-            accepted=found or "omitted, to create the role",
-        )
+    Precondition(request.headers.get(IF_MATCH)).check(current, "role")
 
 
 def _make_unknown_role_error(name: str) -> Problem:

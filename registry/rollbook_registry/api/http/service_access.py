@@ -14,12 +14,14 @@ from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.parameters import build_service_key
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from aiohttp import web
 
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues, Route
@@ -38,6 +40,18 @@ async def find_service_filter(request: ApiRequest) -> ServiceFilter:
     """Return the filter for the services that the caller can read."""
     access = request.service_access
     return any_service if access is None else access.authorize_listing(await request.authenticate())
+
+
+async def read_precondition(request: ApiRequest, key: ServiceKey) -> Precondition:
+    """Return the precondition for a write to one of a service's records.
+
+    The precondition is ignored if the caller has write-only access. To that caller, every record appears to
+    be absent, and a failed precondition would reveal something about the record.
+    """
+    access = request.service_access
+    if access is not None and not access.can_access(await request.authenticate(), key, READ):
+        return UNCONDITIONAL
+    return Precondition.from_headers(request.headers)
 
 
 async def prepare_filter(can_read: ServiceFilter, services: Iterable[Service]) -> ServiceFilter:

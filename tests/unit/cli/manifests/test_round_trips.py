@@ -458,6 +458,8 @@ async def test_roles_survive_manifests(trip):
     expected, found = [
         (await each.request("GET", "/roles", headers=login("root")))[1] for each in (source, target)
     ]
+    for role in (*expected["roles"], *found["roles"]):
+        del role["etag"]  # it also covers the Nacos spelling of a grant, which manifests omit
     assert found == expected
 
 

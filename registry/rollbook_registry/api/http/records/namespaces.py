@@ -19,13 +19,9 @@ from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import prepare_filter
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
-from rollbook_registry.naming.record_kinds import (
-    MAX_QUOTA,
-    Namespace,
-    NamespaceChange,
-    check_namespace_limits,
-)
+from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
 from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.storage.core.preconditions import Precondition, compute_etag
 
 if TYPE_CHECKING:
     from rollbook_registry.api.context import ApiContext
@@ -109,19 +105,25 @@ class NamespacesApi:
         return await make_list_response("namespaces", (self._describe_namespace(n, can_read) for n in names))
 
     async def set_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Set a namespace's description and quotas."""
+        """Set a namespace's description and quotas.
+
+        With `If-Match`, the record is replaced only if its `etag` in the list of namespaces matches. With
+        `If-None-Match: *`, an existing record is never replaced.
+        """
         await self._authorizer.authorize_namespace(request)
         namespace = values[parameters.NAMESPACE_IN_PATH]
         wanted = await request.read_json(NamespaceBody)
         record = Namespace(**msgspec.structs.asdict(wanted) | {"made_by": ""})
         check_namespace_limits(record)
-        await self._record_writer.write_namespace_record(namespace, record)
+        precondition = Precondition.from_headers(request.headers)
+        await self._record_writer.write_namespace_record(namespace, record, precondition=precondition)
         return make_json_response(self._describe_namespace(namespace))
 
     async def delete_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a namespace's description and quotas.
 
-        The services and configurations in the namespace are not affected.
+        The services and configurations in the namespace are not affected. With `If-Match`, the record is
+        deleted only if its current ETag matches.
         """
         await self._authorizer.authorize_namespace(request)
         namespace = values[parameters.NAMESPACE_IN_PATH]
@@ -130,14 +132,17 @@ class NamespacesApi:
             raise Problem(
                 "not_found", f"namespace {namespace} has no title, description or quotas", field="namespace"
             )
-        await self._record_service.write_records(NamespaceChange(namespace, None))
+        precondition = Precondition.from_headers(request.headers)
+        await self._record_writer.write_namespace_record(namespace, None, precondition=precondition)
         return web.Response(status=204)
 
     def _describe_namespace(self, namespace: str, can_read: ServiceFilter = any_service) -> NamespaceShown:
         usage = count_readable_usage(self._registry.catalog, namespace, can_read)
+        record = self._records.namespaces.get(namespace)
         return NamespaceShown(
             namespace=namespace,
             services=usage.services,
             instances=usage.instances,
-            record=self._records.namespaces.get(namespace),
+            record=record,
+            etag="" if record is None else compute_etag(record),
         )

@@ -17,10 +17,11 @@ from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
-from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.api.http.service_access import find_service_filter, read_precondition
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.record_creators import get_override_author
 from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
@@ -129,6 +130,7 @@ class OverridesApi:
                 key=ref.key,
                 present=present,
                 override=_present_override(override, with_author=with_author),
+                etag=compute_etag(override),
             )
             if namespace in {None, ref.namespace}
             and can_read(ref.service_key)
@@ -153,23 +155,31 @@ class OverridesApi:
 
         The override lasts until you delete it, you force-delete the instance, or the pod is gone. A
         replacement pod has a different key, so it does not inherit the override.
+
+        With `If-Match`, the override is replaced only if the current ETag matches. With `If-None-Match: *`,
+        an existing record is never replaced.
         """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "override an instance", ref.service_key, ref.owner)
         wanted = await request.read_json(OverrideBody)
         override = Override(**msgspec.structs.asdict(wanted))
         check_override(override)
+        precondition = await read_precondition(request, ref.service_key)
         self._record_writer.check_native_override(ref)
-        await self._record_writer.write_override(ref, override)
+        await self._record_writer.write_override(ref, override, precondition=precondition)
         return self._make_override_response(ref)
 
     async def delete_override(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Delete an instance's override."""
+        """Delete an instance's override.
+
+        With `If-Match`, the override is deleted only if the current ETag matches.
+        """
         ref = parameters.build_instance_ref(values)
         await self._authorizer.authorize_service(request, "delete an override", ref.service_key, ref.owner)
         self._record_service.check_records_known()
         self._check_override_exists(ref)
-        await self._record_writer.delete_override(ref)
+        precondition = await read_precondition(request, ref.service_key)
+        await self._record_writer.delete_override(ref, precondition=precondition)
         return web.Response(status=204)
 
     async def take_offline(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -215,7 +225,8 @@ class OverridesApi:
             raise Problem("conflict", "the override was saved, but a concurrent request has since deleted it")
         shown = _present_override(override, with_author=with_author)
         return make_json_response(
-            OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref))
+            OverrideShown(key=ref.key, override=shown, instance=self._find_instance(ref)),
+            headers={"ETag": compute_etag(override)},
         )
 
 

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model.records import PersistentInstance, PersistentInstanceList
+from rollbook_common.api.responses import PersistentInstanceListed, PersistentInstances
 from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.records.route_builders import read_route, write_route
-from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.api.http.service_access import find_service_filter, read_precondition
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.record_kinds import OverrideChange, PersistentInstanceChange
+from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook.model import EntryRef, Instance
+    from rollbook.model.records import PersistentInstance
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
@@ -49,7 +52,7 @@ class PersistentInstancesApi:
         # fmt: off
         return [
             read_route("/persistent-instances", "persistent_instances", self.list_persistent_instances,
-                       PersistentInstanceList, "The persistent instances.", parameters.NAMESPACE_FILTER),
+                       PersistentInstances, "The persistent instances.", parameters.NAMESPACE_FILTER),
             write_route("DELETE", f"{instance}/definition", "delete_instance_record",
                         self.delete_instance_record, None, "The persistent instance was deleted.",
                         "unknown_instance"),
@@ -69,7 +72,9 @@ class PersistentInstancesApi:
         return await make_list_response(
             "definitions",
             (
-                one if namespace in {None, one.entry.namespace} and can_read(one.entry.service_key) else None
+                PersistentInstanceListed(**msgspec.structs.asdict(one), etag=compute_etag(one))
+                if namespace in {None, one.entry.namespace} and can_read(one.entry.service_key)
+                else None
                 for one in instances
             ),
         )
@@ -77,7 +82,8 @@ class PersistentInstancesApi:
     async def delete_instance_record(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a persistent instance.
 
-        Instances that other clients have registered at the same address are not affected.
+        Instances that other clients have registered at the same address are not affected. With `If-Match`,
+        the instance is deleted only if its current ETag matches.
         """
         ref = parameters.build_instance_ref(values)
         self._record_service.check_records_known()
@@ -97,7 +103,8 @@ class PersistentInstancesApi:
             request, "register a persistent instance", definition.entry.service_key
         )
         self._authorizer.check_namespace_rules(request, definition.entry.service_key)
-        return await self._record_writer.write_persistent_instance(definition)
+        precondition = await read_precondition(request, definition.entry.service_key)
+        return await self._record_writer.write_persistent_instance(definition, precondition=precondition)
 
     async def update_persistent_instance(
         self, request: ApiRequest, ref: EntryRef, update: Callable[[PersistentInstance], PersistentInstance]
@@ -107,7 +114,8 @@ class PersistentInstancesApi:
 
     async def delete_persistent_instance(self, request: ApiRequest, ref: EntryRef) -> None:
         await self._authorizer.authorize_service(request, "delete a persistent instance", ref.service_key)
-        await self._record_writer.delete_persistent_instance(ref)
+        precondition = await read_precondition(request, ref.service_key)
+        await self._record_writer.delete_persistent_instance(ref, precondition=precondition)
 
     async def force_remove_instance(self, request: ApiRequest, ref: EntryRef) -> bool:
         """Remove all entries and durable records of an instance, and return whether any existed."""

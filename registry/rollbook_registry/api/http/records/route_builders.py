@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
@@ -22,6 +22,8 @@ Handler = Callable[[ApiRequest, "ParameterValues"], Awaitable[web.StreamResponse
 Description = Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": MAX_DESCRIPTION_LENGTH})]
 Metadata = Annotated[dict[str, str], msgspec.Meta(extra_json_schema=schemas.METADATA)]
 
+_ETAG: Final = {"ETag": "A hash of the record. Send it in `If-Match` to make a write conditional."}
+
 
 def _get_path_parameters(path: str) -> tuple[RouteParameter[Any], ...]:
     if "{namespace}" in path:
@@ -39,13 +41,14 @@ def read_route(
     *query: RouteParameter[Any],
 ) -> Route:
     path_parameters = _get_path_parameters(path)
+    headers = _ETAG if path_parameters else {}
     return Route(
         method="GET",
         path=path,
         handler=handler,
         operation_id=operation_id,
         parameters=(*path_parameters, *query),
-        responses=(ResponseSpec(status=200, description=description, type=response),),
+        responses=(ResponseSpec(status=200, description=description, type=response, headers=headers),),
         extra_error_codes=(*(("not_found",) if path_parameters else ()), "store_unavailable"),
     )
 
@@ -61,6 +64,8 @@ def write_route(
     body: RequestBody | None = None,
 ) -> Route:
     status = 204 if response is None else 200
+    if method in {"PUT", "DELETE"}:
+        errors = (*errors, "precondition_failed", "conflict")
     route = Route(
         method=method,
         path=path,

@@ -25,7 +25,8 @@ from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.authorization import is_operator_request
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
-from rollbook_registry.api.http.service_access import find_service_filter
+from rollbook_registry.api.http.service_access import find_service_filter, read_precondition
+from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
@@ -142,6 +143,7 @@ class ServiceSettingsApi:
                 group=key.group,
                 service=key.name,
                 settings=msgspec.structs.replace(settings, **hidden),
+                etag=compute_etag(settings),
             )
             if namespace in {None, key.namespace} and can_read(key)
             else None
@@ -152,12 +154,16 @@ class ServiceSettingsApi:
     async def get_settings(self, _: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a service's settings."""
         self._record_service.check_records_known()
-        return make_json_response(self._find_settings(parameters.build_service_key(values)))
+        settings = self._find_settings(parameters.build_service_key(values))
+        return make_json_response(settings, headers={"ETag": compute_etag(settings)})
 
     async def set_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace a service's settings.
 
         A service that has settings exists even if it has no instances.
+
+        With `If-Match`, the settings are replaced only if the current ETag matches. With `If-None-Match: *`,
+        an existing record is never replaced.
         """
         key = parameters.build_service_key(values)
         await self._authorizer.authorize_service(request, "change a service's settings", key)
@@ -167,22 +173,27 @@ class ServiceSettingsApi:
         # Convert only now, because the conversion copies metadata of any size twice.
         settings = msgspec.convert(msgspec.to_builtins(wanted), ServiceSettings)
         settings = msgspec.structs.replace(settings, made_by="")
+        precondition = await read_precondition(request, key)
         if is_operator_request(request):
-            await self._record_writer.write_resource_settings(key, settings)
+            await self._record_writer.write_resource_settings(key, settings, precondition=precondition)
         else:
-            await self._record_writer.write_service_settings(key, settings)
+            await self._record_writer.write_service_settings(key, settings, precondition=precondition)
         return make_json_response(settings)
 
     async def delete_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
-        """Delete a service's settings."""
+        """Delete a service's settings.
+
+        With `If-Match`, the settings are deleted only if the current ETag matches.
+        """
         key = parameters.build_service_key(values)
         await self._authorizer.authorize_service(request, "change a service's settings", key)
         self._record_service.check_records_known()
         self._find_settings(key)
+        precondition = await read_precondition(request, key)
         if is_operator_request(request):
-            await self._record_writer.write_resource_settings(key, None)
+            await self._record_writer.write_resource_settings(key, None, precondition=precondition)
         else:
-            await self._record_writer.delete_service_settings(key)
+            await self._record_writer.delete_service_settings(key, precondition=precondition)
         return web.Response(status=204)
 
     def _find_settings(self, key: ServiceKey) -> ServiceSettings:

@@ -128,19 +128,23 @@ class NamespaceHandlers:
         """Create or update a namespace record. In v1, a rejected request returns ``false``."""
         description = request.parameters.get_text("namespaceDesc")
         get_audited_request().target = id_  # the ID may have been generated
+
+        def change(known: Namespace | None) -> Namespace:
+            # Check again, because another request may have created or deleted the record in the meantime.
+            if (known is None) != is_new:
+                raise _existing_namespace(id_) if is_new else _unknown_namespace(id_)
+            return msgspec.structs.replace(known or Namespace(), title=title, description=description)
+
         try:
             self._check_namespace_id(id_, is_new=is_new)
             permissions.check_can_manage_namespaces(request.identity)
             _check_texts(title, description)
+            await self._record_writer.update_namespace_record(id_, change)
         except NacosError as error:
             if request.codec is not V1:
                 raise
             get_audited_request().status = error.status
             return False
-        known = self._catalog.durable_records.namespaces.get(id_) or Namespace()
-        await self._record_writer.write_namespace_record(
-            id_, msgspec.structs.replace(known, title=title, description=description)
-        )
         return True
 
     def _check_namespace_id(self, id_: str, *, is_new: bool) -> None:
@@ -151,7 +155,7 @@ class NamespaceHandlers:
             return
         identifiers.check_namespace(id_, "namespaceId")
         if id_ in named or id_ == DEFAULT_NAMESPACE:
-            raise NacosError(f"the namespaceId is existed, namespaceId: {id_}", code=NacosErrorCode.NAMESPACE)
+            raise _existing_namespace(id_)
         if len(named) >= MAX_NAMED_NAMESPACES:
             raise Problem(
                 "limit_reached",
@@ -162,11 +166,13 @@ class NamespaceHandlers:
         """Delete a namespace record, but not its contents. Succeeds even if there is no record."""
         id_ = request.codec.require(request.parameters, "namespaceId")
         permissions.check_can_manage_namespaces(request.identity)
-        known = self._catalog.durable_records.namespaces.get(id_)
-        if known is not None:
-            has_quotas = known.max_services is not None or known.max_instances is not None
+
+        def delete(known: Namespace | None) -> None:
+            has_quotas = known is not None and (known.max_services, known.max_instances) != (None, None)
             permissions.check_can_manage_namespaces(request.identity, changes_quotas=has_quotas)
-            await self._record_writer.write_namespace_record(id_, None)
+
+        if id_ in self._catalog.durable_records.namespaces:
+            await self._record_writer.update_namespace_record(id_, delete)
         return True
 
 
@@ -182,6 +188,10 @@ def _check_texts(title: str, description: str) -> None:
             f"{limits.MAX_DESCRIPTION_LENGTH} characters",
             code=NacosErrorCode.NAMESPACE,
         )
+
+
+def _existing_namespace(id_: str) -> NacosError:
+    return NacosError(f"the namespaceId is existed, namespaceId: {id_}", code=NacosErrorCode.NAMESPACE)
 
 
 def _unknown_namespace(id_: str) -> NacosError:

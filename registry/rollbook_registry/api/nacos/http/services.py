@@ -28,6 +28,7 @@ from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
 from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.storage.core.preconditions import Precondition
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -80,16 +81,23 @@ class ServiceHandlers:
             ephemeral=request.codec is not V1 and parameters.get_boolean("ephemeral", default=False),
         )
         _check_selector(parameters)
+        exists = NacosError(
+            f"specified service {grouped_service_name(key)} already exists!", code=NacosErrorCode.EXISTS
+        )
         if (service := self._registry.catalog.get_service(key)) is not None:
             if not service.copies or key in self._registry.catalog.durable_records.service_settings:
-                raise NacosError(
-                    f"specified service {grouped_service_name(key)} already exists!",
-                    code=NacosErrorCode.EXISTS,
-                )
+                raise exists
             # A persistent service would reject ephemeral instances that have not migrated here yet.
             kind = self._context.service_persistence.is_ephemeral_service(key)
             settings = msgspec.structs.replace(settings, ephemeral=settings.ephemeral or kind)
-        await self._record_writer.write_service_settings(key, settings)
+        try:
+            await self._record_writer.write_service_settings(
+                key, settings, precondition=Precondition(must_be_new=True)
+            )
+        except Problem as problem:
+            if problem.code == "precondition_failed":
+                raise exists from None
+            raise
 
     async def update_service(self, request: RequestContext) -> None:
         """Update a service's protect threshold and metadata, leaving its other settings unchanged."""

@@ -313,6 +313,7 @@ async def test_the_settings_of_all_services_are_listed(registry):
     await registry.request("PUT", f"{SERVICE}/settings", json={"protect_threshold": 0.5})
     await registry.request("PUT", f"{SERVICE}/settings?namespace=n&group=g", json={"metadata": {"a": "1"}})
     _, body, _ = await registry.request("GET", "/settings")
+    assert len({each.pop("etag") for each in body["services"]}) == 2
     assert body["services"] == [
         {"namespace": "public", "group": "DEFAULT_GROUP", "service": "orders",
          "settings": {"protect_threshold": 0.5}},

@@ -56,7 +56,8 @@ async def test_creating_and_deleting_a_role_take_effect_immediately(registry):
     assert not ann_can(registry, "write")
     found = await registry.request("GET", "/roles/readers", headers=login())
     assert (found[1], found[2]["ETag"]) == (expected, headers["ETag"])
-    assert (await registry.request("GET", "/roles", headers=login()))[1]["roles"] == [expected]
+    listed = (await registry.request("GET", "/roles", headers=login()))[1]["roles"]
+    assert listed == [expected | {"etag": headers["ETag"]}]
 
     assert (await registry.request("DELETE", "/roles/readers", headers=login()))[0] == 204
     assert not ann_can(registry, "read")

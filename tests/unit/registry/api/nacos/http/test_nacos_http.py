@@ -538,11 +538,11 @@ async def test_service_is_persistent_while_its_first_instance_is_written(registr
     record_writer = registry.server.record_writer
     define = record_writer.write_persistent_instance
 
-    async def write_after_race(definition):
+    async def write_after_race(definition, **options):
         answer = await nacos.ask("POST", "/ns/instance", **(INSTANCE | {"port": 1}))
         assert answer.status == 400
         assert "is persistent service" in answer.body
-        return await define(definition)
+        return await define(definition, **options)
 
     record_writer.write_persistent_instance = write_after_race
     await nacos.ok("POST", "/ns/instance", **INSTANCE, ephemeral="false")

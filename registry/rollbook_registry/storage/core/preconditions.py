@@ -1,0 +1,64 @@
+"""ETags of durable records, and the preconditions that keep concurrent writers from undoing each other.
+
+An ETag is a hash of the record's content, so it is not stored and all replicas agree on it. A precondition
+is only reliable if it is checked inside `RecordService.update_record`, which commits only if the record that
+was checked is still in the store. Configurations have their own preconditions, which use MD5 hashes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from rollbook.errors import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+IF_MATCH: Final = "If-Match"
+IF_NONE_MATCH: Final = "If-None-Match"
+
+
+def compute_etag(record: msgspec.Struct) -> str:
+    """Return a record's ETag, including the quotes."""
+    if getattr(record, "made_by", ""):
+        # Some readers are not allowed to see the author, and could confirm a guess with the hash.
+        record = msgspec.structs.replace(record, made_by="")
+    return f'"{hashlib.sha256(msgspec.json.encode(record)).hexdigest()[:32]}"'
+
+
+class Precondition(NamedTuple):
+    """The state that a record must be in for a write to succeed.
+
+    Attributes:
+        if_match: The acceptable ETags, separated by commas, or ``*`` for any existing record.
+        must_be_new: Whether the record must not exist.
+    """
+
+    if_match: str | None = None
+    must_be_new: bool = False
+
+    @classmethod
+    def from_headers(cls, headers: Mapping[str, str]) -> Precondition:
+        return cls(headers.get(IF_MATCH), headers.get(IF_NONE_MATCH) == "*")
+
+    def check(self, current: msgspec.Struct | None, noun: str = "record") -> None:
+        """Raise 412 ``precondition_failed`` unless the current record satisfies the precondition."""
+        if self.if_match is not None:
+            found = "" if current is None else compute_etag(current)
+            # Proxies that compress responses add the prefix W/.
+            expected = {etag.strip().removeprefix("W/") for etag in self.if_match.split(",")}
+            if not found or expected.isdisjoint({"*", found}):
+                raise Problem(
+                    "precondition_failed",
+                    f"the {noun} has changed since it was read" if found else f"the {noun} does not exist",
+                    field=IF_MATCH,
+                    accepted=found or f"omitted, to create the {noun}",
+                )
+        if self.must_be_new and current is not None:
+            raise Problem("precondition_failed", f"the {noun} already exists", field=IF_NONE_MATCH)
+
+
+UNCONDITIONAL: Final = Precondition()
