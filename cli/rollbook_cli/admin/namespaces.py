@@ -12,6 +12,7 @@ from rollbook.model.records import Namespace
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli import exit_codes
 from rollbook_cli.completion import NAMESPACE_NAME
+from rollbook_cli.conditional_writes import require_unchanged, retry_if_changed
 from rollbook_cli.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace, suggest_namespaces
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
@@ -56,7 +57,7 @@ async def get_namespaces(api: ApiClient, name: str | None, output: str) -> None:
     nothing = f"Namespace {name} not found" if name else "No namespaces found"
     print_result(
         output,
-        found,
+        [msgspec.structs.replace(each, etag="") for each in found],
         lambda: format_table(rows) if found else nothing,
         names=lambda: [each.namespace for each in found],
     )
@@ -92,11 +93,19 @@ async def set_namespace(api: ApiClient, name: str, **fields: str | int | None) -
     Options that you omit keep their current values.
     """
     name = await resolve_namespace(api, name)
-    (present,) = [each.record for each in await fetch_namespaces(api) if each.namespace == name] or [None]
     given = {field: value for field, value in fields.items() if value is not None}
-    record = msgspec.structs.replace(present or Namespace(), **given)
-    await api.send_json("PUT", namespace_url_path(name), NamespaceShown, record, scoped=False)
-    click.echo(f"Namespace {name} {'created' if present is None else 'updated'}")
+
+    async def read_and_write() -> str:
+        present, etag = next(
+            ((n.record, n.etag) for n in await fetch_namespaces(api) if n.namespace == name and n.record),
+            (Namespace(), None),
+        )
+        record = msgspec.structs.replace(present, **given)
+        await api.write("PUT", namespace_url_path(name), record, {}, require_unchanged(etag))
+        return "created" if etag is None else "updated"
+
+    result = await retry_if_changed(f"namespace {name}", read_and_write)
+    click.echo(f"Namespace {name} {result}")
 
 
 @api_command("delete")

@@ -18,6 +18,7 @@ from rollbook.model.identifiers import make_service_key
 from rollbook.patterns import matches_wildcards
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
+from rollbook_cli.conditional_writes import require_unchanged, retry_if_changed
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.program.tables import format_table
@@ -31,9 +32,6 @@ READ: Final = "read"
 WRITE: Final = "write"
 WRITE_ONLY: Final = "write-only"
 BUILT_IN_ROLES: Final = ("viewer", "editor")
-
-_MAX_ATTEMPTS: Final = 50
-"""An attempt fails only if another client has just changed the role, so there is no need to back off."""
 
 _MEMBER_LABELS: Final = {
     "users": "user",
@@ -92,6 +90,7 @@ class Role(msgspec.Struct, kw_only=True):
     # Unset unless they are used, because older registries reject fields that they do not know.
     service_grants: list[ServiceGrant] | msgspec.UnsetType = msgspec.UNSET
     built_in: bool | msgspec.UnsetType = msgspec.UNSET
+    etag: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def permissions(self) -> list[tuple[str, str, str]]:
@@ -166,7 +165,7 @@ async def get_roles(api: ApiClient, name: str | None, output: str) -> None:
         rows = [row[:-1] for row in rows]
     print_result(
         output,
-        roles,
+        [msgspec.structs.replace(role, etag=msgspec.UNSET) for role in roles],
         lambda: format_table(rows) if roles else f"Role {name} not found" if name else "No roles found",
         names=lambda: [str(role.role) for role in roles],
     )
@@ -255,6 +254,23 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
     replaces the default access of pods instead of adding to it.
     """
     wanted = _parse_entries(api, options)
+    stored = await retry_if_changed(f"role {role}", lambda: _replace_role(api, role, wanted, yes=yes))
+    may = ", ".join(
+        f"{access} {'configurations and ' if configs else ''}services {services}"
+        if services
+        else f"{access} {configs}"
+        for access, configs, services in stored.permissions
+    )
+    if stored.subjects and may:
+        click.echo(f"Role {role} allows {stored.subjects} to {may}")
+    else:
+        reason = "is not assigned to anyone" if may else "grants no permissions"
+        click.echo(f"Role {role} saved, but it {reason}")
+    await _warn_if_not_enforced(api)
+
+
+async def _replace_role(api: ApiClient, role: str, wanted: Role, *, yes: bool) -> Role:
+    """Replace a role and report what it loses. The write is conditional, so that the report is complete."""
     try:
         current, unchanged = await _fetch_role(api, role)
     except RefusedError as error:
@@ -262,7 +278,8 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
             raise
         # Older registries can only list roles.
         listed = [] if error.field else await fetch_roles(api)
-        current, unchanged = next((each for each in listed if each.role == role), Role()), {}
+        current = next((each for each in listed if each.role == role), Role())
+        unchanged = require_unchanged(None if error.field else "")
     if current.built_in and not wanted.permissions:
         current.grants = []  # the registry preserves built-in grants, so do not report them as removed
     kept = wanted.list_entries()
@@ -279,28 +296,17 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
             click.confirm(f"Replace role {role}?", abort=True)
     try:
         stored = await api.send_json(
-            "PUT", role_url_path(role), Role, wanted, headers=unchanged if asks else None, scoped=False
+            "PUT", role_url_path(role), Role, wanted, headers=unchanged, scoped=False
         )
     except RefusedError as error:
-        if error.code != "precondition_failed":
+        if error.code != "precondition_failed" or not asks:
             raise
         raise click.ClickException(
             f"role {role} was changed by someone else in the meantime, so it was not replaced"
         ) from None
     if removed and not asks:
         click.echo(f"Removed from role {role}:{summary}", err=True)
-    may = ", ".join(
-        f"{access} {'configurations and ' if configs else ''}services {services}"
-        if services
-        else f"{access} {configs}"
-        for access, configs, services in stored.permissions
-    )
-    if stored.subjects and may:
-        click.echo(f"Role {role} allows {stored.subjects} to {may}")
-    else:
-        reason = "is not assigned to anyone" if may else "grants no permissions"
-        click.echo(f"Role {role} saved, but it {reason}")
-    await _warn_if_not_enforced(api)
+    return stored
 
 
 async def _warn_if_not_enforced(api: ApiClient) -> None:
@@ -344,7 +350,8 @@ async def _change_entries(api: ApiClient, name: str, named: Role, *, is_addition
     entries = named.list_entries()
     if not entries:
         raise click.UsageError("specify at least one member or permission, such as --user alice")
-    for _ in range(_MAX_ATTEMPTS):
+
+    async def read_and_write() -> list[str]:
         role, unchanged = await _fetch_role(api, name)
         present = role.list_entries()
         missing = [entry for entry in entries if entry not in present]
@@ -365,14 +372,10 @@ async def _change_entries(api: ApiClient, name: str, named: Role, *, is_addition
                 f"the built-in role {name} needs a permission; to revoke it, remove its members"
             )
         role.role = role.built_in = msgspec.UNSET
-        try:
-            await api.send_json("PUT", role_url_path(name), Role, role, headers=unchanged, scoped=False)
-        except RefusedError as error:
-            if error.code != "precondition_failed":
-                raise
-        else:
-            return changed
-    raise click.ClickException(f"role {name} was not updated, because other clients keep changing it")
+        await api.send_json("PUT", role_url_path(name), Role, role, headers=unchanged, scoped=False)
+        return changed
+
+    return await retry_if_changed(f"role {name}", read_and_write)
 
 
 @api_command("delete")

@@ -18,17 +18,13 @@ from rollbook.model.configs import (
     guess_config_type,
     make_precondition,
 )
-from rollbook.model.records import (
-    RESOURCE_METADATA_KEY,
-    AllSettings,
-    Check,
-    PersistentInstanceList,
-)
+from rollbook.model.records import RESOURCE_METADATA_KEY, AllSettings, Check
 from rollbook.net.http_client import config_url_path, instance_url_path, service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.namespaces import fetch_namespaces, namespace_url_path
-from rollbook_cli.admin.roles import Permissions, fetch_roles, role_url_path
+from rollbook_cli.admin.roles import BUILT_IN_ROLES, Permissions, fetch_roles, role_url_path
 from rollbook_cli.api_client import RefusedError
+from rollbook_cli.conditional_writes import require_unchanged
 from rollbook_cli.configs.content import fetch_formal_text, write_config
 from rollbook_cli.manifests.schema import (
     BalancingSpec,
@@ -52,6 +48,7 @@ from rollbook_cli.manifests.schema import (
 from rollbook_cli.output.formats import select_fields
 from rollbook_cli.services.overrides import fetch_overrides
 from rollbook_common.api.record_specs import parse_instance_spec
+from rollbook_common.api.responses import PersistentInstances
 from rollbook_common.program.progress import Progress
 
 if TYPE_CHECKING:
@@ -74,12 +71,14 @@ class StoredRecord(NamedTuple):
     Attributes:
         source: the custom resource or ConfigMap that manages the record, if any.
         instance_id: the human-readable ID of an instance. Manifests cannot set it, so updates preserve it.
+        etag: the record's ETag. It is empty for older registries, and for configurations, which use ``md5``.
     """
 
     record: Record
     source: str = ""
     instance_id: str = ""
     md5: str = ""
+    etag: str = ""
 
 
 class _GrayRule(msgspec.Struct):
@@ -170,7 +169,7 @@ def _get_namespace(record: Record) -> str | None:
 
 
 async def _fetch_instances(api: ApiClient) -> AsyncIterator[StoredRecord]:
-    answer = await api.fetch_json("/persistent-instances", PersistentInstanceList, scoped=False)
+    answer = await api.fetch_json("/persistent-instances", PersistentInstances, scoped=False)
     for stored in answer.definitions:
         entry = stored.entry
         record = ExternalInstance(
@@ -187,7 +186,9 @@ async def _fetch_instances(api: ApiClient) -> AsyncIterator[StoredRecord]:
             check=_make_check_spec(stored.check),
         )
         source = entry.metadata.get(RESOURCE_METADATA_KEY, "")
-        yield StoredRecord(record, source and f"ExternalInstance {source}", entry.instance_id)
+        yield StoredRecord(
+            record, source and f"ExternalInstance {source}", entry.instance_id, etag=stored.etag
+        )
 
 
 async def _fetch_policies(api: ApiClient) -> AsyncIterator[StoredRecord]:
@@ -218,7 +219,7 @@ async def _fetch_policies(api: ApiClient) -> AsyncIterator[StoredRecord]:
             ephemeral=settings.ephemeral,
         )
         source = settings.metadata.get(RESOURCE_METADATA_KEY, "")
-        yield StoredRecord(record, source and f"ServicePolicy {source}")
+        yield StoredRecord(record, source and f"ServicePolicy {source}", etag=listed.etag)
 
 
 async def _fetch_overrides(api: ApiClient) -> AsyncIterator[StoredRecord]:
@@ -234,7 +235,8 @@ async def _fetch_overrides(api: ApiClient) -> AsyncIterator[StoredRecord]:
                 weight=values.weight,
                 metadata=values.metadata,
                 reason=values.reason,
-            )
+            ),
+            etag=each.etag,
         )
 
 
@@ -242,7 +244,8 @@ async def _fetch_namespaces(api: ApiClient) -> AsyncIterator[StoredRecord]:
     for each in await fetch_namespaces(api):
         if each.record is not None:
             yield StoredRecord(
-                Namespace(name=each.namespace, **select_fields(each.record, *_NAMESPACE_FIELDS))
+                Namespace(name=each.namespace, **select_fields(each.record, *_NAMESPACE_FIELDS)),
+                etag=each.etag,
             )
 
 
@@ -272,8 +275,8 @@ async def _fetch_roles(api: ApiClient) -> AsyncIterator[StoredRecord]:
                 for g in role.service_grants or ()
             ],
         }
-        del fields["built_in"]
-        yield StoredRecord(Role(name=str(fields.pop("role")), **fields))
+        del fields["built_in"], fields["etag"]
+        yield StoredRecord(Role(name=str(fields.pop("role")), **fields), etag=role.etag or "")
 
 
 async def _fetch_configs(
@@ -359,13 +362,14 @@ _FETCHERS: Final[dict[type[Record], Any]] = {
 
 
 async def write_record(api: ApiClient, record: Record, present: StoredRecord | None) -> None:
-    """Create a record or replace the existing one."""
+    """Create a record or replace the existing one. The write fails if the record is no longer ``present``."""
+    unchanged = require_unchanged(None if present is None else present.etag)
     match record:
         case ExternalInstance():
             instance_id = present.instance_id if present is not None else ""
-            await api.write_instance(parse_instance_spec(make_spec(record), instance_id))
+            await api.write_instance(parse_instance_spec(make_spec(record), instance_id), unchanged)
         case ServicePolicy():
-            await api.write_settings(*make_settings(record))
+            await api.write_settings(*make_settings(record), unchanged)
         case InstanceOverride():
             override = {
                 "enabled": record.enabled,
@@ -374,10 +378,14 @@ async def write_record(api: ApiClient, record: Record, present: StoredRecord | N
                 "reason": record.reason,
             }
             path = f"{instance_url_path(record.service, record.instance)}/override"
-            await api.write("PUT", path, override, _get_scope(record))
+            await api.write("PUT", path, override, _get_scope(record), unchanged)
         case Namespace():
             await api.write(
-                "PUT", namespace_url_path(record.name), select_fields(record, *_NAMESPACE_FIELDS), {}
+                "PUT",
+                namespace_url_path(record.name),
+                select_fields(record, *_NAMESPACE_FIELDS),
+                {},
+                unchanged,
             )
         case Role():
             fields = msgspec.structs.asdict(record) | {
@@ -386,7 +394,9 @@ async def write_record(api: ApiClient, record: Record, present: StoredRecord | N
             }
             del fields["name"]
             fields = _drop_unset(fields, "service_grants")
-            await api.write("PUT", role_url_path(record.name), fields, {})
+            # A built-in role always exists, but it is listed only once it has been assigned.
+            is_unlisted = present is None and record.name in BUILT_IN_ROLES
+            await api.write("PUT", role_url_path(record.name), fields, {}, {} if is_unlisted else unchanged)
         case Configuration():
             await write_config(
                 api,

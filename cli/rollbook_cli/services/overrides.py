@@ -8,6 +8,7 @@ override an instance that is not registered.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -15,6 +16,7 @@ import click
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.services.explain_and_events import format_override
@@ -25,6 +27,7 @@ from rollbook_cli.services.instance_selection import (
 )
 from rollbook_cli.services.metadata_and_check_options import change_metadata, metadata_option
 from rollbook_cli.services.missing_service_hints import print_hints
+from rollbook_cli.services.traffic_warnings import warn_before_offline
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
 from rollbook_common.program.tables import format_table
@@ -57,8 +60,12 @@ async def disable_instance(api: ApiClient, service: str, which: str, reason: str
 
     The instance stays offline until you run `rollbook online`, even if the instance or the registry restarts.
     A replacement pod is a different instance, so it starts online. This command requires a registry (--at).
+
+    The command prints a warning, but continues, if the service would have no healthy instance left.
     """
-    for key in await _find_keys_to_override(api, service, which, absent=absent):
+    keys = await _find_keys_to_override(api, service, which, absent=absent)
+    await warn_before_offline(api, service, keys)
+    for key in keys:
         path = f"{instance_url_path(service, key)}/offline"
         answer = await api.send_json("POST", path, OverrideShown, {"reason": reason})
         later = "" if answer.instance is not None else " (takes effect when the instance registers)"
@@ -158,23 +165,26 @@ async def set_override(
     """
     if weight is None and enabled is None and not metadata:
         raise click.UsageError("nothing to override: specify --weight, --metadata, --enabled or --disabled")
-    scope = (api.scope["namespace"], api.scope["group"], service)
-    present = {
-        each.key: each.override
-        for each in await fetch_overrides(api)
-        if (each.namespace, each.group, each.service) == scope
-    }
-    for key in await _find_keys_to_override(api, service, which, absent=absent):
-        before = present.get(key, Override())
+
+    async def read_and_write(key: str) -> OverrideShown:
+        path = f"{instance_url_path(service, key)}/override"
+        present, unchanged = await fetch_for_update(api, path, OverrideShown)
+        before = Override() if present is None else present.override
         changed = Override(
             enabled=before.enabled if enabled is None else enabled,
             weight=before.weight if weight is None else weight,
             metadata=change_metadata(before.metadata, metadata),
             reason=before.reason if reason is None else reason,
         )
-        path = f"{instance_url_path(service, key)}/override"
-        answer = await api.send_json("PUT", path, OverrideShown, changed)
-        click.echo(f"Override set for instance {answer.key} of service {service}: {format_override(changed)}")
+        return await api.send_json("PUT", path, OverrideShown, changed, headers=unchanged)
+
+    keys = await _find_keys_to_override(api, service, which, absent=absent)
+    if enabled is False or weight == 0:
+        await warn_before_offline(api, service, keys)
+    for key in keys:
+        answer = await retry_if_changed(f"the override of instance {key}", partial(read_and_write, key))
+        values = format_override(answer.override)
+        click.echo(f"Override set for instance {answer.key} of service {service}: {values}")
 
 
 @api_command("delete")

@@ -1,7 +1,7 @@
 """Implements ``rollbook settings``, which manages the settings that apply to a whole service.
 
 The API replaces a service's settings as a whole, so ``settings set`` reads the current settings, applies the
-options, and writes the result back.
+options, and writes the result back, provided that nobody else has changed the settings in the meantime.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from rollbook.net.http_client import service_url_path
 from rollbook_cli import exit_codes
 from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.conditional_writes import fetch_for_update, retry_if_changed
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.metadata_and_check_options import (
     change_check,
@@ -34,6 +35,8 @@ from rollbook_common.program.tables import format_table
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rollbook_cli.api_client import ApiClient
 
 
@@ -57,7 +60,7 @@ async def get_settings(api: ApiClient, service: str | None, output: str) -> None
     nothing = f"No settings found for service {service}" if service else "No service settings found"
     print_result(
         output,
-        found,
+        [msgspec.structs.replace(each, etag="") for each in found],
         lambda: format_table(rows) if found else nothing,
         names=lambda: [each.service for each in found],
     )
@@ -139,27 +142,33 @@ async def set_settings(
     immediately. The --check options set the default health check for the service's persistent instances.
     """
     path = f"{service_url_path(service)}/settings"
-    present = ServiceSettings() if replace else await fetch_settings(api, path)
-    balancing = Balancing(strategy=strategy, prefer_zone=prefer_zone, slow_start=slow_start)
-    balancing = balancing.over(present.balancing or Balancing())
-    present_proxy = present.proxy or ProxySettings()
-    proxy = ProxySettings(
-        timeout=present_proxy.timeout if proxy_timeout is None else proxy_timeout,
-        attempts=present_proxy.attempts if proxy_attempts is None else proxy_attempts,
-    )
-    changed = msgspec.structs.replace(
-        present,
-        balancing=balancing if balancing != Balancing() else None,
-        proxy=proxy if proxy != ProxySettings() else None,
-        protect_threshold=present.protect_threshold if protect_threshold is None else protect_threshold,
-        metadata=change_metadata(present.metadata, metadata),
-        check=change_check(present.check, options),
-    )
-    if changed == present and not replace:
-        raise click.UsageError(
-            "nothing to change: run `rollbook settings set --help` to see the available settings"
+
+    def apply_options(present: ServiceSettings) -> ServiceSettings:
+        balancing = Balancing(strategy=strategy, prefer_zone=prefer_zone, slow_start=slow_start)
+        balancing = balancing.over(present.balancing or Balancing())
+        present_proxy = present.proxy or ProxySettings()
+        proxy = ProxySettings(
+            timeout=present_proxy.timeout if proxy_timeout is None else proxy_timeout,
+            attempts=present_proxy.attempts if proxy_attempts is None else proxy_attempts,
         )
-    await api.send_json("PUT", path, ServiceSettings, changed)
+        changed = msgspec.structs.replace(
+            present,
+            balancing=balancing if balancing != Balancing() else None,
+            proxy=proxy if proxy != ProxySettings() else None,
+            protect_threshold=present.protect_threshold if protect_threshold is None else protect_threshold,
+            metadata=change_metadata(present.metadata, metadata),
+            check=change_check(present.check, options),
+        )
+        if changed == present and not replace:
+            raise click.UsageError(
+                "nothing to change: run `rollbook settings set --help` to see the available settings"
+            )
+        return changed
+
+    if replace:
+        await api.send_json("PUT", path, ServiceSettings, apply_options(ServiceSettings()))
+    else:
+        await update_settings(api, service, apply_options)
     if warning := describe_unknown_strategy(strategy):
         click.echo(f"Warning: {warning}", err=True)
     click.echo(f"Settings updated for service {service}")
@@ -167,12 +176,39 @@ async def set_settings(
 
 
 async def fetch_settings(api: ApiClient, path: str) -> ServiceSettings:
-    try:
-        return await api.fetch_json(path, ServiceSettings)
-    except RefusedError as error:
-        if error.code != "not_found":
-            raise
-        return ServiceSettings()
+    settings, _ = await fetch_for_update(api, path, ServiceSettings)
+    return settings or ServiceSettings()
+
+
+async def update_settings(
+    api: ApiClient,
+    service: str,
+    change: Callable[[ServiceSettings], ServiceSettings],
+    *,
+    deletes_empty: bool = False,
+) -> ServiceSettings:
+    """Apply ``change`` to a service's current settings, and return the result."""
+    path = f"{service_url_path(service)}/settings"
+
+    async def read_and_write() -> ServiceSettings:
+        stored, unchanged = await fetch_for_update(api, path, ServiceSettings)
+        present = stored or ServiceSettings()
+        changed = change(present)
+        if changed == present:
+            return present
+        if not deletes_empty or changed != ServiceSettings():
+            return await api.send_json("PUT", path, ServiceSettings, changed, headers=unchanged)
+        try:
+            # Empty settings would keep the service from being removed after its last instance.
+            await api.send_json("DELETE", path, type(None), headers=unchanged)
+        except RefusedError as error:
+            if error.code != "not_found":
+                raise
+            # Either someone else has deleted the settings, or this replica has not received them yet.
+            raise RefusedError(error.message, "precondition_failed", error.field) from None
+        return changed
+
+    return await retry_if_changed(f"service {service}", read_and_write)
 
 
 @api_command("delete")

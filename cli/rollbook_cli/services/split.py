@@ -18,7 +18,8 @@ from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.missing_service_hints import print_hints
-from rollbook_cli.services.settings import fetch_settings
+from rollbook_cli.services.settings import update_settings
+from rollbook_cli.services.traffic_warnings import warn_of_split_callers, warn_of_temporary_records
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import format_table, make_visible
 
@@ -43,21 +44,24 @@ async def split_traffic(
     if clear and subsets:
         raise click.UsageError("--clear cannot be combined with a selector")
     split, path = _parse_split(subsets), service_url_path(service)
-    settings = await fetch_settings(api, f"{path}/settings")
-    await print_hints(api, service)
-    if (clear or split) and (changed := replace_split(settings, split)) != settings:
-        if policy := settings.metadata.get(RESOURCE_METADATA_KEY):
+
+    def set_split(present: ServiceSettings) -> ServiceSettings:
+        if not (clear or split) or (changed := replace_split(present, split)) == present:
+            return present
+        if policy := present.metadata.get(RESOURCE_METADATA_KEY):
             raise click.ClickException(
                 f"the operator would undo this change; set spec.balancing.split in ServicePolicy {policy}"
             )
-        settings = msgspec.structs.replace(changed, made_by="")
-        if settings == ServiceSettings():
-            # Empty settings would keep the service from being removed after its last instance.
-            await api.send_json("DELETE", f"{path}/settings", type(None))
-        else:
-            await api.send_json("PUT", f"{path}/settings", ServiceSettings, settings)
+        return msgspec.structs.replace(changed, made_by="")
+
+    await print_hints(api, service)
+    settings = await update_settings(api, service, set_split, deletes_empty=True)
     rows = describe_split(settings, await api.fetch_json(path, ServiceList))
     print_result(output, rows, lambda: format_split(rows) or f"Service {service} has no traffic split")
+    if rows:
+        await warn_of_split_callers(api, service)
+    if split and RESOURCE_METADATA_KEY not in settings.metadata:
+        await warn_of_temporary_records(api, "the traffic split")
 
 
 def _parse_split(words: tuple[str, ...]) -> tuple[Subset, ...]:
