@@ -76,6 +76,7 @@ class Console:
             login_kinds=sessions.login_kinds,
             has_configs=context.configs.enabled,
             store=context.store,
+            has_temporary_records=context.has_temporary_records,
             version=__version__,
             can=Abilities(self._access, registry.catalog.durable_records),
             dashboard_links=parse_dashboard_links(context.dashboard_links, "--dashboard-links"),

@@ -1,0 +1,152 @@
+"""The warnings of ``rollbook split``, ``offline`` and ``apply``, and their counterparts in the console."""
+
+from __future__ import annotations
+
+import functools
+import json
+
+import msgspec
+import pytest
+from tests.support.console.html_client import visitor
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
+
+from rollbook import protocol
+from rollbook.errors import Problem
+from rollbook.model.identifiers import make_service_key
+from rollbook_registry.api.http import diagnostics
+from rollbook_registry.app import server
+
+pytestmark = pytest.mark.slow
+
+ORDERS = make_service_key("orders")
+PAGE = "/console/services/public/DEFAULT_GROUP/orders"
+HOLD_CANARY = ("split", "orders", "version=v2", "0%")
+NO_VOLUME = "has no persistent volume"
+POLICY = json.dumps(
+    {
+        "apiVersion": "rollbook.io/v1alpha1",
+        "kind": "ServicePolicy",
+        "spec": {"service": "orders", "balancing": {"split": [{"selector": "version=v3", "percent": 0}]}},
+    }
+)
+
+
+async def prepare(cli, registry):
+    """Register two v1 instances on one host and a v2 instance on another, and return a CLI runner."""
+    registry.core.complete_initial_sync()
+    for ip, port, version in [("10.0.0.1", 1, "v1"), ("10.0.0.1", 2, "v1"), ("10.0.0.2", 1, "v2")]:
+        body = {"ip": ip, "port": port, "metadata": {"version": version}}
+        await registry.request("POST", "/services/orders/instances", json=body)
+    return functools.partial(cli, "--at", registry.url)
+
+
+@pytest.fixture
+async def rollbook(cli, registry):
+    return await prepare(cli, registry)
+
+
+async def subscribe_without_announcement(registry):
+    session = await registry.open_raw_session()
+    await session.ask(protocol.Subscribe(id=1, service="orders"))
+    return session
+
+
+async def test_split_names_only_the_callers_that_may_not_follow_it(rollbook, registry):
+    await (await registry.client()).subscribe("orders")
+    await (await registry.client(follows_splits=False)).subscribe("stock")
+    assert (await rollbook(*HOLD_CANARY)).stderr == ""
+
+    await subscribe_without_announcement(registry)
+    await (await registry.client(follows_splits=False)).subscribe("orders")
+    operator = await registry.client(kind="operator", epoch=1)
+    await operator.subscribe("orders")
+    result = await rollbook("split", "orders", "-o", "json")
+    assert json.loads(result.stdout)[0]["percent"] == 0
+    assert result.stderr.splitlines() == [
+        "Warning: 3 connected callers may not follow the split:",
+        "  127.0.0.1 ignores splits; if it is a bridge, so do the callers on its Nacos side",
+        "  127.0.0.1 is the operator, whose Kubernetes Services follow only 0%",
+        "  127.0.0.1 has not announced support for splits, so it may be too old to follow them",
+    ]
+    assert (await rollbook("split", "orders", "--clear")).stderr == ""
+
+
+async def test_split_counts_the_callers_that_it_does_not_list(rollbook, registry, monkeypatch):
+    monkeypatch.setattr(diagnostics, "MAX_SPLIT_CALLERS", 1)
+    for _ in range(3):
+        await subscribe_without_announcement(registry)
+    assert (await rollbook(*HOLD_CANARY)).stderr.endswith("  and 2 more\n")
+
+
+@pytest.mark.parametrize(("code", "reason"), [("not_found", "too old"), ("forbidden", "no access")])
+async def test_split_succeeds_but_reports_that_it_cannot_check(rollbook, monkeypatch, code, reason):
+    async def reject(*_):
+        raise Problem(code, "no access")
+
+    monkeypatch.setattr(diagnostics, "collect_reports", reject)
+    result = await rollbook(*HOLD_CANARY)
+    assert "version=v2" in result.stdout
+    assert result.stderr.startswith("Warning: cannot check which callers follow the split: ")
+    assert reason in result.stderr
+
+
+async def test_callers_of_all_replicas_are_listed_or_reported_as_missing(tmp_path, monkeypatch):
+    monkeypatch.setattr(diagnostics, "REPLICA_TIMEOUT", 10)
+
+    async def summarize():
+        report = (await first.request("GET", "/services/orders/split-callers"))[1]
+        return report["total"], len(report["callers"]), report["missing_replicas"]
+
+    async with replicas(tmp_path) as cluster:
+        first, second, third = await cluster.ready()
+        await until(lambda: len(first.replication.serving_replicas()) == 3)
+        for replica in (first, second):
+            await subscribe_without_announcement(replica)
+        assert await summarize() == (2, 2, [])
+
+        report = second.core.subscriptions.describe_subscribers(ORDERS, 50)
+        older_report = msgspec.structs.replace(report, split_callers=[], split_caller_count=None)
+        second.distro.client_queries.describe_subscribers = lambda *_: older_report
+        await third.stop()
+        await until(lambda: len(first.replication.serving_replicas()) == 2)
+        assert await summarize() == (1, 1, [1, 2])
+
+
+async def test_offline_warns_about_the_last_instance_and_continues(rollbook):
+    assert (await rollbook("offline", "orders", "10.0.0.2")).stderr == ""
+    result = await rollbook("offline", "orders", "10.0.0.1")
+    assert "without a healthy, enabled instance" in result.stderr
+    assert result.stdout.count("marked offline") == 2
+    assert (await rollbook("offline", "orders", "10.0.0.1")).stderr == ""
+
+
+@pytest.mark.parametrize("percent", ["0%", "5%"])
+async def test_offline_warns_when_the_canary_takes_over(rollbook, percent):
+    await rollbook("split", "orders", "version=v2", percent)
+    assert (await rollbook("offline", "orders", "10.0.0.2")).stderr == ""
+    await rollbook("online", "orders", "10.0.0.2")
+    assert (await rollbook("offline", "orders", "10.0.0.1:1")).stderr == ""
+    warning = (await rollbook("offline", "orders", "10.0.0.1:2")).stderr
+    assert f"version=v2 will receive 100% of the requests to service orders instead of {percent}" in warning
+
+
+@pytest.mark.parametrize("is_temporary", [False, True])
+async def test_registry_without_a_volume_causes_warnings(cli, start, monkeypatch, is_temporary):
+    monkeypatch.setattr(server, "is_on_empty_dir", lambda _: is_temporary)
+    registry = await start()
+    rollbook = await prepare(cli, registry)
+    async with visitor(registry) as browser:
+        for path in ("settings/split", "instances/10.0.0.1:1:DEFAULT/offline"):
+            assert (NO_VOLUME in await browser.open(f"{PAGE}/{path}")) == is_temporary
+        assert NO_VOLUME not in await browser.open(f"{PAGE}/settings")
+    for arguments in (
+        HOLD_CANARY,
+        ("offline", "orders", "10.0.0.1:1"),
+        ("override", "set", "orders", "10.0.0.2", "--disabled"),
+        ("apply", "-f", "-", "--dry-run"),
+        ("apply", "-f", "-"),
+    ):
+        assert (NO_VOLUME in (await rollbook(*arguments, input=POLICY)).stderr) == is_temporary, arguments
+    for arguments in ("split orders", "split orders --clear", "override set orders 10.0.0.2 --enabled"):
+        assert (await rollbook(*arguments.split())).stderr == ""
