@@ -150,7 +150,8 @@ async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl
 
     def is_split():
         listed = kubectl("get", "--raw", f"{REGISTRY}/nacos/v1/ns/instance/list?serviceName={SERVICE}")
-        return sum(host["healthy"] and host["weight"] > 1 for host in json.loads(listed)["hosts"]) == 4
+        weights = [host["weight"] for host in json.loads(listed)["hosts"] if host["healthy"]]
+        return sorted(weights) == [3, 19, 19, 19]
 
     def deploy():
         stage.wait_for_webhook()

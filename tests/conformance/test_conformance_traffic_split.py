@@ -8,7 +8,7 @@ import functools
 import pytest
 from tests.support.sidecar.proxy_peers import Backend, answer
 
-from sdks import until
+from sdks import SdkError, entry, until
 from sdks.frameworks import (
     APPLICATION_LEVEL,
     INTERFACE_LEVEL,
@@ -55,32 +55,99 @@ async def test_spring_needs_the_nacos_load_balancer_except_at_zero_percent(start
             await until(functools.partial(measure_share, caller), lambda share: share == 1, timeout=120)
 
 
-async def test_dubbo_ignores_a_split_and_no_call_fails(start_registry, tmp_path):
+async def test_java_sdk_follows_the_weights_in_every_instance_cluster(start_registry):
+    registry, clients = await start_registry()
+    java = await clients.client("java")
+
+    async def pick(*clusters):
+        return (await java.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=clusters))[
+            "port"
+        ]
+
+    async def wait_for_weights(*weights):
+        await java.sees("stock", lambda seen: sorted(h["weight"] for h in seen.hosts) == sorted(weights))
+
+    stable = [entry(port, cluster="A") for port in (1, 2, 3)]
+    canary = entry(4, cluster="B", metadata={"track": "canary"})
+    await java.batch("stock", *stable, canary)
+    await java.subscribe("stock")
+    await set_split(registry, "stock", 5)
+    await wait_for_weights(19, 19, 19, 3)
+    assert [await pick() for _ in range(2000)].count(4) / 2000 == pytest.approx(0.05, abs=0.025)
+
+    await set_split(registry, "stock", 0)
+    await wait_for_weights(1, 1, 1, 0)
+    assert {await pick() for _ in range(200)} == {1, 2, 3}
+    assert [host["weight"] for host in await java.list("stock", "B")] == [0]
+    assert await java.select("stock", "B") == []
+    with pytest.raises(SdkError):
+        await pick("B")
+
+    await java.batch("stock", canary)
+    await wait_for_weights(1)
+    assert await pick("B") == 4
+
+
+async def test_dubbo_follows_a_split_in_both_discovery_modes(start_registry, tmp_path):
     registry, clients = await start_registry()
     clients.require("dubbo")
     services = ("greeter", INTERFACE_SERVICE)
-    async with Applications(registry.server, tmp_path) as applications:
-        await applications.provider("canary")
+
+    async def set_splits(percent):
         for service in services:
-            await registry.wait_for_native_instances(service, bool)
-            path = "/nacos/v1/ns/instance/metadata/batch"
-            await registry.ask("PUT", path, serviceName=f"DEFAULT_GROUP@@{service}", metadata="track=canary")
-            assert await registry.native_instances(service, selector="track=canary")
-        _, *consumers = await asyncio.gather(
+            await set_split(registry, service, percent)
+
+    async def list_reached(consumer):
+        calls = await consumer.do("call", times=500)
+        assert calls["failures"] == {}
+        return list(calls["responses"])
+
+    async def wait_for_only(provider, consumers, *, percent):
+        await set_splits(percent)
+        for consumer in consumers:
+            await until(functools.partial(list_reached, consumer), lambda reached: reached == [provider])
+
+    async def retry_without(stable, consumers, *, timeout_ms):
+        stable.stop()
+        # The provider can still respond until the signal has stopped all its threads.
+        calls = [functools.partial(c.do, "call_with_retries", timeout_ms=timeout_ms) for c in consumers]
+        reports = await asyncio.gather(*(until(c, lambda r: "stable" not in r["responses"]) for c in calls))
+        stable.resume_process()
+        return reports
+
+    async with Applications(registry.server, tmp_path) as applications:
+        await set_splits(0)
+        # Both providers are still warming up during the test. They start together, so that Dubbo scales their
+        # weights down by about the same factor.
+        stable, _ = await asyncio.gather(
             applications.provider("stable"),
-            applications.consumer(INTERFACE_LEVEL),
-            applications.consumer(APPLICATION_LEVEL),
+            applications.provider("canary", {"dubbo.labels": "track=canary"}),
+        )
+        for service in services:
+            await registry.wait_for_native_instances(service, lambda found: len(found) == 2)
+            assert len(await registry.native_instances(service, selector="track=canary")) == 1
+        consumers = await asyncio.gather(
+            applications.consumer(INTERFACE_LEVEL), applications.consumer(APPLICATION_LEVEL)
         )
         for consumer in consumers:
+            assert await consumer.do("call", times=500) == {"responses": {"stable": 500}, "failures": {}}
+
+        await set_splits(5)
+        for consumer in consumers:
             await wait_for_providers(consumer, "stable", "canary")
+            calls = await consumer.do("call", times=2000)
+            assert calls["failures"] == {}
+            assert calls["responses"]["canary"] / 2000 == pytest.approx(0.05, abs=0.035)
+
+        # A retry reaches the canary at 5%, but not after a rollback.
+        for calls in await retry_without(stable, consumers, timeout_ms=2000):
+            assert calls["responses"] == {"canary": 1}
+        await wait_for_only("stable", consumers, percent=0)
+        for calls in await retry_without(stable, consumers, timeout_ms=500):
+            assert calls["responses"] == {}
+            assert "Tried 3 times" in str(calls["failures"])
+
+        for consumer in consumers:
             await consumer.do("keep_calling")
-        for percent in (5, 0, 100):
-            for service in services:
-                await set_split(registry, service, percent)
-            await asyncio.sleep(8)  # The push has no visible effect to wait for.
-            for consumer in consumers:
-                assert (await consumer.do("report"))["failures"] == {}
-                calls = await consumer.do("call", times=200)
-                assert calls["failures"] == {}
-                assert calls["responses"].keys() == {"stable", "canary"}
-                assert calls["responses"]["canary"] / sum(calls["responses"].values()) > 0.25
+        await wait_for_only("canary", consumers, percent=100)
+        await wait_for_only("stable", consumers, percent=0)

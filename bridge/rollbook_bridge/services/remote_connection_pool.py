@@ -175,7 +175,7 @@ def decode_instance(instance: GrpcInstance) -> Instance:
     # An invalid address is kept, so that it is reported when Rollbook rejects it.
     with contextlib.suppress(Problem):
         ip = check_ip(ip.removeprefix("[").removesuffix("]"))
-    # A remote Rollbook may have a traffic split, whose derived weights would dwarf local weights.
+    # A remote Rollbook may have a traffic split, whose derived values must not be imported.
     weight, metadata = restore_weight(
         1.0 if instance.weight is None else min(max(instance.weight, 0.0), MAX_WEIGHT),
         {k: v for k, v in (instance.metadata or {}).items() if v is not None},

@@ -1,20 +1,26 @@
 """Expresses a traffic split as weights, which is the only form that Nacos clients understand.
 
-Clients often edit an instance by sending back what they looked up. A derived weight therefore comes with a
-metadata entry from which the registered weight can be restored, even after the split has changed.
+Weights are small whole numbers, because some clients truncate or reject fractions, and round-robin balancers
+send long runs of requests to instances with large weights. A subset's fraction of the total weight differs
+from its share by at most `RELATIVE_ERROR` times that share, plus `ABSOLUTE_ERROR`.
+
+Dubbo ignores Nacos weights, so its providers also receive a weight in their metadata.
+
+Clients often edit an instance by sending back what they looked up. Each derived value therefore comes with a
+metadata entry from which the registered value can be restored, even after the split has changed.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
+import math
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from rollbook.model.identifiers import NO_PORT
 from rollbook.model.limits import MAX_WEIGHT
-from rollbook.model.traffic_split import compute_shares, find_subset
+from rollbook.model.traffic_split import compute_shares, exclude_idle_subsets, find_subset, list_percentages
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -25,55 +31,199 @@ if TYPE_CHECKING:
 SPLIT_WEIGHT_KEY: Final = "rollbook.split.weight"
 """The metadata key whose value is ``REGISTERED:DERIVED``."""
 
-_MIN_WEIGHT: Final = 0.01
-"""The smallest positive weight in Nacos."""
+_DUBBO_MARKS: Final = {"weight": "rollbook.split.dubbo-weight", "dubbo.tag": "rollbook.split.dubbo-tag"}
+"""The equivalent of `SPLIT_WEIGHT_KEY` for each derived metadata key. ``REGISTERED`` is empty if unset."""
+
+_ALL_MARKS: Final = frozenset({SPLIT_WEIGHT_KEY, *_DUBBO_MARKS.values()})
+
+_IDLE_TAG: Final = "rollbook-idle"
+"""The Dubbo tag that keeps untagged calls away from the providers in a subset at 0%.
+
+A weight of 0 is not enough, because a retry goes to any provider that has not been tried yet. The parameter
+``disabled`` is unsafe: with application-level discovery, Dubbo 3.3 may never reconnect after it is removed.
+"""
+
+_DEFAULT_DUBBO_WEIGHT: Final = 100
+_MAX_DUBBO_WEIGHT: Final = 2**31 - 1
+
+RELATIVE_ERROR: Final = 0.02
+ABSOLUTE_ERROR: Final = 1 / MAX_WEIGHT
+
+_ROUNDING_TOLERANCE: Final = 0.0099
+"""How much rounding may change one weight. It affects a share twice, because it also changes the total."""
+
+
+class _Distribution:
+    """Divides each subset's share between its eligible instances, in proportion to their weights."""
+
+    def __init__(self, split: Sequence[Subset], *, prefer_small: bool) -> None:
+        self._split = split
+        self._prefer_small = prefer_small
+        self._weights: list[list[float]] = [[] for _ in range(len(split) + 1)]
+        # One instance stands for its whole subset, so that the work between the parts of a list is small.
+        self._listed: dict[int, Instance] = {}
+        self._serving: dict[int, Instance] = {}
+        self._assigned = [0.0] * len(self._weights)
+        self._shares: list[float] = []
+        self._totals: list[float] = []
+        self._largest = 0.0
+        self._scale: float | None = None
+        self.idle_subsets: set[int] = set()
+
+    def count(self, instance: Instance, subset: int, weight: float, *, is_listed: bool) -> None:
+        if weight:
+            self._serving[subset] = instance
+        if is_listed:
+            self._listed[subset] = instance
+            if weight:
+                self._weights[subset].append(weight)
+
+    def finish_counting(self) -> None:
+        kept = exclude_idle_subsets(self._split, self._listed.values(), self._serving.values())
+        self.idle_subsets = {n for n, instance in self._listed.items() if instance not in kept}
+        available = [bool(weights) and n not in self.idle_subsets for n, weights in enumerate(self._weights)]
+        self._shares = compute_shares(self._split, available)
+        self._totals = list(map(sum, self._weights))
+        fractions = {
+            self._get_fraction(n, w) for n, weights in enumerate(self._weights) for w in set(weights)
+        }
+        self._largest = max(fractions, default=0.0)
+        self._scale = _find_small_scale(fractions - {0.0}) if self._prefer_small else None
+
+    def _get_fraction(self, subset: int, weight: float) -> float:
+        return weight and weight / self._totals[subset] * self._shares[subset]
+
+    def assign_weight(self, subset: int, weight: float) -> int:
+        fraction = self._get_fraction(subset, weight)
+        if not fraction:
+            return 0
+        if self._scale is not None:
+            return round(fraction * self._scale)
+        # Round the subset's running total instead of each weight. Otherwise, many instances that are each
+        # rounded up to 1 would give a small subset several times its share.
+        before = math.ceil(self._assigned[subset])
+        self._assigned[subset] += fraction / self._largest * MAX_WEIGHT
+        return min(math.ceil(self._assigned[subset]) - before, int(MAX_WEIGHT))
+
+
+def _find_small_scale(fractions: set[float]) -> float | None:
+    """Return a small factor that makes every fraction nearly whole, or None if the results are too large.
+
+    This takes at most 51 attempts, because rounding any larger number stays within the tolerance.
+    """
+    if not fractions:
+        return None
+    smallest, largest = min(fractions), max(fractions)
+    for smallest_weight in range(1, int(MAX_WEIGHT * smallest / largest) + 1):
+        scale = smallest_weight / smallest
+        if all(abs(round(f * scale) - f * scale) <= _ROUNDING_TOLERANCE * f * scale for f in fractions):
+            return scale
+    return None
 
 
 class SplitWeights:
-    """Derives the weights of one list. Pass all instances to `count` before you call `apply`.
+    """Derives the weights of one list. Pass all its instances to `count`, and then once to `apply`.
 
-    Both methods accept a list in parts, so that a large list does not block the event loop.
+    If the list is limited to some instance clusters, also pass the whole service to `count_service` before
+    you call `apply`. All methods accept a list in parts, so that a large list does not block the event loop.
     """
 
     def __init__(self, split: Sequence[Subset], *, protected: bool) -> None:
         self._split = split
+        self._percentages = list_percentages(split)
         self._protected = protected
-        self._weights: list[list[float]] = [[] for _ in range(len(split) + 1)]
         self._subset_of: dict[str, int] = {}
+        self._nacos = _Distribution(split, prefer_small=True)
+        # While a provider warms up, Dubbo scales its weight down and truncates it to a whole number of at
+        # least 1, which would make small weights equal.
+        self._dubbo = _Distribution(split, prefer_small=False)
+        self._is_counting = True
 
     def count(self, instances: Iterable[Instance]) -> None:
-        for i in instances:
-            if (i.healthy or self._protected) and i.weight > 0 and i.port != NO_PORT:
-                n = self._subset_of[i.key] = find_subset(self._split, i)
-                self._weights[n].append(i.weight)
+        self._count(instances, protected=self._protected, is_listed=True)
+
+    def count_service(self, instances: Iterable[Instance], *, protected: bool) -> None:
+        """Note which subsets can serve anywhere. `protected` refers to the service as a whole."""
+        self._count(instances, protected=protected, is_listed=False)
 
     def apply(self, instances: Iterable[Instance]) -> list[Instance]:
-        return [self._derive(i) if i.key in self._subset_of else i for i in instances]
+        if self._is_counting:
+            self._is_counting = False
+            self._nacos.finish_counting()
+            self._dubbo.finish_counting()
+        return [i if i.port == NO_PORT else self._derive(i) for i in instances]
 
-    @functools.cached_property
-    def _totals(self) -> list[tuple[float, float]]:
-        """The registered and the derived total weight of each subset.
-
-        Derived weights are as large as possible, because the Go client truncates them to integers.
-        """
-        shares = compute_shares(self._split, list(map(bool, self._weights)))
-        subsets = list(zip(self._weights, shares, strict=True))
-        largest = max(max(weights) / sum(weights) * share for weights, share in subsets if weights)
-        return [(sum(weights), share / largest * MAX_WEIGHT) for weights, share in subsets]
+    def _count(self, instances: Iterable[Instance], *, protected: bool, is_listed: bool) -> None:
+        for i in instances:
+            if i.port != NO_PORT:
+                subset = self._subset_of[i.key] = find_subset(self._split, i)
+                weight = _get_eligible_weight(i, protected=protected)
+                self._nacos.count(i, subset, weight, is_listed=is_listed)
+                if _is_dubbo_provider(i.metadata):
+                    self._dubbo.count(i, subset, weight and _read_dubbo_weight(i), is_listed=is_listed)
 
     def _derive(self, instance: Instance) -> Instance:
-        registered, derived = self._totals[self._subset_of[instance.key]]
-        weight = derived and max(round(instance.weight / registered * derived, 2), _MIN_WEIGHT)
-        metadata = instance.metadata | {SPLIT_WEIGHT_KEY: f"{instance.weight}:{weight}"}
+        subset, metadata = self._subset_of[instance.key], instance.metadata.copy()
+        eligible_weight = _get_eligible_weight(instance, protected=self._protected)
+        if eligible_weight:
+            weight = float(self._nacos.assign_weight(subset, eligible_weight))
+        else:
+            # Some clients ignore health, so an unhealthy instance has the smallest weight that keeps it
+            # visible to the clients that ask for unhealthy instances.
+            weight = float(bool(instance.weight and self._percentages[subset]))
+        if instance.weight:
+            metadata[SPLIT_WEIGHT_KEY] = f"{instance.weight}:{weight}"
+        if _is_dubbo_provider(metadata):
+            dubbo_weight = self._dubbo.assign_weight(subset, eligible_weight and _read_dubbo_weight(instance))
+            derived = {"weight": str(dubbo_weight)}
+            if subset in self._dubbo.idle_subsets and not metadata.get("dubbo.tag"):
+                derived["dubbo.tag"] = _IDLE_TAG
+            for name, value in derived.items():
+                metadata |= {name: value, _DUBBO_MARKS[name]: f"{metadata.get(name, '')}:{value}"}
         return msgspec.structs.replace(instance, weight=weight, metadata=metadata)
 
 
+def _get_eligible_weight(instance: Instance, *, protected: bool) -> float:
+    return instance.weight if instance.enabled and (instance.healthy or protected) else 0.0
+
+
+def _is_dubbo_provider(metadata: dict[str, str]) -> bool:
+    """Recognize the registrations for application-level and for interface-level discovery."""
+    return "dubbo.metadata.revision" in metadata or (
+        "interface" in metadata and "protocol" in metadata and "path" in metadata
+    )
+
+
+def _read_dubbo_weight(instance: Instance) -> int:
+    """Return the weight that Dubbo consumers would give a provider if there were no split."""
+    metadata = instance.metadata
+    if metadata.get("disabled", "").lower() == "true" or metadata.get("enabled", "").lower() == "false":
+        return 0
+    with contextlib.suppress(ValueError):
+        return min(max(int(metadata.get("weight", "")), 0), _MAX_DUBBO_WEIGHT)
+    return _DEFAULT_DUBBO_WEIGHT
+
+
 def restore_weight(weight: float, metadata: dict[str, str]) -> tuple[float, dict[str, str]]:
-    """Undo `SplitWeights` for an instance that a client has sent back. A weight that it changed is kept."""
+    """Undo `SplitWeights` for an instance that a client has sent back. A value that it changed is kept."""
     if SPLIT_WEIGHT_KEY in metadata:
-        metadata = metadata.copy()
         with contextlib.suppress(ValueError):
-            registered, derived = map(float, metadata.pop(SPLIT_WEIGHT_KEY).split(":"))
+            registered, derived = map(float, metadata[SPLIT_WEIGHT_KEY].split(":"))
             if weight == derived and 0 < registered <= MAX_WEIGHT:
                 weight = registered
-    return weight, metadata
+    return weight, restore_metadata(metadata)
+
+
+def restore_metadata(metadata: dict[str, str]) -> dict[str, str]:
+    """Return the metadata that a client has sent back without the entries that `SplitWeights` derived."""
+    if _ALL_MARKS.isdisjoint(metadata):
+        return metadata
+    restored = {name: value for name, value in metadata.items() if name not in _ALL_MARKS}
+    for name, mark in _DUBBO_MARKS.items():
+        registered, _, derived = metadata.get(mark, "").rpartition(":")
+        if derived and restored.get(name) == derived:
+            if registered:
+                restored[name] = registered
+            else:
+                del restored[name]
+    return restored

@@ -101,7 +101,8 @@ class Applications(contextlib.AsyncExitStack):
 
         ``do("call", times=N)`` makes N calls, and ``do("keep_calling", pause_ms=20)`` starts calling in the
         background. Both ``call`` and ``do("report")`` return the counts since the previous report, as
-        ``{"responses": {identity: count}, "failures": {message: count}}``.
+        ``{"responses": {identity: count}, "failures": {message: count}}``. So does
+        ``do("call_with_retries", timeout_ms=N)``, which makes one call with Dubbo's default of two retries.
         """
         return await self.start("dubbo", "storefront", role="consumer", properties=properties or {})
 

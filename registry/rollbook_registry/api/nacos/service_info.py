@@ -15,7 +15,7 @@ import msgspec
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_common.nacos.split_weights import SplitWeights
-from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
 from rollbook_registry.api.http.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.instance_normalization import (
@@ -29,8 +29,10 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
+    from rollbook_registry.naming.durable_records import SubscriberSettings
     from rollbook_registry.naming.services import Service
 
 CACHE_MILLIS: Final = 10_000
@@ -115,12 +117,11 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         """Return the instances as callers see them, and whether the protect threshold has been reached."""
         service = self._registry.catalog.get_service(key)
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
-        shown = query.select_instances(service.instances.values() if service else ())
+        instances = service.instances.values() if service else ()
+        shown = query.select_instances(instances)
         protected = _is_below_threshold(shown, settings.protect_threshold)
-        if split := settings.balancing.split:
-            weights = SplitWeights(split, protected=protected)
-            weights.count(shown)
-            shown = weights.apply(shown)
+        if settings.balancing.split:
+            finish_steps(_apply_split(shown, list(instances), query, settings, protected=protected))
         return shown, protected
 
     def build_service_info(self, key: ServiceKey, query: ServiceInfoQuery) -> ServiceInfo:
@@ -140,14 +141,11 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         key = service.key
         info = self._wrap_hosts(key, query, [], protected=False)
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
-        shown = yield from select_in_parts(list(service.instances.values()), query.select_instances)
+        instances = list(service.instances.values())
+        shown = yield from select_in_parts(instances, query.select_instances)
         protected = _is_below_threshold(shown, settings.protect_threshold)
-        if split := settings.balancing.split:
-            weights = SplitWeights(split, protected=protected)
-            for part in split_into_steps(shown):
-                weights.count(part)
-                yield b""
-            shown = yield from select_in_parts(shown, weights.apply)
+        if settings.balancing.split:
+            yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
         yield from insert_instances(
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)
@@ -208,6 +206,35 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             ip_delete_timeout=_timing_millis(metadata, REMOVE_AFTER_KEY, settings.remove_after),
             instance_id_generator=metadata.get(ID_GENERATOR_KEY) if metadata else "simple",
         )
+
+
+def _apply_split(
+    shown: list[Instance],
+    instances: Sequence[Instance],
+    query: ServiceInfoQuery,
+    settings: SubscriberSettings,
+    *,
+    protected: bool,
+) -> Steps[None]:
+    """Give derived weights to the instances in `shown`, which `query` has selected from `instances`."""
+    weights = SplitWeights(settings.balancing.split or (), protected=protected)
+    if query.clusters:
+        any_cluster, service_wide = msgspec.structs.replace(query, clusters=""), []
+        for part in split_into_steps(instances):
+            service_wide += any_cluster.select_instances(part)
+            yield
+        is_service_protected = _is_below_threshold(service_wide, settings.protect_threshold)
+        for part in split_into_steps(service_wide):
+            weights.count_service(part, protected=is_service_protected)
+            yield
+    parts = split_into_steps(shown)
+    for part in parts:
+        weights.count(part)
+        yield
+    shown.clear()
+    for part in parts:
+        shown.extend(weights.apply(part))
+        yield
 
 
 def _is_below_threshold(instances: list[Instance], threshold: float | None) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 
+import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import Sides
@@ -14,6 +15,7 @@ from tests.support.nacos.fake_server import FakeNacos
 from rollbook import Entry, ServiceKey, events
 from rollbook_bridge.services.drain_acks import MAX_ACK_DELAY
 from rollbook_common.nacos.messages import GrpcInstance
+from rollbook_common.nacos_client.copy_marks import MARK_KEYS
 
 pytestmark = pytest.mark.slow
 
@@ -228,6 +230,25 @@ async def test_bridge_syncs_more_than_the_limits_of_one_session_allow(sides):
     for east, west, key in pairs:
         await east.aclose()
         await wait_listed(west, {11: "", 12: "", 13: ""}, key)
+
+
+async def test_values_derived_from_a_split_do_not_cross_the_bridge(sides):
+    east, west = await sides.client(sides.local), await sides.client(sides.remote)
+    settings = {"balancing": {"split": [{"selector": "version=v2", "percent": 0}]}}
+    for side in (sides.local, sides.remote):
+        url = f"http://127.0.0.1:{side.http_port}/services/orders/settings"
+        async with aiohttp.request("PUT", url, json=settings, raise_for_status=True):
+            pass
+    stable = {"version": "v1", "dubbo.metadata.revision": "1f"}
+    registered = {1: stable, 2: stable | {"version": "v2", "weight": "70"}}
+    for n, metadata in registered.items():
+        east.put(entry(n, weight=7, metadata=metadata))
+        west.put(entry(10 + n, weight=7, metadata=metadata))
+    await sides.bridge()
+    for client in (east, west):
+        await wait_listed(client, dict.fromkeys((1, 2, 11, 12), 7), field="weight")
+        for i in client.follow(ORDERS).view.instances:
+            assert {k: v for k, v in i.metadata.items() if k not in MARK_KEYS} == registered[number(i) % 10]
 
 
 @pytest.mark.thorough

@@ -149,7 +149,7 @@ async def test_only_nacos_lookups_contain_derived_weights(rollbook, registry, mo
     await rollbook("split", "orders", "version=v2", "20%")
     v3 = await get(registry, "/nacos/v3/client/ns/instance/list?serviceName=orders")
     for hosts in (await nacos_hosts(registry), v3["data"]):
-        assert [host["weight"] for host in hosts] == [10000, 10000, 5000]
+        assert [host["weight"] for host in hosts] == [2, 2, 1]
     path = "/nacos/v1/ns/catalog/instances?serviceName=orders&clusterName=DEFAULT&pageNo=1&pageSize=9"
     assert [host["weight"] for host in (await get(registry, path))["list"]] == [2, 2, 2]
 
@@ -167,9 +167,6 @@ async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbo
         await rollbook("split", "orders", "version=v2", "20%")
         await write_instance(registry, method, 3, weight=host["weight"], metadata=host["metadata"])
         assert await stored() == (2, {"version": "v2"})
-    if method != "POST":
-        await write_instance(registry, method, 3, weight=5000)
-        assert await stored() == (2, {"version": "v2"})
     await write_instance(registry, method, 3, weight=7, metadata=host["metadata"])
     assert await stored() == (7, {"version": "v2"})
 
@@ -177,7 +174,7 @@ async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbo
 async def test_bridge_imports_the_registered_weights(rollbook, registry):
     await rollbook("split", "orders", "version=v2", "0%")
     hosts = msgspec.convert(await nacos_hosts(registry), list[GrpcInstance])
-    assert [host.weight for host in hosts] == [10000, 10000, 0]
+    assert [host.weight for host in hosts] == [1, 1, 0]
     imported = [(i.weight, i.metadata) for i in map(decode_instance, hosts)]
     assert imported == [(2, {"version": version}) for version in ("v1", "v1", "v2")]
 

@@ -19,7 +19,7 @@ from rollbook.model.identifiers import (
     ServiceKey,
     format_instance_key,
 )
-from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_weight
+from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -363,7 +363,7 @@ class InstanceHandlers:
             )
         ref = self._find_cluster_ref(entry.ref)
         self._reject_pod_instance(ref)
-        weight = self._ignore_derived_weight(ref, entry.weight)
+        weight = self._ignore_derived_weight(ref, entry.weight, request.parameters)
 
         def change(known: Override) -> Override:
             return msgspec.structs.replace(
@@ -383,7 +383,7 @@ class InstanceHandlers:
         if "metadata" in parameters:
             given["metadata"] = metadata
         if "weight" in parameters:
-            given["weight"] = self._ignore_derived_weight(ref, weight)
+            given["weight"] = self._ignore_derived_weight(ref, weight, parameters)
         enabled = parameters.get_enabled(None)
         if enabled is not None:
             given["enabled"] = enabled
@@ -398,15 +398,29 @@ class InstanceHandlers:
         await self._instance_overrides.change_instance_override(ref, change)
         return V1.ok  # as in Nacos, this response has no envelope even in v2
 
-    def _ignore_derived_weight(self, ref: EntryRef, weight: float) -> float:
+    def _ignore_derived_weight(self, ref: EntryRef, weight: float, parameters: Parameters) -> float:
         """Return the registered weight if a client has sent back a derived weight without its metadata.
 
-        A weight of 0 is always stored, because it may be a deliberate attempt to drain the instance.
+        Derived weights are small, so someone may also choose the same number deliberately. The weight counts
+        as sent back only if the update has another purpose, which is to disable the instance or to change its
+        metadata. A weight of 0 is always stored, because it may be an attempt to drain the instance.
         """
-        key, lists = ref.service_key, self._service_info_cache
-        if weight and self._registry.catalog.durable_records.subscriber_settings(key).balancing.split:
-            shown = {i.key: i.metadata for i in lists.select_shown(key, lists.default_query)[0]}
-            return restore_weight(weight, shown.get(ref.key, {}))[0]
+        key, metadata = ref.service_key, parameters.get_metadata()
+        if (
+            not weight
+            or "weight" not in parameters
+            or SPLIT_WEIGHT_KEY in metadata  # `restore_weight` has already decided
+            or not self._registry.catalog.durable_records.subscriber_settings(key).balancing.split
+        ):
+            return weight
+        for clusters in ("", ref.cluster):
+            shown, _ = self._service_info_cache.select_shown(
+                key, ServiceInfoQuery(NacosTransport.HTTP, clusters)
+            )
+            if found := next((i for i in shown if i.key == ref.key and i.weight == weight), None):
+                registered, known = restore_weight(weight, found.metadata)
+                if parameters.get_enabled() is False or not metadata.items() <= known.items():
+                    return registered
         return weight
 
     async def put_metadata(self, request: RequestContext) -> dict[str, Any]:
@@ -430,8 +444,7 @@ class InstanceHandlers:
             parameters.require_typed("serviceName")
             parameters.require_typed("metadata")
         key = parameters.get_target_service()
-        metadata = parse_nacos_metadata(parameters.require_text("metadata"))
-        metadata = {name: value for name, value in metadata.items() if name != SPLIT_WEIGHT_KEY}
+        metadata = restore_metadata(parse_nacos_metadata(parameters.require_text("metadata")))
         targets = self._find_batch_targets(key, parameters)
         if (size := len(targets) * metadata_size(metadata)) > MAX_BATCH_METADATA:
             accepted = f"at most {MAX_BATCH_METADATA} bytes; update fewer instances in each request"

@@ -110,9 +110,23 @@ async def test_changing_only_the_traffic_split_causes_a_push(registry, listen):
     for n in (1, 2):
         await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=n, metadata=f"version=v{n}")
     await subscribe(registry, client)
-    for percent, weights in [(20, [10000, 2500]), (0, [10000, 0]), (None, [1, 1])]:
+    for percent, weights in [(20, [4, 1]), (0, [1, 0]), (None, [1, 1])]:
         split = [] if percent is None else [{"selector": "version=v2", "percent": percent}]
         await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
+        await until(lambda weights=weights: pushed_weights() == weights)
+
+
+async def test_subset_at_zero_percent_follows_changes_in_another_cluster(registry, listen):
+    def pushed_weights():
+        return client.raw and [host["weight"] for host in json.loads(client.pushes[-1]["data"])["hosts"]]
+
+    client, nacos = await listen(), Nacos(registry)
+    split = [{"selector": "version=v2", "percent": 0}]
+    await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
+    await nacos.ok("POST", "/ns/instance", **INSTANCE, port=2, clusterName="B", metadata="version=v2")
+    await subscribe(registry, client, clusters="B")
+    for method, weights in [("POST", [0]), ("DELETE", [1])]:
+        await nacos.ok(method, "/ns/instance", **INSTANCE, port=1, clusterName="A")
         await until(lambda weights=weights: pushed_weights() == weights)
 
 

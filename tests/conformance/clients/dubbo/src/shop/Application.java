@@ -21,6 +21,7 @@ import java.util.concurrent.TimeUnit;
 import org.apache.dubbo.config.ReferenceConfig;
 import org.apache.dubbo.config.ServiceConfig;
 import org.apache.dubbo.config.bootstrap.DubboBootstrap;
+import org.apache.dubbo.rpc.RpcContext;
 
 public class Application {
     private static final ObjectMapper JSON = new ObjectMapper();
@@ -53,6 +54,11 @@ public class Application {
                 for (int i = 0; i < command.path("times").asInt(1); i++) {
                     call();
                 }
+                return report();
+            case "call_with_retries":
+                RpcContext.getClientAttachment().setObjectAttachment("retries", 2);
+                RpcContext.getClientAttachment().setObjectAttachment("timeout", command.get("timeout_ms").asInt());
+                call();
                 return report();
             case "keep_calling":
                 Executors.newSingleThreadScheduledExecutor().scheduleWithFixedDelay(

@@ -577,10 +577,21 @@ async def test_changing_only_the_traffic_split_causes_a_push(registry, connect):
     await raw.register(1)
     await other.register(2, metadata={"version": "v2"})
     await raw.subscribe()
-    for percent, weights in [(20, [10000, 2500]), (0, [10000, 0]), (None, [1, 1])]:
+    for percent, weights in [(20, [4, 1]), (0, [1, 0]), (None, [1, 1])]:
         split = [] if percent is None else [{"selector": "version=v2", "percent": percent}]
         await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
         assert [host["weight"] for host in (await raw.pushed())["hosts"]] == weights
+
+
+async def test_subset_at_zero_percent_follows_changes_in_another_cluster(registry, connect):
+    raw, stable, canary = await connect(), await connect(), await connect()
+    split = [{"selector": "version=v2", "percent": 0}]
+    await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
+    await canary.register(2, clusterName="B", metadata={"version": "v2"})
+    await raw.subscribe(clusters="B")
+    for healthy, weight in [(True, 0), (False, 1), (True, 0)]:
+        await stable.register(1, clusterName="A", healthy=healthy)
+        assert [(host["port"], host["weight"]) for host in (await raw.pushed())["hosts"]] == [(2, weight)]
 
 
 async def test_subscribers_get_lists_of_their_clusters(connect):
