@@ -76,6 +76,16 @@ async def share_of(client, service, port):
     return (await client.call(service, 600))[port] / 600
 
 
+def versioned(service, port, version, **fields):
+    return instance(service, port, metadata={"version": version}, **fields)
+
+
+async def set_split(registry, service, **percentages):
+    split = [{"selector": f"version={name}", "percent": value} for name, value in percentages.items()]
+    body = {"balancing": {"split": split}}
+    assert (await registry.ask("PUT", f"/services/{service}/settings", body=body))[0] in {200, 201}
+
+
 async def test_traffic_follows_the_weights_as_they_change(client, session, service, ports):
     a, b, c, d = ports
     await publish(session, instance(service, a), instance(service, b), instance(service, c, weight=6))
@@ -195,6 +205,110 @@ async def test_as_many_calls_can_be_in_flight_as_on_a_direct_connection(client, 
         for target in (f"127.0.0.1:{port}", f"xds:///{service}"):
             results = await client.try_concurrent_calls(target, count)
             assert Counter(results) == {f"ok 127.0.0.1:{port}": count}
+
+
+async def test_changing_a_split_fails_no_call(client, registry, session, service, ports):
+    a, b, c, _ = ports
+    await publish(session, instance(service, a), versioned(service, b, "v2"), versioned(service, c, "v3"))
+    await client.reaches(service, a, b, c)
+    steps = [
+        ({"v2": 0}, (a, c)),
+        ({"v2": 50, "v3": 0}, (a, b)),
+        ({"v2": 100}, (b,)),
+        ({"v3": 40, "v2": 60}, (b, c)),
+        ({"v2": 0, "v3": 50}, (a, c)),
+        ({}, (a, b, c)),
+        ({"v3": 100}, (c,)),
+        ({"v2": 30, "v3": 30}, (a, b, c)),
+    ]
+    for split, expected in steps * 2:
+        await asyncio.gather(client.reaches(service, *expected), set_split(registry, service, **split))
+
+    async def change_without_waiting():
+        for split, _ in steps * 3:
+            await set_split(registry, service, **split)
+        await set_split(registry, service, v2=100)
+
+    changing = asyncio.create_task(change_without_waiting())
+    while not changing.done():
+        await client.call(service, 20)
+    await asyncio.gather(client.reaches(service, b), changing)
+
+
+async def test_fallback_takes_over_from_a_subset_without_instances(client, registry, session, service, ports):
+    a, b, c, d = ports
+    versions = {a: "v1", b: "v2", c: "v3", d: "v4"}
+
+    async def enable(*enabled):
+        entries = (versioned(service, n, name, enabled=n in enabled) for n, name in versions.items())
+        # Enable instances first, so that the service always has one.
+        await publish(session, *sorted(entries, key=lambda entry: not entry.enabled))
+
+    await set_split(registry, service, v2=20, v3=30, v4=0)
+    await enable(a, d)
+    await client.reaches(service, a)
+    for expected in ((a, b), (b,), (d,), (a, b, c), (a, c), (b, c)):
+        await asyncio.gather(client.reaches(service, *expected), enable(*expected, d))
+    assert await share_of(client, service, b) == pytest.approx(0.2, abs=0.1)
+
+
+async def test_fallback_takes_over_from_an_unreachable_subset(client, registry, session, service, ports):
+    a, b, *_ = ports
+    await set_split(registry, service, v2=70, v3=20)
+    await publish(
+        session,
+        instance(service, a, cluster="b"),
+        versioned(service, free_port(), "v2", cluster="a"),
+        versioned(service, b, "v3", cluster="a"),
+    )
+    await client.reaches(service, a, b)
+    assert await share_of(client, service, b) == pytest.approx(0.2, abs=0.1)
+
+
+@pytest.mark.parametrize("percent", [0, 20])
+async def test_canary_does_not_take_over_from_an_unreachable_fallback(
+    client, registry, session, service, ports, percent
+):
+    await set_split(registry, service, v2=percent)
+    await publish(session, instance(service, free_port()), versioned(service, ports[0], "v2", cluster="a"))
+    share = (await client.try_calls(service, 600)).count(f"ok 127.0.0.1:{ports[0]}") / 600
+    assert share == pytest.approx(percent / 100, rel=0.5)
+
+
+@pytest.mark.parametrize("percent", [5, 95])
+async def test_first_calls_of_new_channels_follow_a_split(client, registry, session, service, ports, percent):
+    *stable, canary = ports
+    await set_split(registry, service, v2=percent)
+    await publish(session, *(instance(service, port) for port in stable), versioned(service, canary, "v2"))
+    # The suffix is not case-sensitive, and the client opens a channel for each spelling.
+    spellings = itertools.product(*zip("rollbook", "ROLLBOOK", strict=True))
+    served = Counter()
+    for letters in itertools.islice(spellings, 50):
+        served += await client.call(f"{service}.{''.join(letters)}", 1)
+    # A subset at 5% exceeds this bound once in ten million runs.
+    assert (served[canary] if percent == 5 else 50 - served[canary]) <= 13
+
+
+async def test_split_outlasts_a_restart_without_a_cache(library, start_registry, ports, tmp_path):
+    a, b, c, _ = ports
+    registry, client_pool = await start_registry()
+    client_pool.require(library)
+    port = free_port()
+    async with (
+        Client(registry.address) as session,
+        grpc_client(library, make_xds_bootstrap(port), tmp_path) as client,
+    ):
+        await set_split(registry, "orders", v2=50, v3=0)
+        await publish(
+            session, instance("orders", a), versioned("orders", b, "v2"), versioned("orders", c, "v3")
+        )
+        async with running_sidecar(registry, port):
+            await client.reaches("orders", a, b)
+        await set_split(registry, "orders", v2=0, v3=50)
+        await client.reaches("orders", a, b)
+        async with running_sidecar(registry, port) as sidecar:
+            await client.reaches("orders", a, c)
+        assert sidecar.find_log_events("xds_update_rejected") == []
 
 
 # grpc-java receives no ejection settings, because they can make it drop connections.

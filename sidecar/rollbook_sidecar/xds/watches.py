@@ -1,4 +1,4 @@
-"""Keeps the endpoints of the requested targets current, and makes drains wait for the xDS clients.
+"""Keeps the routing of the requested targets current, and makes drains wait for the xDS clients.
 
 A drain completes when every subscriber has acknowledged the change. The sidecar therefore defers its own
 acknowledgment until its xDS clients have accepted or rejected the update. The registry sends no further
@@ -20,8 +20,8 @@ from rollbook.events import ListChanged, NotListed
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_sidecar.discovery.service_hosts import parse_service_host
-from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_localities
-from rollbook_sidecar.xds.core.messages import encode_endpoints
+from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_subsets
+from rollbook_sidecar.xds.core.routing import Routing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rollbook.protocol import Ack
     from rollbook_sidecar.discovery.cache import CachedService, ServiceCache
     from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
-    from rollbook_sidecar.xds.core.endpoints import Locality
+    from rollbook_sidecar.xds.core.endpoints import SubsetEndpoints
     from rollbook_sidecar.xds.core.stream import DiscoveryStream
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -46,20 +46,20 @@ RETRY_INTERVAL: Final = 5.0
 
 
 class TargetWatch:
-    """The endpoints of one target, shared by all streams that subscribe to it.
+    """The route and endpoints of one target, shared by all streams that subscribe to it.
 
     Attributes:
         service: The target's service, or ``None`` if the name is malformed.
-        resource: The encoded endpoints, or ``None`` while the instances are unknown. In that state, nothing
-            is sent, because an empty list would erase the endpoints that a client received before the sidecar
-            restarted.
+        routing: The route and the endpoints, or ``None`` while the instances are unknown. In that state, no
+            endpoints are sent, because an empty list would erase the endpoints that a client received before
+            the sidecar restarted.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.service: ServiceKey | None = None
         self.cached: CachedService | None = None
-        self.resource: bytes | None = None
+        self.routing: Routing | None = None
         self.skipped: dict[InstanceKey, str] = {}
         self.streams: set[DiscoveryStream] = set()
         self.cleanup = contextlib.ExitStack()
@@ -145,11 +145,11 @@ class TargetWatches:
     def _refresh(self, watch: TargetWatch) -> None:
         cached = watch.cached
         if cached is not None and cached.snapshot is not None:
-            self._publish(watch, self._compute_localities(watch, cached.snapshot))
+            self._publish(watch, self._compute_subsets(watch, cached.snapshot))
         elif cached is not None and cached.error is not None:
             self._fail_calls(watch, cached.error)
 
-    def _compute_localities(self, watch: TargetWatch, snapshot: ListSnapshot) -> list[Locality]:
+    def _compute_subsets(self, watch: TargetWatch, snapshot: ListSnapshot) -> list[SubsetEndpoints]:
         instances, skipped = find_grpc_instances(snapshot.instances)
         if new := skipped.keys() - watch.skipped.keys():
             key = min(new)
@@ -161,12 +161,13 @@ class TargetWatches:
         zone = self._detect_zone() if prefer_zone else ""
         if zone is None:
             self._awaiting_zone.add(watch)
-        found = group_into_localities(
+        found = group_into_subsets(
             instances,
             protect_threshold=snapshot.protect_threshold,
             zone=zone or "",
             prefer_zone=prefer_zone,
             split=snapshot.balancing.split or (),
+            skipped=[i for i in snapshot.instances if i.key in skipped],
         )
         if not found:
             reason = f"{snapshot.service} has no eligible instance ({len(snapshot.instances)} registered)"
@@ -178,12 +179,10 @@ class TargetWatches:
         self.warn("xds_target_failed", target=watch.name[:200], code=problem.code, reason=problem.detail)
         self._publish(watch, [])
 
-    def _publish(self, watch: TargetWatch, localities: list[Locality]) -> None:
-        resource = encode_endpoints(watch.name, localities)
-        if resource != watch.resource:
-            watch.resource = resource
-            for stream in watch.streams:
-                stream.push_endpoints(watch.name)
+    def _publish(self, watch: TargetWatch, subsets: list[SubsetEndpoints]) -> None:
+        old, watch.routing = watch.routing, Routing(watch.name, subsets)
+        for stream in watch.streams:
+            stream.push_changes(watch.name, old, watch.routing)
 
     def defer_ack(self, ack: Ack) -> bool:
         service = ack.service_key
@@ -208,7 +207,7 @@ class TargetWatches:
 
     def _find_awaited_streams(self, service: ServiceKey) -> list[DiscoveryStream]:
         watches = self._by_service.get(service, ())
-        return [s for w in watches for s in w.streams if w.name in s.unanswered and not s.is_stalled]
+        return [s for w in watches for s in w.streams if s.is_updating(w.name) and not s.is_stalled]
 
     def _stop_waiting(self, service: ServiceKey) -> None:
         for stream in self._find_awaited_streams(service):

@@ -90,7 +90,8 @@ class GrpcClient:
     async def call(self, host: str, count: int) -> Counter[int]:
         """Make calls that must all succeed, and return how many of them each port served."""
         results = await self.try_calls(host, count)
-        assert [result for result in results if not result.startswith("ok ")] == []
+        failures = Counter(result for result in results if not result.startswith("ok "))
+        assert not failures, failures
         return Counter(int(result.rpartition(":")[2]) for result in results)
 
     async def reaches(self, host: str, *ports: int) -> None:

@@ -10,6 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
+    HttpConnectionManager,
+)
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 from rollbook_common.grpc.xds_bootstrap import make_xds_bootstrap
@@ -32,7 +36,7 @@ class AdsStream:
         self._requests = queue.SimpleQueue()
         call = self._channel.stream_stream(method, response_deserializer=DiscoveryResponse.FromString)
         self._responses = call(iter(self._requests.get, None), timeout=4 * TIMEOUT)
-        self.nonce = ""
+        self.nonce = self.version = ""
 
     def __enter__(self):
         return self
@@ -53,7 +57,7 @@ class AdsStream:
 
     async def receive(self) -> DiscoveryResponse:
         response = await asyncio.wait_for(asyncio.to_thread(next, self._responses, None), TIMEOUT)
-        self.nonce = response.nonce
+        self.nonce, self.version = response.nonce, response.version_info
         return response
 
     async def receive_endpoints(self) -> tuple[str, list[int]]:
@@ -63,6 +67,21 @@ class AdsStream:
         assert resource.Unpack(assignment)
         endpoints = (each.endpoint for locality in assignment.endpoints for each in locality.lb_endpoints)
         return assignment.cluster_name, sorted(each.address.socket_address.port_value for each in endpoints)
+
+    async def receive_routes(self) -> dict[str, dict[str, float]]:
+        """Return each cluster's fraction of the calls for every target in the next list of listeners."""
+        response, routes = await self.receive(), {}
+        assert response.type_url == LDS
+        for resource in response.resources:
+            listener = Listener.FromString(resource.value)
+            manager = HttpConnectionManager.FromString(listener.api_listener.api_listener.value)
+            action, *unreachable = (each.route for each in manager.route_config.virtual_hosts[0].routes)
+            total = action.weighted_clusters.total_weight.value
+            shares = {each.name: each.weight.value / total for each in action.weighted_clusters.clusters}
+            routes[listener.name] = (shares or {action.cluster: 1}) | {
+                each.cluster: 0 for each in unreachable
+            }
+        return routes
 
     async def synchronize(self) -> None:
         """Wait until the server has handled all requests, and check that it has sent nothing else."""

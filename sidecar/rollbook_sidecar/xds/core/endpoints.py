@@ -23,7 +23,13 @@ from rollbook.model.identifiers import (
     match_ipv4_address,
     strip_zone,
 )
-from rollbook.model.traffic_split import REMAINDER, divide_instances, divide_traffic
+from rollbook.model.traffic_split import (
+    REMAINDER,
+    divide_instances,
+    divide_traffic,
+    exclude_idle_subsets,
+    find_fallback,
+)
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 
 if TYPE_CHECKING:
@@ -39,7 +45,7 @@ PORT_KEYS: Final = (GRPC_PORT_KEY, "gRPC_port", "gRPC.port")
 GRPC_PORT_NAME: Final = "grpc"
 
 TOTAL_WEIGHT: Final = 1_000_000_000
-"""The approximate sum of the locality weights in a priority. It also fits in Java's signed integers."""
+"""The approximate sum of the weights in a priority or a route. It also fits in Java's signed integers."""
 
 _MIN_FRACTION: Final = 1e-6
 """Lower bound for weights and the zone preference, which keeps the zone arithmetic from dividing by zero."""
@@ -51,6 +57,14 @@ class Locality(NamedTuple):
     priority: int
     weight: int
     addresses: list[tuple[str, int]]
+
+
+class SubsetEndpoints(NamedTuple):
+    """A subset's weight in the route, and the endpoints that serve its calls."""
+
+    name: str
+    weight: int
+    localities: list[Locality]
 
 
 def find_grpc_instances(instances: Sequence[Instance]) -> tuple[list[Instance], dict[InstanceKey, str]]:
@@ -73,15 +87,19 @@ def find_grpc_instances(instances: Sequence[Instance]) -> tuple[list[Instance], 
     return found, skipped
 
 
-def group_into_localities(
+def group_into_subsets(
     instances: Sequence[Instance],
     *,
     protect_threshold: float | None,
     zone: str,
     prefer_zone: float,
     split: Sequence[Subset] = (),
-) -> list[Locality]:
+    skipped: Sequence[Instance] = (),
+) -> list[SubsetEndpoints]:
     """Group the eligible instances so that clients distribute calls as the sidecar's picker would.
+
+    The result contains the subsets that receive calls, starting with the fallback. The other subsets also
+    list the fallback's endpoints, at a lower priority, for a client that cannot reach any of their own.
 
     Args:
         instances: The result of :func:`find_grpc_instances`.
@@ -90,18 +108,32 @@ def group_into_localities(
         prefer_zone: The zone preference. All calls stay in the caller's zone as long as at least this
             fraction of it is eligible.
         split: The traffic split. The zone preference applies within each subset.
+        skipped: The instances that cannot be endpoints. They still keep calls away from a subset at 0%.
     """
     protected = is_protected(instances, protect_threshold)
     listed = _merge_duplicates([i for i in instances if i.enabled and i.weight > 0], protected=protected)
     eligible = [i for i in listed if i.healthy or protected]
-    localities = []
-    for subset, members in zip(divide_traffic(split, eligible), divide_instances(split, listed), strict=True):
+    others = [i for i in skipped if i.enabled and i.weight > 0 and (i.healthy or protected)]
+    subsets = divide_traffic(split, exclude_idle_subsets(split, eligible, eligible + others))
+    groups = {}
+    for n, (subset, members) in enumerate(zip(subsets, divide_instances(split, listed), strict=True)):
         if subset.share:
             local_share = compute_local_share(
                 subset.instances, members, zone, max(prefer_zone, _MIN_FRACTION)
             )
-            localities += _group_subset(subset, zone=zone, local_share=local_share)
-    return localities
+            localities = _group_subset(subset, zone=zone, local_share=local_share)
+            groups[n] = SubsetEndpoints(subset.name, _scale_share(subset.share), localities)
+    if not groups:
+        return []
+    fallback = groups.pop(find_fallback(split, [n in groups for n in range(len(subsets))]))
+    for _, _, localities in groups.values():
+        offset = max(each.priority for each in localities) + 1
+        localities.extend(each._replace(priority=each.priority + offset) for each in fallback.localities)
+    return [fallback, *groups.values()]
+
+
+def _scale_share(share: float) -> int:
+    return max(1, round(share * TOTAL_WEIGHT))
 
 
 def _group_subset(subset: SubsetShare, *, zone: str, local_share: float) -> list[Locality]:
@@ -120,9 +152,8 @@ def _group_subset(subset: SubsetShare, *, zone: str, local_share: float) -> list
         priority = int(local_share == 1 and not group_zone)
         zone_share, zone_weight = (local_share, local) if group_zone else (1 - local_share, remote)
         share = (1 if priority else zone_share) * weight * len(addresses) / zone_weight
-        scaled = max(1, round(subset.share * share * TOTAL_WEIGHT))
         localities.append(
-            Locality(group_zone, f"weight-{weight}{suffix}", priority, scaled, sorted(addresses))
+            Locality(group_zone, f"weight-{weight}{suffix}", priority, _scale_share(share), sorted(addresses))
         )
     return localities
 

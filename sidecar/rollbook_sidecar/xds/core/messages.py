@@ -12,7 +12,7 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from rollbook.balance.outlier_detection import Rules
     from rollbook_sidecar.xds.core.endpoints import Locality
@@ -47,6 +47,7 @@ class DiscoveryRequest(NamedTuple):
     Attributes:
         error: Why the client rejected that response, or ``None`` if it did not.
         user_agent: The client's library. Only the first request on a stream is sure to name it.
+        version: The version that the client last accepted, possibly on an earlier stream.
     """
 
     type_url: str
@@ -54,6 +55,7 @@ class DiscoveryRequest(NamedTuple):
     nonce: str
     error: str | None
     user_agent: str
+    version: str
 
 
 def decode_request(data: bytes) -> DiscoveryRequest:
@@ -67,19 +69,30 @@ def decode_request(data: bytes) -> DiscoveryRequest:
         nonce=last.get(5, b"").decode(),
         error=None if status is None else dict(_read_fields(status)).get(2, b"").decode(errors="replace"),
         user_agent=dict(_read_fields(last.get(2, b""))).get(6, b"").decode(errors="replace"),
+        version=last.get(1, b"").decode(errors="replace"),
     )
 
 
-def encode_response(type_url: str, resources: Iterable[bytes], *, nonce: int) -> bytes:
-    """Encode a ``DiscoveryResponse``. The nonce doubles as its version."""
+def encode_response(type_url: str, resources: Iterable[bytes], *, nonce: int, suffix: str = "") -> bytes:
+    """Encode a ``DiscoveryResponse``. Its version is the nonce followed by the suffix."""
     packed = b"".join(_field(2, _pack_any(type_url, resource)) for resource in resources)
-    return _field(1, str(nonce)) + packed + _field(4, type_url) + _field(5, str(nonce))
+    return _field(1, f"{nonce}{suffix}") + packed + _field(4, type_url) + _field(5, str(nonce))
 
 
-def encode_listener(name: str) -> bytes:
-    """Encode a ``Listener`` that routes every call to the cluster with the same name."""
-    route = _field(1, _field(1, "")) + _field(2, _field(1, name))  # match.prefix, route.cluster
-    virtual_host = _field(1, name) + _field(2, "*") + _field(3, route)  # name, domains, routes
+def encode_listener(name: str, weights: Mapping[str, int], standby: Iterable[str] = ()) -> bytes:
+    """Encode a ``Listener`` that divides the calls between clusters by weight.
+
+    Each standby cluster gets a route that no call reaches, which makes the client load the cluster.
+    """
+    if len(weights) == 1:
+        action = _field(1, next(iter(weights)))  # cluster
+    else:
+        entries = b"".join(_field(1, _field(1, each) + _wrapped(2, n)) for each, n in weights.items())
+        # Older clients reject weighted_clusters unless total_weight is the sum of the weights.
+        action = _field(3, entries + _wrapped(3, sum(weights.values())))
+    actions = [action, *(_field(1, each) for each in standby)]
+    routes = b"".join(_field(3, _field(1, _field(1, "")) + _field(2, each)) for each in actions)  # any prefix
+    virtual_host = _field(1, name) + _field(2, "*") + routes  # name, domains
     router = _field(1, "router") + _field(4, _pack_any(_ROUTER_TYPE, b""))  # name, typed_config
     manager = _field(4, _field(1, name) + _field(2, virtual_host)) + _field(5, router)
     return _field(1, name) + _field(19, _field(1, _pack_any(_MANAGER_TYPE, manager)))  # name, api_listener

@@ -27,7 +27,7 @@ from rollbook_registry.console.views.traffic_shares import compute_request_share
 from rollbook_registry.naming.durable_records import SubscriberSettings
 from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker
-from rollbook_sidecar.xds.core.endpoints import TOTAL_WEIGHT, group_into_localities
+from rollbook_sidecar.xds.core.endpoints import TOTAL_WEIGHT, group_into_subsets
 
 KEYS = [f"user-{n}" for n in range(2000)]
 
@@ -97,18 +97,18 @@ def test_only_one_available_subset_receives_more_than_its_percentage(split, flag
 def test_picks_and_xds_match_the_shares_in_the_console(split, instances, prefer_zone):
     service = SubscriberSettings(balancing=Balancing(split=split, prefer_zone=prefer_zone))
     expected = compute_request_shares(instances, service, "a").of
-    localities = group_into_localities(
+    subsets = group_into_subsets(
         instances,
         protect_threshold=None,
         zone="a" if prefer_zone else "",
         prefer_zone=prefer_zone,
         split=split,
     )
-    assert len({each[:3] for each in localities}) == len(localities)
     assert expected == pytest.approx(
         {
-            str(port): each.weight / TOTAL_WEIGHT / len(each.addresses)
-            for each in localities
+            str(port): subset.weight * each.weight / TOTAL_WEIGHT**2 / len(each.addresses)
+            for subset in subsets
+            for each in subset.localities
             for _, port in each.addresses
             if each.priority == 0
         },

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rollbook import balance
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
-from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_localities
+from rollbook_sidecar.xds.core.endpoints import find_grpc_instances, group_into_subsets
 
 
 def make_instance(ip="10.0.0.1", port=80, **fields):
@@ -20,9 +20,10 @@ def make_instance(ip="10.0.0.1", port=80, **fields):
 
 def make_localities(instances, *, zone="", prefer_zone=0.0, protect_threshold=None):
     found, _ = find_grpc_instances(instances)
-    return group_into_localities(
+    subsets = group_into_subsets(
         found, protect_threshold=protect_threshold, zone=zone, prefer_zone=prefer_zone
     )
+    return [locality for subset in subsets for locality in subset.localities]
 
 
 def compute_shares(instances, **options):

@@ -20,12 +20,21 @@ from rollbook_sidecar.xds.core.endpoints import Locality
 
 NAME = "订单" * 50  # long enough for lengths of several bytes
 
+WEIGHTED = {
+    "clusters": [{"name": "a", "weight": {"value": 10**9}}, {"name": "b", "weight": {"value": 1}}],
+    "total_weight": {"value": 10**9 + 1},
+}
 
-def test_listener():
-    listener, manager = Listener.FromString(messages.encode_listener(NAME)), HttpConnectionManager()
+
+@pytest.mark.parametrize(
+    ("clusters", "action"),
+    [({"a": 1}, {"cluster": "a"}), ({"a": 10**9, "b": 1}, {"weighted_clusters": WEIGHTED})],
+)
+def test_listener(clusters, action):
+    listener, manager = Listener.FromString(messages.encode_listener(NAME, clusters)), HttpConnectionManager()
     assert listener.name == NAME
     assert listener.api_listener.api_listener.Unpack(manager)
-    route = {"match": {"prefix": ""}, "route": {"cluster": NAME}}
+    route = {"match": {"prefix": ""}, "route": action}
     host = {"name": NAME, "domains": ["*"], "routes": [route]}
     assert manager.route_config == type(manager.route_config)(name=NAME, virtual_hosts=[host])
     assert [each.typed_config.Is(Router.DESCRIPTOR) for each in manager.http_filters] == [True]
@@ -74,6 +83,7 @@ def test_endpoints():
 def test_request_is_decoded_and_unknown_fields_are_skipped(detail, error):
     request = DiscoveryRequest(
         node={"id": "a", "user_agent_name": "go"},
+        version_info="6",
         type_url="t",
         resource_names=[NAME, "b", "b"],
         response_nonce="7",
@@ -81,7 +91,7 @@ def test_request_is_decoded_and_unknown_fields_are_skipped(detail, error):
     )
     unknown = b"\x78\x96\x01" + b"\x79" + bytes(8) + b"\x7d" + bytes(4)
     decoded = messages.decode_request(unknown + request.SerializeToString())
-    assert decoded == ("t", {NAME, "b"}, "7", error, "go")
+    assert decoded == ("t", {NAME, "b"}, "7", error, "go", "6")
 
 
 @pytest.mark.parametrize("data", [b"\x1a", b"\x1a\x02a", b"\x1a\x01\xff", b"\xff" * 11, b"\x0b", b"\x09a"])
