@@ -187,14 +187,18 @@ async def update_settings(
     *,
     deletes_empty: bool = False,
 ) -> ServiceSettings:
-    """Apply ``change`` to a service's current settings, and return the result."""
+    """Apply ``change`` to a service's current settings, and return the result.
+
+    Nothing is written if ``change`` returns its argument. An equal copy is written, because only a write
+    reveals that the settings were read from a replica that is behind.
+    """
     path = f"{service_url_path(service)}/settings"
 
     async def read_and_write() -> ServiceSettings:
         stored, unchanged = await fetch_for_update(api, path, ServiceSettings)
         present = stored or ServiceSettings()
         changed = change(present)
-        if changed == present:
+        if changed is present:
             return present
         if not deletes_empty or changed != ServiceSettings():
             return await api.send_json("PUT", path, ServiceSettings, changed, headers=unchanged)

@@ -46,9 +46,10 @@ async def split_traffic(
     split, path = _parse_split(subsets), service_url_path(service)
 
     def set_split(present: ServiceSettings) -> ServiceSettings:
-        if not (clear or split) or (changed := replace_split(present, split)) == present:
+        changed, policy = replace_split(present, split), present.metadata.get(RESOURCE_METADATA_KEY)
+        if not (clear or split) or (changed == present and (clear or policy)):
             return present
-        if policy := present.metadata.get(RESOURCE_METADATA_KEY):
+        if policy:
             raise click.ClickException(
                 f"the operator would undo this change; set spec.balancing.split in ServicePolicy {policy}"
             )

@@ -92,6 +92,13 @@ async def test_rollback_and_settings_change_both_take_effect(race, exists, comma
     assert await race.read(SETTINGS) == ROLLED_BACK | TIMEOUT
 
 
+async def test_rollback_takes_effect_even_if_the_settings_that_it_read_were_already_rolled_back(race):
+    await race.write("PUT", SETTINGS, ROLLED_BACK)
+    with race.interrupted_by("PUT", SETTINGS, FIVE_PERCENT):
+        await race.cli(*ROLL_BACK)
+    assert await race.read(SETTINGS) == ROLLED_BACK
+
+
 async def test_clearing_a_split_does_not_delete_new_settings(race):
     await race.write("PUT", SETTINGS, FIVE_PERCENT)
     with race.interrupted_by("PUT", SETTINGS, FIVE_PERCENT | TIMEOUT):
