@@ -401,9 +401,9 @@ class InstanceHandlers:
     def _ignore_derived_weight(self, ref: EntryRef, weight: float, parameters: Parameters) -> float:
         """Return the registered weight if a client has sent back a derived weight without its metadata.
 
-        Derived weights are small, so someone may also choose the same number deliberately. The weight counts
-        as sent back only if the update has another purpose, which is to disable the instance or to change its
-        metadata. A weight of 0 is always stored, because it may be an attempt to drain the instance.
+        Someone could also choose the same number deliberately, but storing a derived weight is worse, because
+        it distorts the traffic after the split ends. A weight of 0 is always stored, because it may be an
+        attempt to drain the instance.
         """
         key, metadata = ref.service_key, parameters.get_metadata()
         if (
@@ -418,9 +418,7 @@ class InstanceHandlers:
                 key, ServiceInfoQuery(NacosTransport.HTTP, clusters)
             )
             if found := next((i for i in shown if i.key == ref.key and i.weight == weight), None):
-                registered, known = restore_weight(weight, found.metadata)
-                if parameters.get_enabled() is False or not metadata.items() <= known.items():
-                    return registered
+                return restore_weight(weight, found.metadata)[0]
         return weight
 
     async def put_metadata(self, request: RequestContext) -> dict[str, Any]:

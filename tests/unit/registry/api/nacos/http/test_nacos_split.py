@@ -103,8 +103,8 @@ async def test_dubbo_provider_that_is_sent_back_keeps_its_registered_values(orde
 @pytest.mark.parametrize(
     ("fields", "stored"),
     [
-        ({"weight": 3}, 3),
-        ({"weight": 3, "enabled": "true", "metadata": CANARY}, 3),
+        ({"weight": 3}, 2),
+        ({"weight": 3, "enabled": "true", "metadata": CANARY}, 2),
         ({"weight": 3, "enabled": "false", "metadata": {"rollbook.split.weight": "2.0:1.0"}}, 3),
         ({"weight": 4, "enabled": "false"}, 4),
         ({"weight": 3, "enabled": "false"}, 2),
@@ -112,7 +112,7 @@ async def test_dubbo_provider_that_is_sent_back_keeps_its_registered_values(orde
         ({"weight": 3, "metadata": {"owner": "shop"}}, 2),
     ],
 )
-async def test_weight_that_equals_the_derived_one_is_stored_if_deliberate(orders, method, fields, stored):
+async def test_an_unmarked_weight_that_equals_the_derived_weight_is_not_stored(orders, method, fields, stored):
     await orders.set_split(5)
     assert await orders.look_up_weights() == [19, 19, 19, 3]
     await orders.write(method, 4, **fields)
