@@ -11,6 +11,8 @@ from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import LoggedProcess, RegistryProcess
 from tests.support.sidecar.xds_client import TIMEOUT, AdsStream, Backend, XdsChannel
 
+from rollbook_sidecar.xds.core.routing import name_cluster
+
 REPORT_MODULES = """
 import atexit, json, sys
 from rollbook_sidecar.cli import main
@@ -54,22 +56,31 @@ async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry,
 
 
 @pytest.mark.thorough
-async def test_no_call_fails_when_a_provider_drains_and_stops(tmp_path, free_port):
+@pytest.mark.parametrize(
+    "split", [[], [{"selector": "version=v2", "percent": 50}]], ids=["no split", "split"]
+)
+async def test_no_call_fails_when_a_provider_drains_and_stops(tmp_path, free_port, split):
     leaving, staying = Backend(), Backend()
     xds_port, hooks_port = free_port(), free_port()
     provider = ("--service", "orders", "--ip", "127.0.0.1", "--health-check", "none", "--drain-timeout", 60)
+    canary = (*provider, "--metadata", "version=v2")
     async with (
         RegistryProcess(tmp_path) as registry,
-        make_sidecar(registry.address, *provider, "--ports", leaving.port, "--hooks-port", hooks_port),
+        make_sidecar(registry.address, *canary, "--ports", leaving.port, "--hooks-port", hooks_port),
         make_sidecar(registry.address, *provider, "--ports", staying.port, "--hooks-port", 0),
         make_sidecar(registry.address, "--hooks-port", 0, "--xds-port", xds_port) as caller,
         aiohttp.ClientSession() as http,
     ):
+        body = {"balancing": {"split": split}}
+        async with http.put(f"{registry.url}/services/orders/settings", json=body) as response:
+            assert response.ok
         await caller.wait_for_log_event("serving")
         with AdsStream(xds_port) as stream:
-            stream.request("orders")
+            # The canary's cluster also lists the fallback, and it lists every instance if there is no split.
+            cluster = name_cluster("orders", "version=v2")
+            stream.request(cluster)
             while len((await stream.receive_endpoints())[1]) < 2:
-                stream.acknowledge("orders")
+                stream.acknowledge(cluster)
 
         async def drain():
             for hook in ("self", "wait"):
