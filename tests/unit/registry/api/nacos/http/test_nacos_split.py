@@ -112,7 +112,9 @@ async def test_dubbo_provider_that_is_sent_back_keeps_its_registered_values(orde
         ({"weight": 3, "metadata": {"owner": "shop"}}, 2),
     ],
 )
-async def test_an_unmarked_weight_that_equals_the_derived_weight_is_not_stored(orders, method, fields, stored):
+async def test_an_unmarked_weight_that_equals_the_derived_weight_is_not_stored(
+    orders, method, fields, stored
+):
     await orders.set_split(5)
     assert await orders.look_up_weights() == [19, 19, 19, 3]
     await orders.write(method, 4, **fields)
