@@ -202,7 +202,14 @@ async def write_changes(api: ApiClient, changes: Sequence[Change], *, later: Seq
             click.echo(f"{change.identity} {state}", err=True)
             for missing in (*changes[n + 1 :], *later):
                 click.echo(f"{missing.identity} was not applied", err=True)
-            click.echo("Run the same command again to apply the remaining changes.", err=True)
+            is_conflict = isinstance(error, RefusedError) and error.code == "precondition_failed"
+            click.echo(
+                "Someone else has just changed this record, and applying again would undo that change. "
+                "Review it with --dry-run first."
+                if is_conflict
+                else "Run the same command again to apply the remaining changes.",
+                err=True,
+            )
             raise
         click.echo(f"{change.identity} {change.result}")
         change.print_fields()

@@ -113,8 +113,8 @@ def format_split(rows: list[dict[str, Any]]) -> str:
     ]
     notes += [
         make_visible(
-            f"The fallback is {r['subset']}. It takes over from subsets that fail, and it keeps its own "
-            "share even if a caller ejects all of its instances."
+            f"The fallback is {r['subset']}. It receives the requests that other subsets cannot "
+            "serve, and callers never eject its last instance."
         )
         for r in rows
         if r["fallback"]

@@ -36,8 +36,8 @@ CHECK_TIMEOUT: Final = 5
 _TOO_OLD: Final = "the registry is too old to report this"
 
 _SUPPORT_TEXTS: Final = {
-    NO_SUPPORT: "ignores splits; if it is a bridge, so do the callers on its Nacos side",
-    ZERO_ONLY: "is the operator, whose Kubernetes Services follow only 0%",
+    NO_SUPPORT: "ignores splits. If it is a bridge, the clients of its Nacos server also ignore them.",
+    ZERO_ONLY: "is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
     UNKNOWN_SUPPORT: "has not announced support for splits, so it may be too old to follow them",
 }
 

@@ -60,7 +60,7 @@ class _Distribution:
         self._split = split
         self._prefer_small = prefer_small
         self._weights: list[list[float]] = [[] for _ in range(len(split) + 1)]
-        # One instance stands for its whole subset, so that the work between the parts of a list is small.
+        # Keep one representative per subset, so that `finish_counting` does not match every instance again.
         self._listed: dict[int, Instance] = {}
         self._serving: dict[int, Instance] = {}
         self._assigned = [0.0] * len(self._weights)

@@ -61,7 +61,8 @@ class Action:
         deletion: The path of the page that deletes the same record, if there is one.
         difference: A diff of the content that the action changes.
         check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
-        holds_back_traffic: Whether losing the record would release traffic, which deserves a warning.
+        holds_back_traffic: Whether the record can keep traffic away from instances. If so, the form warns
+            when the registry has no persistent volume.
     """
 
     title: str

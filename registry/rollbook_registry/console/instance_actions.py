@@ -168,6 +168,7 @@ class InstanceActions:
                 service=service.name,
             ),
             button=gettext("Save override"),
+            holds_back_traffic=True,
             fields=(weight, metadata, dataclasses.replace(_make_reason_field(), value=override.reason)),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_override(viewer, ref, "override an instance"),

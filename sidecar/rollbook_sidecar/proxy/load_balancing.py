@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook.model.traffic_split import find_subset, list_names
+from rollbook.model.traffic_split import find_fallback, find_subset, list_names
 from rollbook_sidecar.proxy.core.retry_budget import RetryBudget
 
 if TYPE_CHECKING:
@@ -31,13 +31,13 @@ class UpstreamService:
         )
 
     def is_canary(self, instance: Instance) -> bool:
-        """Return whether the instance matches a selector of the traffic split.
+        """Return whether the instance belongs to a subset of the traffic split other than the usual fallback.
 
-        Status 500 usually depends on the request, so it counts as a failure only for such an instance, whose
-        version is suspect and whose share another subset can take over.
+        Status 500 is usually caused by the request, so it does not normally count toward ejection. A canary
+        is an exception, because its version is unproven and the fallback can take over its share.
         """
-        split = self.cached.current_snapshot.balancing.split
-        return bool(split and find_subset(split, instance) < len(split))
+        split = self.cached.current_snapshot.balancing.split or ()
+        return find_subset(split, instance) != find_fallback(split, [True] * (len(split) + 1))
 
     def record_start(self, instance: Instance) -> None:
         self.cached.picker.feedback.begun(instance.key)

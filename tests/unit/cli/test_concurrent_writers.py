@@ -152,6 +152,7 @@ async def test_apply_stops_at_a_record_that_changed_after_planning(
     with race.interrupted_by(method, path, rival):
         result = await race.cli("apply", "-f", "-", input=document, status=1)
     assert "precondition_failed" in result.stderr
+    assert "Review it with --dry-run first." in result.stderr
     assert "1 record changed" in (await race.cli("apply", "-f", "-", input=document)).stdout
 
 

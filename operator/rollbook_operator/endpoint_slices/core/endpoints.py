@@ -94,9 +94,8 @@ class EndpointBuilder:
         # At a threshold of 1, health is ignored, but disabled instances still receive no traffic.
         threshold = 1 if service.publishes_not_ready else protect_threshold
         ready = balance.eligible(selected, threshold)
-        if not service.publishes_not_ready:
-            # Endpoints have no weights, so 0% is the only percentage that they can express.
-            ready = service.instance_filter.exclude_idle_subsets(ready, instances, threshold, split)
+        # Endpoints have no weights, so 0% is the only percentage that they can express.
+        ready = service.instance_filter.exclude_idle_subsets(ready, instances, threshold, split)
         eligible = {instance.key for instance in ready}
         names = {instance.metadata.get(PORT_NAME_KEY, "") for instance in selected}
         match_ports = functools.cache(functools.partial(_match_ports, ports=service.ports, known_names=names))

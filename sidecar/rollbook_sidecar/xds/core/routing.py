@@ -85,7 +85,8 @@ class ClientRoute:
 
 def name_cluster(target: str, selector: str = "") -> str:
     """Return the name of a subset's cluster, or of the default cluster if there is no selector."""
-    # A malformed target that looks like a subset's cluster also gets a suffix, so that it cannot reach it.
+    # Also add a suffix to a malformed target that looks like a subset's cluster name. Otherwise, its calls
+    # would go to that subset.
     if selector or _SUBSET_CLUSTER.fullmatch(target):
         return f"{target}/subset-{hashlib.sha256(selector.encode()).hexdigest()[:16]}"
     return target

@@ -97,7 +97,7 @@ async def test_the_subset_that_keeps_its_share_after_ejections_is_shown(
         page = await browser.open(PAGE)
     (row,) = (line for line in page.splitlines() if "(fallback)" in line)
     assert ("version=v2" in row) is (fallback == "version=v2")
-    assert "even if a caller ejects all of its instances" in page
+    assert "callers never eject its last instance" in page
 
 
 @pytest.mark.slow

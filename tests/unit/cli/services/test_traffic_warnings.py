@@ -65,8 +65,8 @@ async def test_split_names_only_the_callers_that_may_not_follow_it(rollbook, reg
     assert json.loads(result.stdout)[0]["percent"] == 0
     assert result.stderr.splitlines() == [
         "Warning: 3 connected callers may not follow the split:",
-        "  127.0.0.1 ignores splits; if it is a bridge, so do the callers on its Nacos side",
-        "  127.0.0.1 is the operator, whose Kubernetes Services follow only 0%",
+        "  127.0.0.1 ignores splits. If it is a bridge, the clients of its Nacos server also ignore them.",
+        "  127.0.0.1 is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
         "  127.0.0.1 has not announced support for splits, so it may be too old to follow them",
     ]
     assert (await rollbook("split", "orders", "--clear")).stderr == ""
@@ -137,7 +137,10 @@ async def test_registry_without_a_volume_causes_warnings(cli, start, monkeypatch
     registry = await start()
     rollbook = await prepare(cli, registry)
     async with visitor(registry) as browser:
-        for path in ("settings/split", "instances/10.0.0.1:1:DEFAULT/offline"):
+        for path in (
+            "settings/split",
+            *(f"instances/10.0.0.1:1:DEFAULT/{name}" for name in ("offline", "override")),
+        ):
             assert (NO_VOLUME in await browser.open(f"{PAGE}/{path}")) == is_temporary
         assert NO_VOLUME not in await browser.open(f"{PAGE}/settings")
     for arguments in (

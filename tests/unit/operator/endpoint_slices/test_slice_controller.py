@@ -158,6 +158,8 @@ async def test_a_subset_at_zero_percent_is_ready_only_as_a_last_resort(scene, op
         await scene.expect(*ready)
     await scene.register("10.0.0.2", metadata={"version": "v2"}, alive=False)
     await scene.expect("10.0.0.1")
+    scene.api.store(make_service(publishNotReadyAddresses=True))
+    await scene.expect("10.0.0.2")
 
 
 async def test_slices_are_deleted_when_the_service_no_longer_qualifies(scene, operator):

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
+import structlog
 
 from rollbook.errors import Problem, bad_size
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, EntryRef
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.record_kinds import Override
+
+log = structlog.get_logger("rollbook.nacos")
 
 T = TypeVar("T")
 
@@ -418,7 +421,11 @@ class InstanceHandlers:
                 key, ServiceInfoQuery(NacosTransport.HTTP, clusters)
             )
             if found := next((i for i in shown if i.key == ref.key and i.weight == weight), None):
-                return restore_weight(weight, found.metadata)[0]
+                registered = restore_weight(weight, found.metadata)[0]
+                if registered != weight:
+                    advice = "the weight equals the one derived from the split; use `rollbook override set`"
+                    log.warning("weight_not_stored", service=str(key), instance=ref.key, reason=advice)
+                return registered
         return weight
 
     async def put_metadata(self, request: RequestContext) -> dict[str, Any]:
