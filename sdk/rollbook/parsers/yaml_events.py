@@ -118,6 +118,9 @@ def read_events(text: str, source: str) -> Iterator[Any]:
 def _convert_error(text: str, error: yaml.MarkedYAMLError) -> ContentError:
     # The parser's own message is not used, because it can quote the content.
     offset = error.problem_mark.index if error.problem_mark is not None else 0
+    if "nesting depth" in (error.problem or ""):
+        # Newer versions of libyaml have their own limit, which they can reach before they emit any event.
+        return make_depth_error(text, offset)
     if error.context_mark is not None and (offset >= len(text) or "simple key" in (error.context or "")):
         # Point to the unclosed bracket or the key without a colon, not to where the parser gave up.
         offset = error.context_mark.index

@@ -293,7 +293,7 @@ ITEM = "metadata:\n- dataId: a\n  group: G\n"
     [
         (".metadata.yml", "<html>", "line 1 is not"),
         (".metadata.yml", "metadata:\n- a", "line 2 is not"),
-        (".metadata.yml", "metadata:\n- " + "[" * 1000, "line 2 is not"),
+        (".metadata.yml", "metadata:\n- " + "[" * 900, "line 2 is not"),
         (".metadata.yml", "{metadata: " * 1000, "line 1 is not"),
         (".metadata.yml", "%TAG ! tag:a,\n---\n" + ITEM, "%TAG directive"),
         (".metadata.yml", ITEM + "  desc: \x01", "control character U+0001"),
