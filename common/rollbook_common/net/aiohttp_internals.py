@@ -447,6 +447,18 @@ class AiohttpClientConnection(BaseProtocol):
         if self._paused:
             await self._drain_helper()
 
+    @property
+    def has_unsent_data(self) -> bool:
+        return self.transport is not None and self.transport.get_write_buffer_size() > 0
+
+    async def flush_request_data(self) -> None:
+        """Wait until the write buffer is empty or the connection is lost. This prevents its reuse."""
+        if self.transport is not None and self.has_unsent_data:
+            self.must_close = True
+            self.transport.set_write_buffer_limits(0)
+            with contextlib.suppress(OSError):
+                await self._drain_helper()
+
     def write_tunnel_data(self, data: bytes) -> bool:
         """Send data after an upgrade, and return whether the transport can accept more."""
         if self.transport is not None:

@@ -175,6 +175,8 @@ class UpstreamRequest:
             connection.on_disconnect = self._body_task.cancel
             await asyncio.wait([self._body_task])
             connection.on_disconnect = None
+        # Closing the connection would discard the part of the body that is still buffered.
+        await connection.flush_request_data()
 
     async def stop_sending(self) -> None:
         task, self._body_task = self._body_task, None

@@ -302,7 +302,8 @@ class ProxyHandler:
             relay_started = True
             connection.on_truncated = lambda: response_relay.abort_client(request)
             sent = await relaying
-            if not proxied.fully_sent and message.code < HTTPStatus.MULTIPLE_CHOICES:
+            is_sending = not proxied.fully_sent or (connection.has_unsent_data and not proxied.websocket)
+            if is_sending and message.code < HTTPStatus.MULTIPLE_CHOICES:
                 # An instance may accept an upload before it has read all of it.
                 await proxied.finish_sending(connection)
             complete = True

@@ -16,6 +16,7 @@ import threading
 import pytest
 from tests.support.sidecar.proxy_peers import GET, OK, Backend, answer, at, connected, port_of
 
+from rollbook_sidecar.proxy.upstream_connection import UpstreamConnection
 from rollbook_sidecar.transport import http_server
 
 LOOPS = ("asyncio", "uvloop")
@@ -96,14 +97,25 @@ async def test_rejection_during_an_upload(compare):
     await compare(reject, upload, (413, b"too large"), repeat=20)
 
 
-async def test_upload_continues_after_an_early_success(compare):
+@pytest.mark.slow
+@pytest.mark.parametrize("buffer_limit", [64 * 1024, len(UPLOAD)])
+async def test_upload_continues_after_an_early_success(compare, monkeypatch, buffer_limit):
+    """With the larger limit, much of the body is still in the proxy's buffer after its last write."""
+
+    def limit_buffer(connection, transport):
+        transport.set_write_buffer_limits(buffer_limit)
+        connection_made(connection, transport)
+
+    connection_made = UpstreamConnection.connection_made
+    monkeypatch.setattr(UpstreamConnection, "connection_made", limit_buffer)
     received = []
     finished = threading.Semaphore(0)
 
     def accept_early(peer):
         peer.sendall(answer(b"", "Connection: close", status="202 Accepted"))
         with peer.makefile("rb") as stream:
-            received.append(len(stream.read(len(UPLOAD))))
+            # Small reads keep the instance slower than the proxy.
+            received.append(sum(len(stream.read(16)) for _ in range(len(UPLOAD) // 16)))
         finished.release()
 
     def call(client, path):
