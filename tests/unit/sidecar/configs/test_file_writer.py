@@ -148,6 +148,8 @@ def unprivileged_path():
     """Run the test without root's privileges, which would make it immune to `chmod`."""
     with tempfile.TemporaryDirectory() as path, contextlib.ExitStack() as stack:
         if os.geteuid() == 0:
+            if not hasattr(os, "setresuid"):
+                pytest.skip("run this test as a regular user, because this platform lacks setresuid")
             os.chown(path, 65534, -1)
             os.setresuid(65534, 65534, 0)
             stack.callback(os.setresuid, 0, 0, 0)
