@@ -41,6 +41,7 @@ from rollbook_registry.naming.record_kinds import (
 )
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
+from rollbook_registry.storage.dry_run import is_dry_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -154,7 +155,9 @@ class RecordWriter:
             check = stored.instance.check if stored.instance else None
             return PersistentInstanceChange(ref, msgspec.structs.replace(instance, check=check))
 
-        self._pending_instances[ref] = entry
+        # A conditional dry run waits for the store, and must not use up the quota of other requests meanwhile.
+        if not is_dry_run():
+            self._pending_instances[ref] = entry
         try:
             if keeps_check:
                 await self._record_service.update_record(PersistentInstanceChange(ref, None), keep_check)
@@ -384,6 +387,9 @@ class RecordWriter:
         self._catalog.quotas.check_service_limits(
             [*self._pending_services, key], trusted=_may_use_reserved_quota()
         )
+        if is_dry_run():
+            yield
+            return
         self._pending_services[key] = None
         try:
             yield

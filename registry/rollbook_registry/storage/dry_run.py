@@ -33,9 +33,13 @@ def begin_dry_run() -> Iterator[None]:
         _task.reset(token)
 
 
+def is_dry_run() -> bool:
+    # Tasks started by the request inherit its context but may also serve other requests, so only the original
+    # task counts.
+    return (task := _task.get()) is not None and task is asyncio.current_task()
+
+
 def end_dry_run() -> None:
     """Exit the current dry run, if there is one. Call this before every write to the store."""
-    # Tasks started by the request inherit its context but may also serve other requests, so only the original
-    # task is interrupted.
-    if (task := _task.get()) is not None and task is asyncio.current_task():
+    if is_dry_run():
         raise _DryRunEnded
