@@ -155,7 +155,7 @@ class RecordWriter:
             check = stored.instance.check if stored.instance else None
             return PersistentInstanceChange(ref, msgspec.structs.replace(instance, check=check))
 
-        # A conditional dry run waits for the store, and must not use up the quota of other requests meanwhile.
+        # A conditional dry run waits for the store, so it must not reserve quota in the meantime.
         if not is_dry_run():
             self._pending_instances[ref] = entry
         try:
