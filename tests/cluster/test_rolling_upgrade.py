@@ -34,9 +34,11 @@ COUNTER = "orders-counter.txt"
 
 
 class Publisher(threading.Thread):
-    """Publishes as a Nacos user through the Service, with one token and without retries.
+    """Publishes as a Nacos user through the Service, with one token.
 
     Each round overwrites `COUNTER` and creates a configuration, so that a later write cannot hide a lost one.
+    A publish is repeated only while `meets_old_replicas` is set and only if etcd lost its response, because
+    commit 7667ff6d leaves that to the client.
     """
 
     def __init__(self, registry):
@@ -46,6 +48,8 @@ class Publisher(threading.Thread):
         self._token = json.loads(registry.nacos("POST", "/auth/login", **ALICE)[1])["accessToken"]
         self.acknowledged = {}
         self.failed = []
+        self.repeated = []
+        self.meets_old_replicas = True
 
     def __enter__(self):
         self.start()
@@ -63,15 +67,22 @@ class Publisher(threading.Thread):
                 return
 
     def _publish(self, data_id, content):
-        parameters = {"dataId": data_id, "group": "DEFAULT_GROUP", "content": content}
-        try:
-            response = self._registry.nacos("POST", "/cs/configs", accessToken=self._token, **parameters)
-        except (OSError, http.client.HTTPException) as error:
-            response = error
+        can_repeat = self.meets_old_replicas and PREVIOUS_VERSION == "7667ff6d"
+        response = self._send(data_id, content)
+        if can_repeat and "not acknowledged" in repr(response):
+            self.repeated.append(response)
+            response = self._send(data_id, content)
         if response == (200, "true"):
             self.acknowledged[data_id] = content
         else:
             self.failed.append(f"{time.strftime('%X')} {data_id}: {response!r}")
+
+    def _send(self, data_id, content):
+        parameters = {"dataId": data_id, "group": "DEFAULT_GROUP", "content": content}
+        try:
+            return self._registry.nacos("POST", "/cs/configs", accessToken=self._token, **parameters)
+        except (OSError, http.client.HTTPException) as error:
+            return error
 
 
 @pytest.fixture
@@ -147,6 +158,9 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
 
     with Publisher(registry) as publisher, Lookups(registry.address.partition(":")[0], "orders") as lookups:
         change_version(lambda: upgrade(helm, *VALUES, *HA), "dev", paths)
+        publisher.meets_old_replicas = False
+        restart_etcd(kubectl)
+        publisher.meets_old_replicas = True
         paths += write_records(registry, "before-rollback")
         # Pods that start after the upgrade keep their newer sidecars after the rollback.
         stage.wait_for_webhook()
@@ -169,8 +183,15 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
     assert_every_replica_returns(registry, published)
     # A restart would have discarded the log of any failed calls.
     assert restarted_containers(kubectl, namespace) == []
+    print(f"Publishes that were repeated: {publisher.repeated}")
     print(f"{len(published)} configurations, {lookups.done} lookups, and these calls:")
     print({caller: count_successes(stage, caller) for caller in callers})
+
+
+def restart_etcd(kubectl):
+    """Restart the members one at a time, as every upgrade does."""
+    for command in (("restart",), ("status", "--timeout=300s")):
+        kubectl("rollout", *command, "statefulset/rollbook-etcd", namespace=RELEASE_NAMESPACE)
 
 
 def assert_every_replica_returns(registry, responses):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import shutil
 import ssl
 
@@ -41,6 +42,31 @@ async def test_members_form_a_cluster_and_recover_from_a_lost_disk(members):
     (output,) = await members.start(1)
     assert '"has_data"' in output
     await members.ready(1)
+
+
+async def test_conditional_writes_succeed_during_a_rolling_restart(members):
+    await members.start(0, 1, 2)
+    await members.ready(0, 1, 2)
+    restarted = asyncio.Event()
+
+    async def count(store, key):
+        value = None
+        for number in itertools.count():
+            previous, value = value, b"%d" % number
+            await store.write_batch([KeyChange(key, value)], expect={key: previous})
+            if restarted.is_set():
+                break
+        return key, value
+
+    async with members.store() as (store, found), asyncio.TaskGroup() as tasks:
+        counters = [tasks.create_task(count(store, f"counter-{number}")) for number in range(4)]
+        for ordinal in (2, 1, 0) * 2:
+            members.processes[ordinal].terminate()
+            await members.processes[ordinal].wait()
+            await members.start(ordinal)
+            await members.ready(ordinal)
+        restarted.set()
+        assert dict(await asyncio.gather(*counters)) == found
 
 
 async def test_a_late_member_joins_the_existing_cluster(members):

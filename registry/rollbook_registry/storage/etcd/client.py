@@ -3,7 +3,7 @@
 A failed read is always retried on the next member. A transaction is retried only if it definitely was not
 executed, either because no connection was established or because the response says so. etcd does not
 deduplicate transactions, so executing one twice could overwrite a change that another replica committed in
-between.
+between. `EtcdCommitter` repeats the writes whose preconditions rule that out.
 """
 
 from __future__ import annotations

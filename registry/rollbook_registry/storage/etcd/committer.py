@@ -6,6 +6,10 @@ next commit. Each write becomes a nested transaction, so a failed precondition a
 
 Two writes that involve the same key never share a commit, because etcd evaluates all preconditions before it
 applies any change.
+
+When a member restarts or the leader changes, a commit can lose its response or be dropped without one. Most
+writes replace the value that they expect, so at most one of two copies can succeed. Such a write is sent a
+second time. Any other write fails as uncertain, because a late copy could overwrite a newer value.
 """
 
 from __future__ import annotations
@@ -36,6 +40,9 @@ MAX_COMMIT_SPACING: Final = 0.1
 
 ELECTION_RETRY_DELAY: Final = 0.1
 
+RESEND_AFTER: Final = 0.25
+"""The fraction of the timeout after which a write that has no response is sent again."""
+
 _SINGLE_WRITE_OUTCOMES: Final = frozenset({StoreOutcome.REFUSED, StoreOutcome.DISK_FULL})
 """Outcomes after which each write is retried separately. For example, a full etcd still accepts deletions."""
 
@@ -53,6 +60,14 @@ class _PendingWrite:
         self.operation_count = max(len(changes), len(expect))
         self.progress = WriteProgress()
         self.response: asyncio.Future[json_codec.TxnResponse] = asyncio.get_running_loop().create_future()
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the write was sent and etcd has not reported its outcome."""
+        if not self.response.done():
+            return self.progress.sent and not self.progress.committed
+        error = self.response.exception()
+        return isinstance(error, EtcdError) and error.outcome is StoreOutcome.UNCERTAIN
 
 
 class EtcdCommitter:
@@ -79,11 +94,16 @@ class EtcdCommitter:
             Problem: 409 ``conflict`` or 413 ``too_large``.
             EtcdError: The write failed. It was not committed unless ``may_be_done`` is true.
         """
-        write = _PendingWrite(changes, expect)
-        self._waiting.append(write)
-        self._has_waiting.set()
+        first = self._queue_write(changes, expect)
+        copies = [first]
         try:
-            response = await write.response
+            if any(expect.get(key, value) != value for key, value in changes):
+                await asyncio.wait([first.response], timeout=self._timeout * RESEND_AFTER)
+                if first.is_in_doubt:
+                    copies.append(self._queue_write(changes, expect))
+                    if await self._has_either_committed(copies):
+                        return
+            response = await first.response
         except EtcdError as error:
             if error.has_text("request is too large"):
                 raise Problem(
@@ -93,10 +113,50 @@ class EtcdCommitter:
                 error.may_be_done = await self._may_be_stored(changes)
             raise
         finally:
-            progress.sent, progress.committed = write.progress.sent, write.progress.committed
+            progress.sent = any(copy.progress.sent for copy in copies)
+            progress.committed = any(copy.progress.committed for copy in copies)
+            for copy in copies:
+                copy.response.cancel()
         if not response.succeeded:
             key = json_codec.find_conflicting_key(response, expect)
             raise Problem("conflict", f"{key} was modified concurrently; read it again and retry")
+
+    def _queue_write(self, changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> _PendingWrite:
+        write = _PendingWrite(changes, expect)
+        self._waiting.append(write)
+        self._has_waiting.set()
+        return write
+
+    async def _has_either_committed(self, copies: Sequence[_PendingWrite]) -> bool:
+        """Wait until the sink has received one of two copies of a write, or until both have failed.
+
+        A failed precondition does not prove a conflict, because the other copy may have caused it. The write
+        has committed if the rejection shows its own values.
+
+        Raises:
+            EtcdError: Neither copy is known to have committed, but one of them may have.
+        """
+        write, doubt = copies[0], None
+        for finished in asyncio.as_completed([copy.response for copy in copies]):
+            try:
+                response = await finished
+            except EtcdError as error:
+                if error.may_be_done or error.outcome is StoreOutcome.DISK_FULL:
+                    doubt = doubt or error
+                continue
+            if response.succeeded:
+                return True
+            stored = json_codec.read_compared_values(response, write.expect)
+            if all(stored.get(key, value) == value for key, value in write.changes):
+                try:
+                    await self._watcher.wait_until_current(member_timeout=self._client.timeout)
+                except EtcdError as error:
+                    doubt = error
+                    break
+                return True
+        if doubt is not None:
+            raise EtcdError(StoreOutcome.UNCERTAIN, str(doubt), may_be_done=True)
+        return False
 
     async def _may_be_stored(self, changes: Sequence[KeyChange]) -> bool:
         """Return whether a batch that failed for lack of space may have been committed anyway.

@@ -621,7 +621,7 @@ def test_an_endless_line_is_rejected_before_it_fills_the_memory():
 # --- Lost responses ------------------------------------------------------------------------------------
 
 
-async def test_a_write_without_a_response_is_neither_acknowledged_nor_repeated(etcd, serve, open_store):
+async def test_an_unconditional_write_without_a_response_is_not_repeated(etcd, serve, open_store):
     counted = []
     urls = [(await serve(name))[0] for name in ("m1", "m2")]
     store, memory = await open_store(*urls, count_outcome=counted.append)
@@ -636,6 +636,45 @@ async def test_a_write_without_a_response_is_neither_acknowledged_nor_repeated(e
     assert etcd.at()[b"/rollbook/a"].value == b"1"
     await store.write_batch([KeyChange("a", b"3")])
     assert memory == {"a": b"3"}
+
+
+@pytest.mark.parametrize("fault", ["lose", "cut", "hang", (503, 14, "etcdserver: leader changed")])
+@pytest.mark.parametrize(("old", "new"), [(None, b"2"), (b"1", b"2"), (b"1", None), (b"1", b"")])
+async def test_a_conditional_write_without_a_response_commits_exactly_once(
+    etcd, serve, open_store, fault, old, new
+):
+    etcd.commit(put(a=old))
+    store, memory = await open_store(*[(await serve(name))[0] for name in ("m1", "m2")], timeout=2.0)
+    revision = etcd.revision
+    etcd.faults[TXN] = [fault]
+    await store.write_batch([KeyChange("a", new), KeyChange("history", b"x")], expect={"a": old})
+    assert (memory.get("a"), memory["history"]) == (new, b"x")
+    assert etcd.revision == revision + 1
+
+
+async def test_a_repeated_write_that_finds_another_value_is_uncertain(etcd, store_and_sink):
+    """The first copy may have committed before the other value, so this is not a conflict."""
+    store, _ = store_and_sink
+    etcd.commit(put(a=b"other"))
+    etcd.faults[TXN] = ["cut"]
+    assert "not acknowledged" in await expect_error(
+        store.write_batch([KeyChange("a", b"1")], expect={"a": None})
+    )
+    assert etcd.at()[b"/rollbook/a"].value == b"other"
+
+
+@pytest.mark.parametrize(
+    "second", ["cut", (403, 7, "permission denied"), (507, 8, "database space exceeded")]
+)
+async def test_a_failed_second_copy_does_not_hide_that_the_first_may_have_committed(
+    etcd, store_and_sink, second
+):
+    store, memory = store_and_sink
+    etcd.faults[TXN] = ["lose", second]
+    assert "not acknowledged" in await expect_error(
+        store.write_batch([KeyChange("a", b"1")], expect={"a": None})
+    )
+    await memory.until(lambda: memory == {"a": b"1"})
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ empty, or false. See "gRPC gateway" in the etcd documentation, and ``rpc.proto``
 
 from __future__ import annotations
 
+import itertools
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -13,7 +14,7 @@ import msgspec
 from rollbook_registry.storage.core.interface import KeyChange
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 RANGE_PATH: Final = "/v3/kv/range"
 TXN_PATH: Final = "/v3/kv/txn"
@@ -203,12 +204,16 @@ def _make_write_operation(key: bytes, value: bytes | None) -> dict[str, Any]:
     return {"request_put": {"key": key, "value": value}}
 
 
+def read_compared_values(response: TxnResponse, keys: Iterable[str]) -> dict[str, bytes | None]:
+    """Return the value that each key in the preconditions of a rejected batch had at the time."""
+    ranges = [done.response_range for done in response.responses]
+    values = [found.kvs[0].value if found and found.kvs else None for found in ranges]
+    return dict(itertools.zip_longest(keys, values))
+
+
 def find_conflicting_key(response: TxnResponse, expect: Mapping[str, bytes | None]) -> str:
-    for (key, value), done in zip(expect.items(), response.responses, strict=False):
-        found = done.response_range.kvs if done.response_range is not None else []
-        if (found[0].value if found else None) != value:
-            return key
-    return next(iter(expect), "")
+    stored = read_compared_values(response, expect)
+    return next((key for key, value in expect.items() if stored[key] != value), next(iter(expect), ""))
 
 
 def encode_watch_request(key: bytes, end: bytes, *, start: int) -> bytes:
