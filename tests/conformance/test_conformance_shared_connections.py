@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 
+import aiohttp
 import pytest
 from tests.support.programs.debian_packages import unpacked
 
@@ -28,20 +29,19 @@ listen grpc
     server registry 127.0.0.1:{port} {protocol}
 """
 HTTP_2 = {"mode": "http", "protocol": "proto h2", "reuse": "http-reuse always"}
+HTTP_1 = {"mode": "http", "protocol": "", "reuse": "http-reuse always\n    option forwardfor"}
 TCP = {"mode": "tcp", "protocol": "", "reuse": ""}
 
 
 @contextlib.asynccontextmanager
-async def haproxy(registry, directory, options):
-    """Run HAProxy in front of the gRPC port, and yield the server address for clients."""
+async def haproxy(registry, directory, options, offset=GRPC_PORT_OFFSET):
+    """Run HAProxy in front of a port, by default the gRPC port, and yield the server address for clients."""
     port = free_port_pair()
     libraries = {str(path.parent) for name in LIBRARIES for path in unpacked(name).rglob("*.so.*")}
-    with socket.create_server(("127.0.0.1", port + GRPC_PORT_OFFSET)) as listener:
+    with socket.create_server(("127.0.0.1", port + offset)) as listener:
         file = directory / "haproxy.cfg"
         file.write_text(
-            CONFIGURATION.format(
-                listener=listener.fileno(), port=registry.http_port + GRPC_PORT_OFFSET, **options
-            )
+            CONFIGURATION.format(listener=listener.fileno(), port=registry.http_port + offset, **options)
         )
         process = await asyncio.create_subprocess_exec(
             unpacked("haproxy") / "usr/sbin/haproxy", "-f", file,
@@ -97,3 +97,30 @@ async def test_clients_stay_separate_with_tcp_forwarding(start_registry, tmp_pat
         await second.kill()
         await registry.wait_for_native_instances("orders", lambda instances: list_ports(instances) == [1])
     assert (await registry.ask("GET", "/rejections"))[1]["rejections"] == []
+
+
+async def test_a_visitor_cannot_lock_out_the_administrator_through_the_proxy(start_registry, tmp_path):
+    password, file = "correct horse", tmp_path / "password"
+    file.write_text(password)
+    registry, _ = await start_registry(
+        "--auth", "users", "--nacos-admin-password-file", str(file), "--trusted-proxies", "127.0.0.1"
+    )
+
+    async def log_in(source, password, claimed):
+        connector = aiohttp.TCPConnector(local_addr=(source, 0))
+        async with aiohttp.ClientSession(connector=connector, headers={"X-Forwarded-For": claimed}) as http:
+            form = {"username": "nacos", "password": password}
+            async with http.post(f"http://{server}/nacos/v1/auth/login", data=form) as response:
+                return response.status == 200
+
+    async with haproxy(registry, tmp_path, HTTP_1, offset=0) as server:
+        for number in range(10):
+            assert not await log_in("127.0.0.2", f"wrong {number}", claimed="127.0.0.3")
+        assert not await log_in("127.0.0.2", password, claimed="127.0.0.4")
+        assert await log_in("127.0.0.3", password, claimed="127.0.0.2")
+
+    async def list_logins():
+        events = registry.find_log_events("audit")
+        return {(e["address"], e["result"] == "success") for e in events if e["action"] == "login"}
+
+    await until(list_logins, lambda logins: logins == {("127.0.0.2", False), ("127.0.0.3", True)})

@@ -33,7 +33,7 @@ from rollbook_common.grpc.http2 import (
 from rollbook_common.grpc.status import GrpcStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from h2.events import Event
 
@@ -75,6 +75,7 @@ class GrpcCall:
 
     Attributes:
         method: The method's path, such as ``/Request/request``.
+        client_ip: The client's address, if the caller has set it. This module does not use it.
         partial_message: The bytes received so far of an incomplete message.
         consumed_bytes: Bytes received on the fast path that have not been returned to the client's flow
             control window.
@@ -88,6 +89,7 @@ class GrpcCall:
     __slots__ = (
         "_framing",
         "client_ended",
+        "client_ip",
         "consumed_bytes",
         "handler",
         "headers_sent",
@@ -105,6 +107,7 @@ class GrpcCall:
         self._framing = framing
         self.stream_id = stream_id
         self.method = method
+        self.client_ip = ""
         self.partial_message = bytearray()
         self.client_ended = False
         self.consumed_bytes = 0
@@ -153,6 +156,7 @@ class GrpcCall:
 
 class CallStarted(NamedTuple):
     call: GrpcCall
+    headers: Sequence[tuple[bytes, bytes]]
 
 
 class MessageReceived(NamedTuple):
@@ -331,7 +335,7 @@ class GrpcFraming:
         call = GrpcCall(self, event.stream_id, headers.get(b":path", b"").decode("latin-1"))
         self.calls[event.stream_id] = call
         if headers.get(b"content-type", b"").startswith(_CONTENT_TYPE):
-            events.append(CallStarted(call))
+            events.append(CallStarted(call, event.headers))
         else:
             text = "invalid content-type: must be application/grpc"
             self._refused_calls.append((call, GrpcStatus.INTERNAL, text))

@@ -209,6 +209,24 @@ def _close_after_chunked_request(
     return make
 
 
+def override_remote_address(server: web.Server, find_address: Callable[[web.BaseRequest], str]) -> None:
+    """Replace the ``remote`` attribute of every request before any middleware sees it.
+
+    This affects only connections that are created afterward. aiohttp resets the attribute in a clone of a
+    request unless it is passed again.
+    """
+    make_request = server.request_factory
+
+    def make(*args: Any) -> web.BaseRequest:
+        request = make_request(*args)
+        if not request.headers:  # the placeholder for malformed HTTP has a plain, empty dictionary here
+            return request
+        address = find_address(request)
+        return request if address == request.remote else request.clone(remote=address)
+
+    server.request_factory = make
+
+
 # --- bypassing aiohttp after a request has been parsed ---------------------------------------------------
 
 

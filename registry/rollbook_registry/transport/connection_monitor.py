@@ -25,6 +25,7 @@ from rollbook_registry.transport.core.connection_limits import (
     ConnectionRefusal,
     HttpPortKind,
 )
+from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
 from rollbook_registry.transport.long_urls import LINE_LIMITS, UrlBudget
 
 if TYPE_CHECKING:
@@ -63,6 +64,8 @@ class ConnectionMonitor:
         self._count_refusal = count_refusal
         self.record_rejection = record_rejection
         self._clock = clock
+        self.proxies = TrustedProxies(settings.trusted_proxies)
+        self.has_proxies = bool(self.proxies)  # saves a method call for each request
         grpc_connections = settings.max_nacos_connections if serves_grpc else 0
         descriptors = raise_descriptor_limit(settings.max_connections + grpc_connections)
         max_connections = min(settings.max_connections, descriptors)
@@ -77,7 +80,8 @@ class ConnectionMonitor:
                 max_refused=min(ConnectionLimits.max_refused, max_connections),
                 request_timeout=settings.request_timeout,
                 write_timeout=settings.write_timeout,
-            )
+            ),
+            self.proxies,
         )
         self.interval = min(1.0, settings.request_timeout / 4, settings.write_timeout / 4)
         # Exclude stalls of this process, so that they don't cause clients to time out.
@@ -104,6 +108,13 @@ class ConnectionMonitor:
         if not may_stay:  # otherwise the rejection is recorded when a request arrives
             self.record_rejection(error, address)
         return may_stay, error
+
+    def admit_forwarded_client(self, connection: MonitoredConnection, address: str) -> Problem | None:
+        """Count a proxy's connection for its current client, or return the error if it is at its limit."""
+        if self.limiter.assign_client(connection, address):
+            return None
+        self._metrics.connections_refused.labels(ConnectionRefusal.ADDRESS_FULL.value).inc()
+        return self._make_refusal_error(ConnectionRefusal.ADDRESS_FULL, address)
 
     def _make_refusal_error(self, refusal: ConnectionRefusal, address: str) -> Problem:
         limits = self.limiter.limits

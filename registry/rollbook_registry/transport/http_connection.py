@@ -68,6 +68,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         "_idle_timeout",
         "_idle_timer",
         "_input_ignored",
+        "_is_borrowed",
         "_is_idle",
         "_is_plaintext",
         "_last_response_at",
@@ -109,6 +110,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._idle_timer: asyncio.TimerHandle | None = None
         self._last_response_at = 0.0
         self._is_idle = False
+        self._is_borrowed = False  # whether a proxy's client counts the connection until its request ends
         self._head_expected = True
         self._input_ignored = False
         self._linger_timer: asyncio.TimerHandle | None = None
@@ -173,7 +175,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if self.transport is not None:
             self.transport.pause_reading()
 
-    def begin_request(self, path: str) -> None:
+    def begin_request(self, request: web.BaseRequest) -> None:
         """Record that aiohttp has received a request's headers.
 
         Raises:
@@ -183,14 +185,22 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if self._head_expected:
             self._head_expected = False
             self.monitor.limiter.note_request_received(self)
-        if self.refusal_error is not None and path not in self._paths_despite_refusal:
-            raise self.refusal_error
+        error = self.refusal_error
+        if error is None and self.monitor.has_proxies and self.peer in self.monitor.proxies:
+            self._is_borrowed = True
+            error = self.monitor.admit_forwarded_client(self, request.remote or "")
+        if error is not None and request.path not in self._paths_despite_refusal:
+            raise error
 
     def end_request(self) -> None:
+        if self._is_borrowed:
+            self._is_borrowed = False
+            self.monitor.limiter.release_client(self)
         self._is_idle = True
         self._last_response_at = self._loop.time()
 
     def mark_as_session(self) -> None:
+        self._is_borrowed = False  # the client keeps the connection
         self.monitor.limiter.count_as_session(self)
         if self._idle_timer is not None:
             self._idle_timer.cancel()

@@ -7,13 +7,16 @@ import contextlib
 import functools
 from typing import TYPE_CHECKING, Final, cast
 
+import msgspec
 from aiohttp import web
 
 from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook_common.net.aiohttp_internals import override_remote_address
 from rollbook_common.net.browser_origin import is_allowed_host
 from rollbook_common.net.http_fast_path import FastPathParser
 from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MAX_HEADERS
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
 from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 
     from rollbook_common.net.http_fast_path import FastPathRequest
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor, MonitoredConnection
+    from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
     from rollbook_registry.transport.settings import TransportSettings
     from rollbook_registry.transport.tls import ServerCertificateFiles
 
@@ -83,7 +87,16 @@ class HttpPorts:
         commit: Callable[[], None] = lambda: None,
     ) -> Callable[[], RegistryHttpConnection]:
         settings, loop = self._settings, asyncio.get_running_loop()
-        hosts = settings.known_host_names
+        hosts, proxies = settings.known_host_names, self._monitor.proxies
+        if proxies:
+            override_remote_address(
+                server,
+                lambda request: proxies.resolve_client_address(
+                    request.remote or "", request.headers.getall(FORWARDED_FOR, ())
+                ),
+            )
+            if try_handle_request is not None:
+                try_handle_request = functools.partial(_handle_forwarded_request, proxies, try_handle_request)
 
         def accepts_headers(headers: dict[bytes, bytes]) -> bool:
             return (
@@ -109,7 +122,9 @@ class HttpPorts:
 
         return functools.partial(
             RegistryHttpConnection,
-            FastPathParser(max_body=MAX_BODY_BYTES, accepts_headers=accepts_headers),
+            FastPathParser(
+                max_body=MAX_BODY_BYTES, extra_header=FORWARDED_FOR.encode(), accepts_headers=accepts_headers
+            ),
             try_handle_request or (lambda _: None),
             create_aiohttp_protocol,
             batch=[],
@@ -126,6 +141,18 @@ class HttpPorts:
         for connection in self._monitor.limiter:
             if isinstance(connection, RegistryHttpConnection):
                 await connection.finish_and_close()
+
+
+def _handle_forwarded_request(
+    proxies: TrustedProxies,
+    handle: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None],
+    request: FastPathRequest,
+) -> bytes | Awaitable[bytes] | None:
+    # There is at most one header, because the fast path leaves requests with repeated headers to aiohttp.
+    if forwarded_for := request.head.extra_header:
+        address = proxies.resolve_client_address(request.peer, (forwarded_for,))
+        request = msgspec.structs.replace(request, peer=address)
+    return handle(request)
 
 
 async def serve_listeners(

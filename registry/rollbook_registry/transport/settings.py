@@ -11,6 +11,7 @@ from rollbook.errors import bad_value, missing_value
 from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.runtime.settings_group import SettingsGroup
+from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -29,6 +30,16 @@ class TransportSettings(SettingsGroup):
         "machine's own hostname are always accepted.",
         danger="A website served under one of these names can read all instance lists through a browser on "
         "this machine.",
+    )
+    trusted_proxies: tuple[str, ...] = setting(
+        (),
+        "Comma-separated IP addresses or networks of reverse proxies, such as an Ingress controller. For "
+        "requests from these proxies, the client's address is taken from X-Forwarded-For and is used for "
+        "login throttling, per-address limits, the audit log, and gray releases.",
+        formula="List every proxy between the clients and the registry. Each proxy must append to "
+        "X-Forwarded-For or replace it.",
+        danger="Anyone who connects from these networks can claim any address, and can thereby evade login "
+        "throttling and per-address limits.",
     )
     http_port: int = setting(
         8848, "Port for the HTTP API. Use 0 to pick a free port.", minimum=0, maximum=65535
@@ -93,7 +104,8 @@ class TransportSettings(SettingsGroup):
     )
     max_connections_per_address: int = setting(
         0,
-        "Maximum number of connections from one client IP address. Use 0 for no limit.",
+        "Maximum number of connections from one client IP address. Use 0 for no limit. A connection from "
+        "one of the --trusted-proxies counts toward the limit of the client that is currently using it.",
         minimum=0,
         maximum=1_000_000,
         formula="Use several times the largest number of client processes that share an IP address.",
@@ -151,6 +163,7 @@ class TransportSettings(SettingsGroup):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._choose_address_family()
+        TrustedProxies(self.trusted_proxies)  # raises an error if a network is invalid
         if self.max_sessions >= self.max_connections:
             raise bad_value(
                 "--max-sessions",

@@ -78,6 +78,7 @@ class ServerWebSocket(asyncio.Protocol):
     """An open WebSocket connection.
 
     Attributes:
+        client_ip: The client's IP address, or an empty string if it is unknown.
         blocked: Whether the write buffer is full because the client is not reading. Avoid sending while it is
             set.
         discards_messages: Set by the listener to drop incoming messages when it is about to close the
@@ -99,13 +100,16 @@ class ServerWebSocket(asyncio.Protocol):
         "_transport",
         "_unparsed",
         "blocked",
+        "client_ip",
         "discards_messages",
         "last_message_at",
         "open",
         "subprotocol",
     )
 
-    def __init__(self, connection: ServerProtocol, transport: asyncio.Transport, subprotocol: str) -> None:
+    def __init__(
+        self, connection: ServerProtocol, transport: asyncio.Transport, subprotocol: str, client_ip: str = ""
+    ) -> None:
         self._loop = asyncio.get_running_loop()
         self._connection: ServerProtocol | None = connection
         self._transport = transport
@@ -118,6 +122,7 @@ class ServerWebSocket(asyncio.Protocol):
         self._reading_held = False
         self._pending_pong: bytes | None = None
         self.subprotocol = subprotocol
+        self.client_ip = unmap_ipv4(client_ip)
         self.open = True
         self.discards_messages = False
         self.blocked = is_writing_paused(connection)
@@ -135,12 +140,6 @@ class ServerWebSocket(asyncio.Protocol):
             detach_connection(connection, self)
         if not self._reading and not self._transport.is_closing():
             self._transport.pause_reading()
-
-    @property
-    def client_ip(self) -> str:
-        """The client's IP address, or an empty string if it is no longer available."""
-        peer = self._transport.get_extra_info("peername")
-        return unmap_ipv4(str(peer[0])) if peer else ""
 
     # --- sending -----------------------------------------------------------------------------------------
 
@@ -273,13 +272,14 @@ class ServerWebSocket(asyncio.Protocol):
 def upgrade_to_websocket(
     make_listener: Callable[[ServerWebSocket], WebSocketListener],
     *,
+    client_ip: str,
     subprotocols: Iterable[str],
     max_message: int,
 ) -> web.WebSocketResponse:
     """Return an HTTP response that upgrades the connection to a :class:`ServerWebSocket`."""
 
     def start(connection: ServerProtocol, transport: asyncio.Transport, subprotocol: str) -> None:
-        socket = ServerWebSocket(connection, transport, subprotocol)
+        socket = ServerWebSocket(connection, transport, subprotocol, client_ip)
         socket.start(make_listener(socket), max_message)
 
     return WebSocketHandshake(subprotocols, start)

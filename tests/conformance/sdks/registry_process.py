@@ -91,6 +91,9 @@ class Registry:
         """Return the errors logged across all runs of this registry."""
         return self._complaints + (self._process.logged_errors() if self._process else [])
 
+    def find_log_events(self, event: str) -> list[dict[str, Any]]:
+        return self._process.find_log_events(event) if self._process else []
+
     # --- HTTP requests ---
 
     async def ask(self, method: str, path: str, *, body: Any = None, **query: Any) -> tuple[int, Any]:

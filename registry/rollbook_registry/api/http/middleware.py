@@ -205,7 +205,7 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
     too, so GET requests are also checked by their ``Host`` header.
     """
     if connection is not None:
-        connection.begin_request(request.path)
+        connection.begin_request(request)
     _check_get_host(request)
     key = request.headers.get("Sec-WebSocket-Key")
     if key is not None and not _WEBSOCKET_KEY.fullmatch(key):

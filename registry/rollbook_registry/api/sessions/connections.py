@@ -169,6 +169,7 @@ class SessionServer:
         follows_splits = {"true": True, "false": False}.get(announced)
         upgrade = upgrade_to_websocket(
             lambda socket: self._add_connection(socket, identity, follows_splits=follows_splits),
+            client_ip=request.client_ip,
             subprotocols=protocol.SUBPROTOCOLS,
             max_message=MAX_FRAME_BYTES,
         )

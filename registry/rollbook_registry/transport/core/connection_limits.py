@@ -11,7 +11,7 @@ import enum
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator
+    from collections.abc import Container, Hashable, Iterator
 
 
 class HttpPortKind(enum.StrEnum):
@@ -64,7 +64,7 @@ class ConnectionLimits:
 @dataclasses.dataclass(slots=True)
 class _CountedConnection:
     port_kind: HttpPortKind
-    address: str
+    address: str | None  # None while no client is using a proxy's connection
     refused: bool
 
 
@@ -72,8 +72,16 @@ ConnectionT = TypeVar("ConnectionT", bound="Hashable")
 
 
 class ConnectionLimiter(Generic[ConnectionT]):
-    def __init__(self, limits: ConnectionLimits) -> None:
+    """Counts connections and tracks their timeouts.
+
+    Args:
+        proxies: Addresses that have no limit of their own. Their connections count toward the limits of their
+            clients instead (see :meth:`assign_client`).
+    """
+
+    def __init__(self, limits: ConnectionLimits, proxies: Container[str] = ()) -> None:
         self.limits = limits
+        self._proxies = proxies
         self._connections: dict[ConnectionT, _CountedConnection] = {}
         self._by_address: dict[str, int] = {}
         self.counts = dict.fromkeys(HttpPortKind, 0)
@@ -96,10 +104,10 @@ class ConnectionLimiter(Generic[ConnectionT]):
         refusal = self._find_refusal(port_kind, address)
         if refusal is not None and self.refused_count >= self.limits.max_refused:
             return False, refusal
-        self._connections[connection] = _CountedConnection(port_kind, address, refusal is not None)
+        counted = self._connections[connection] = _CountedConnection(port_kind, None, refusal is not None)
         if refusal is None:
             self.counts[port_kind] += 1
-            self._by_address[address] = self._by_address.get(address, 0) + 1
+            self._count_address(counted, address)
             self._without_request[connection] = now
         else:
             self.refused_count += 1
@@ -120,9 +128,37 @@ class ConnectionLimiter(Generic[ConnectionT]):
             and self.counts[HttpPortKind.HTTP] >= limits.max_connections - limits.reserved_for_sessions
         ):
             return ConnectionRefusal.HTTP_FULL
-        if limits.max_per_address and self._by_address.get(address, 0) >= limits.max_per_address:
-            return ConnectionRefusal.ADDRESS_FULL
-        return None
+        return ConnectionRefusal.ADDRESS_FULL if self._is_address_full(address) else None
+
+    def _is_address_full(self, address: str) -> bool:
+        return 0 < self.limits.max_per_address <= self._by_address.get(address, 0)
+
+    def _count_address(self, counted: _CountedConnection, address: str | None) -> None:
+        """Move a connection from the count of its current address to the count of ``address``."""
+        if counted.address is not None:
+            self._by_address[counted.address] -= 1
+            if not self._by_address[counted.address]:
+                del self._by_address[counted.address]
+        if address is None or address in self._proxies:
+            counted.address = None
+        else:
+            counted.address = address
+            self._by_address[address] = self._by_address.get(address, 0) + 1
+
+    def assign_client(self, connection: ConnectionT, address: str) -> bool:
+        """Count a proxy's connection for the client that is using it. Return false if it is at its limit."""
+        counted = self._connections.get(connection)
+        if counted is None or counted.refused or counted.address == address:
+            return True
+        if self._is_address_full(address):
+            return False
+        self._count_address(counted, address)
+        return True
+
+    def release_client(self, connection: ConnectionT) -> None:
+        """Stop counting a proxy's connection for its client."""
+        if (counted := self._connections.get(connection)) is not None:
+            self._count_address(counted, None)
 
     def count_as_session(self, connection: ConnectionT) -> None:
         counted = self._connections.get(connection)
@@ -146,11 +182,7 @@ class ConnectionLimiter(Generic[ConnectionT]):
             self.refused_count -= 1
             return
         self.counts[counted.port_kind] -= 1
-        left = self._by_address[counted.address] - 1
-        if left:
-            self._by_address[counted.address] = left
-        else:
-            del self._by_address[counted.address]
+        self._count_address(counted, None)
 
     def note_request_started(self, connection: ConnectionT, now: float) -> None:
         self._without_request.pop(connection, None)

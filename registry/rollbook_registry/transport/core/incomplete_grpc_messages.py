@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from rollbook_common.grpc.framing import GrpcCall
 
     class Sender(Protocol):
-        peer: str
-
         def refuse_message(self, call: GrpcCall, text: str) -> None: ...
 
 
@@ -52,7 +50,7 @@ class IncompleteMessages:
         """Record how much of a message has arrived, and return whether the memory limits are still met."""
         message = self._messages[call]
         self._messages[call] = message._replace(size=size)
-        address = message.sender.peer
+        address = call.client_ip
         self._count_bytes(address, size - message.size)
         return self._bytes <= MAX_BYTES and self._address_bytes[address] <= MAX_BYTES_PER_ADDRESS
 
@@ -60,7 +58,7 @@ class IncompleteMessages:
         self._awaited_since.pop(call, None)
         message = self._messages.pop(call, None)
         if message is not None and message.size:
-            self._count_bytes(message.sender.peer, -message.size)
+            self._count_bytes(call.client_ip, -message.size)
 
     def _count_bytes(self, address: str, change: int) -> None:
         self._bytes += change

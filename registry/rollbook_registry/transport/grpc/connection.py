@@ -28,15 +28,18 @@ from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, MonitoredConnection
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from rollbook_common.grpc.framing import GrpcEvent
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
     from rollbook_registry.transport.grpc.methods import GrpcMethods
+
+_FORWARDED_FOR: Final = FORWARDED_FOR.encode()
 
 _SIZE_ADVICE: Final = f"; {CONTENT_LIMIT}, and {METADATA_LIMIT}"
 
@@ -67,7 +70,7 @@ class _Port(Protocol):
 class _UnaryCall:
     __slots__ = ("message", "respond", "task")
 
-    def __init__(self, respond: Callable[[GrpcServerConnection, bytes], Awaitable[bytes]]) -> None:
+    def __init__(self, respond: Callable[[GrpcServerConnection, GrpcCall, bytes], Awaitable[bytes]]) -> None:
         self.respond = respond
         self.message: bytes | None = None
         self.task: asyncio.Task[None] | None = None
@@ -77,8 +80,8 @@ class GrpcServerConnection(MonitoredConnection):
     """A gRPC connection from a client.
 
     Attributes:
-        peer: The client's IP address.
-        peer_port: The client's port.
+        peer: The IP address of the client or its proxy. Each call has the client's address in ``client_ip``.
+        peer_port: The peer's port.
         last_received_at: When data was last received, on the monitor's clock.
         idle_since: When the connection last had an active call.
         reserved_until: The deadline for a client that has sent its first request to open its stream.
@@ -203,7 +206,7 @@ class GrpcServerConnection(MonitoredConnection):
                 case RequestEnded():
                     self._end_request(call)
                 case CallStarted():
-                    self._start_call(call)
+                    self._start_call(call, event.headers)
                 case MessageIncomplete():
                     if not call.is_finished:
                         self._receive_fragment(call)
@@ -214,10 +217,17 @@ class GrpcServerConnection(MonitoredConnection):
                 case CallCancelled():
                     self._end_call(call, "")
 
-    def _start_call(self, call: GrpcCall) -> None:
-        if self.refusal_error is not None:
-            self.monitor.record_rejection(self.refusal_error, self.peer)
-            call.finish_call(GrpcStatus.UNAVAILABLE, self.refusal_error.detail)
+    def _start_call(self, call: GrpcCall, headers: Sequence[tuple[bytes, bytes]]) -> None:
+        monitor, error = self.monitor, self.refusal_error
+        call.client_ip = self.peer
+        if monitor.has_proxies and self.peer in monitor.proxies:
+            values = (value.decode("latin-1") for name, value in headers if name == _FORWARDED_FOR)
+            call.client_ip = monitor.proxies.resolve_client_address(self.peer, values)
+            if error is None and call.method in self._methods.streaming:
+                error = monitor.admit_forwarded_client(self, call.client_ip)
+        if error is not None:
+            monitor.record_rejection(error, call.client_ip)
+            call.finish_call(GrpcStatus.UNAVAILABLE, error.detail)
         elif call.method in self._methods.unary:
             call.handler = _UnaryCall(self._methods.unary[call.method])
             self._incomplete_messages.add_message(call, self, self.monitor.now)
@@ -301,7 +311,7 @@ class GrpcServerConnection(MonitoredConnection):
         self._incomplete_messages.remove_message(call)
         handler.message = b""  # the call object can outlive this task if the response is not read
         try:
-            response = await handler.respond(self, message)
+            response = await handler.respond(self, call, message)
         except Problem as problem:
             call.finish_call(GrpcStatus.UNAVAILABLE, problem.detail)
         except Exception:

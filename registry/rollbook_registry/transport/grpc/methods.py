@@ -33,5 +33,5 @@ class GrpcMethods(NamedTuple, Generic[ConnectionT]):
     If a unary handler raises a ``Problem``, the call fails with ``UNAVAILABLE``.
     """
 
-    unary: Mapping[str, Callable[[ConnectionT, bytes], Awaitable[bytes]]]
+    unary: Mapping[str, Callable[[ConnectionT, GrpcCall, bytes], Awaitable[bytes]]]
     streaming: Mapping[str, Callable[[ConnectionT, GrpcCall], StreamHandler]]

@@ -130,6 +130,7 @@ class NacosStream:
 
     Attributes:
         transport: The underlying HTTP/2 connection.
+        ip: The address of the client that opened the stream.
         connection: The client's state, or ``None`` before setup and after the stream has ended.
         reset_requested: Whether the server has asked the client to reconnect. If so, the client's instances
             stay registered when it disconnects.
@@ -140,6 +141,7 @@ class NacosStream:
     def __init__(self, server: NacosGrpcServer, transport: GrpcServerConnection, call: GrpcCall) -> None:
         self._server = server
         self._call = call
+        self.ip = call.client_ip
         self.transport = transport
         self.setup_timer: asyncio.TimerHandle | None = None
         self.connection: NacosConnection | None = None
@@ -216,7 +218,7 @@ class NacosStream:
                 self._server.record_activity(self.connection)
                 self._handle_response(data, self.connection)
         except Exception:
-            log.exception("stream_failed", peer=self.transport.peer)
+            log.exception("stream_failed", peer=self.ip)
             self.terminate_stream("internal error; see the registry log for details")
 
     @staticmethod
@@ -408,20 +410,22 @@ class NacosGrpcServer:
 
     # --- unary calls -----------------------------------------------------------------------------------
 
-    async def _handle_unary_call(self, transport: GrpcServerConnection, data: bytes) -> bytes:
-        return messages.encode_message(await self._process_request(data, transport))
+    async def _handle_unary_call(self, transport: GrpcServerConnection, call: GrpcCall, data: bytes) -> bytes:
+        return messages.encode_message(await self._process_request(data, transport, call.client_ip))
 
-    async def _process_request(self, data: bytes, transport: GrpcServerConnection) -> messages.NacosResponse:
+    async def _process_request(
+        self, data: bytes, transport: GrpcServerConnection, ip: str
+    ) -> messages.NacosResponse:
         try:
             request = decode_payload(data)
         except InvalidPayload as error:
             return self._reject_request("bad_frame", ErrorCode.UNPARSABLE, str(error))
         if request.type == "ServerCheckRequest":
-            return await self._handle_server_check(transport, request.client_ip)
+            return await self._handle_server_check(transport, ip, request.client_ip)
         stream = await self._find_client_stream(transport)
         if stream is None or stream.connection is None:
             return self._reject_request("not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered.")
-        if is_other_host(stream.connection.peer, request.client_ip):
+        if is_other_host(stream.connection.peer, ip, request.client_ip):
             problem = self._reject_second_client(transport, request.client_ip)
             return make_error_response(problem, None)
         stream.connection.record_activity(self._clock())
@@ -430,7 +434,7 @@ class NacosGrpcServer:
         return await self._dispatch_request(request, stream, stream.connection)
 
     async def _handle_server_check(
-        self, transport: GrpcServerConnection, client_ip: str
+        self, transport: GrpcServerConnection, ip: str, client_ip: str
     ) -> messages.NacosResponse:
         """Respond to a client's first request, or reject it if another client is using the connection.
 
@@ -452,7 +456,7 @@ class NacosGrpcServer:
         first = self._streams.get(transport)
         if first is not None and first.connection is not None:
             peer = first.connection.peer
-            if is_other_host(peer, client_ip) or needs_own_connection(peer, transport):
+            if is_other_host(peer, ip, client_ip) or needs_own_connection(peer, transport):
                 raise self._reject_second_client(transport, client_ip)
         return messages.ServerCheckResponse(connection_id=self._connection_id(transport))
 
@@ -600,11 +604,11 @@ class NacosGrpcServer:
         if self._stopping:
             return False
         transport = stream.transport
-        found = self._decode_connection_setup(transport.peer, data)
+        found = self._decode_connection_setup(stream.ip, data)
         if found is None:
             return False
         setup, client_ip = found
-        peer = _read_grpc_peer(transport, setup, client_ip)
+        peer = _read_grpc_peer(stream, setup, client_ip)
         limit = self._context.settings.max_nacos_connections
         if len(self._streams) + self._secondary_count >= limit:
             self._count_refusal("registry_full")
@@ -617,7 +621,7 @@ class NacosGrpcServer:
         if first is not None and first.connection is not None:
             owner = first.connection.peer
             if (
-                is_other_host(owner, client_ip)
+                is_other_host(owner, stream.ip, client_ip)
                 or peer.user_agent != owner.user_agent
                 or needs_own_connection(owner, transport)
             ):
@@ -639,9 +643,7 @@ class NacosGrpcServer:
             is_served = module != "config" or self._context.configs.enabled
             abilities = WATCH_ABILITIES if is_served else SERVER_ABILITIES
             stream.send_server_request(messages.SetupAck(ability_table=abilities))
-        log.debug(
-            "nacos_connected", peer=transport.peer, agent=setup.client_version, joined=stream.is_secondary
-        )
+        log.debug("nacos_connected", peer=stream.ip, agent=setup.client_version, joined=stream.is_secondary)
         return True
 
     @staticmethod
@@ -727,12 +729,13 @@ def _hide_content(problem: Problem) -> Problem:
     return Problem("bad_value", "invalid content: must be a string", field="content", accepted="a string")
 
 
-def _read_grpc_peer(
-    transport: GrpcServerConnection, setup: messages.ConnectionSetup, client_ip: str
-) -> GrpcPeer:
-    ip = transport.peer
+def _read_grpc_peer(stream: NacosStream, setup: messages.ConnectionSetup, client_ip: str) -> GrpcPeer:
+    ip, transport = stream.ip, stream.transport
+    # Unless a trusted proxy has named the client, gray releases match the address that the client reports, as
+    # in Nacos. Nothing else can tell apart the clients behind a TCP proxy, which this port usually needs.
+    gray_ip = ip if ip != transport.peer else client_ip or ip
     labels = setup.labels or {}
-    config_client = make_config_client(client_ip or ip, labels.get(CONFIG_TAG_LABEL) or "")
+    config_client = make_config_client(gray_ip, labels.get(CONFIG_TAG_LABEL) or "")
     app = (labels.get("AppName") or "")[:MAX_CLIENT_NAME_LENGTH]
     user_agent = (setup.client_version or "")[:MAX_CLIENT_NAME_LENGTH]
     return GrpcPeer(ip, transport.peer_port, user_agent, app, config_client, client_ip)

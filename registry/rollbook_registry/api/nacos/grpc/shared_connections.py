@@ -41,6 +41,6 @@ def needs_own_connection(peer: GrpcPeer, transport: GrpcServerConnection) -> boo
     return peer.user_agent.startswith(_SDKS_THAT_NEVER_SHARE)
 
 
-def is_other_host(peer: GrpcPeer, reported_ip: str) -> bool:
-    """Compare the address in a message with the address that the client reported during setup."""
-    return reported_ip != peer.reported_ip and bool(reported_ip and peer.reported_ip)
+def is_other_host(peer: GrpcPeer, ip: str, reported_ip: str) -> bool:
+    """Compare a call's address, and the address that its message reports, with those of the setup."""
+    return ip != peer.ip or (reported_ip != peer.reported_ip and bool(reported_ip and peer.reported_ip))

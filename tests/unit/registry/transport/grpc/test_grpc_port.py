@@ -28,8 +28,7 @@ MIB = 1024 * 1024
 
 
 class Sender:
-    def __init__(self, peer):
-        self.peer = peer
+    def __init__(self):
         self.refused = []
 
     def refuse_message(self, call, _):
@@ -38,6 +37,7 @@ class Sender:
 
 class Call:
     is_finished = False
+    client_ip = ""
 
 
 def make_client(**settings):
@@ -73,7 +73,7 @@ async def receive_error(raw, client):
 
 
 def test_incomplete_messages_have_a_time_limit():
-    messages, sender = IncompleteMessages(10.0), Sender("a")
+    messages, sender = IncompleteMessages(10.0), Sender()
     first, second, finished = Call(), Call(), Call()
     messages.add_message(first, sender, 0.0)
     messages.add_message(finished, sender, 0.0)
@@ -91,7 +91,8 @@ def test_incomplete_messages_have_a_memory_limit(monkeypatch):
     messages, calls = IncompleteMessages(10.0), [Call() for _ in range(4)]
     room = []
     for call, address, size in zip(calls, "aabb", (10, 1, 5, 1), strict=True):
-        messages.add_message(call, Sender(address), 0.0)
+        call.client_ip = address
+        messages.add_message(call, Sender(), 0.0)
         room.append(messages.update_size(call, size))
         if not room[-1]:
             messages.remove_message(call)

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, TYPE_HEADER
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook_registry.api.http.middleware import CONTEXT_KEY
 from rollbook_registry.api.http.route_types import HttpReply
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, TEXT, V1_CONFIGS, encode_json
@@ -99,9 +100,14 @@ def _read_details(request: RequestContext) -> ConfigDetails:
 
 
 def find_config_client(request: RequestContext, *, requested_tag: str = "") -> ConfigClient:
-    """Return the address and tag used to match gray releases. Proxy headers override the peer address."""
-    headers = request.http_request.headers
-    ip = headers.get("X-Forwarded-For", "").partition(",")[0].strip() or headers.get("X-Real-IP", "")
+    """Return the address and tag used to match gray releases.
+
+    Without ``--trusted-proxies``, any client can state its address in a proxy header, as it can in Nacos.
+    That address only selects a gray release.
+    """
+    headers, ip = request.http_request.headers, ""
+    if not request.http_request.app[CONTEXT_KEY].settings.trusted_proxies:
+        ip = headers.get("X-Forwarded-For", "").partition(",")[0].strip() or headers.get("X-Real-IP", "")
     return config_parameters.make_config_client(
         ip or request.client_ip, headers.get("Vipserver-Tag", ""), requested_tag=requested_tag
     )
