@@ -37,6 +37,12 @@ audience: rollbook
 # -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. If empty, pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
 kubernetesNamespaces: []
 
+preflight:
+  # -- Reject values that lack a TLS certificate, logins, an administrator password, service permissions, `kubernetesNamespaces` rules, or durable storage, or that open configurations to anonymous clients. `values-production.yaml` enables this.
+  requireSecurity: false
+  # -- Fail if a Secret, one of its keys, or a cert-manager issuer that the values refer to is neither in the cluster nor in `extraObjects`. `helm template` and Argo CD skip this check. `values-production.yaml` enables it.
+  requireSecrets: false
+
 configs:
   # -- Enable configurations. The registry serves them, the operator publishes ConfigMaps labeled `rollbook.io/publish`, and pods can mount configurations as files. This grants the operator read access to all ConfigMaps. See `docs/guides/configurations.md`.
   enabled: false
@@ -127,6 +133,8 @@ registry:
       key: password
   # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Pods, the operator, and administrators keep their access. Assign the roles before you enable this. See `docs/guides/access-control.md`.
   serviceRoles: false
+  # -- Addresses or networks, in CIDR notation, of the proxies in front of the registry, such as an Ingress controller. The registry accepts a forwarded client address only from these proxies, so do not include other pods. See `docs/guides/ingress.md`.
+  trustedProxies: []
   oidc:
     # -- Issuer URL of an OpenID Connect provider. Setting it adds single sign-on to the console. See `docs/guides/single-sign-on.md`.
     issuer: ""

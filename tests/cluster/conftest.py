@@ -62,6 +62,7 @@ ORDER = {
     "test_config_volume.py": 2,
     "test_rollback.py": 2,
     "test_frameworks.py": 2,
+    "test_production.py": 2,
     "test_bridge.py": 2,
     "test_endpoint_slices.py": 2,
     "test_uninstall.py": 4,

@@ -32,6 +32,7 @@ to fix the problem.
 {{- if and .Values.webhook.tls.certManager.issuer .Values.webhook.tls.existingSecret -}}
 {{- fail "\n\nwebhook.tls.certManager.issuer and webhook.tls.existingSecret are both set. The webhook's certificate can have only one source, so remove one of these values." -}}
 {{- end -}}
+{{- include "rollbook.preflightProduction" . -}}
 {{- include "rollbook.tlsPreflight" . -}}
 {{- $components := list "registry" "etcd" "operator" "webhook" -}}
 {{- if include "rollbook.bridge" . -}}

@@ -113,6 +113,9 @@ spec:
             {{- if .Values.registry.serviceRoles }}
             - --service-roles=true
             {{- end }}
+            {{- with .Values.registry.trustedProxies }}
+            - {{ printf "--trusted-proxies=%s" (join "," .) | quote }}
+            {{- end }}
             {{- range include "rollbook.oidcArgs" . | fromJsonArray }}
             - {{ . | quote }}
             {{- end }}

@@ -1,0 +1,38 @@
+# Values for production. They require TLS and logins, deny anonymous access, enforce service permissions, keep
+# each pod's registrations and configurations in the Rollbook namespace named after its Kubernetes namespace,
+# and store records on a volume.
+#
+# In your own values.yaml, set either `tls.certManager.issuer` or `tls.existingSecret`. Then store a password of
+# at least 8 characters for the administrator, `nacos`, and install the chart:
+#
+#   kubectl create namespace rollbook
+#   kubectl -n rollbook create secret generic rollbook-admin --from-literal=password=PASSWORD
+#   helm upgrade --install rollbook charts/rollbook -n rollbook \
+#     -f charts/rollbook/values-production.yaml -f values.yaml
+#
+# For high availability, add `-f charts/rollbook/values-ha.yaml`. For a small cluster, add values-small.yaml.
+#
+# See docs/guides/install.md, and SECURITY.md for what a values file cannot do.
+preflight:
+  requireSecurity: true
+  requireSecrets: true
+tls:
+  required: true
+# If you set your own rules, repeat this one at the end, because Helm replaces lists.
+kubernetesNamespaces:
+  - "*=./*"
+configs:
+  # This lets the operator read all ConfigMaps. You can disable it if you use only service discovery.
+  enabled: true
+  anonymousAccess: none
+registry:
+  auth: kubernetes
+  nacos:
+    auth: true
+    adminPassword:
+      existingSecret: rollbook-admin
+  serviceRoles: true
+  persistence:
+    # If there is no default StorageClass, set `storageClass`. If your release already uses etcd without this
+    # volume, set this to `false`.
+    enabled: true
