@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import subprocess
+import tarfile
 import threading
 from pathlib import Path
 from typing import Any
@@ -481,6 +482,68 @@ def test_nacos_values_files_are_self_contained(objects, name, expected, more):
     flags = flags_of(found, "StatefulSet/rollbook-registry")
     names = ("--configs", "--anonymous-configs", "--nacos-auth", "--service-roles")
     assert [flags.get(flag) for flag in names] == expected
+
+
+PRODUCTION = f"--values={CHART / 'values-production.yaml'}"
+
+
+@pytest.mark.parametrize("tls", ["tls.existingSecret=ours", "tls.certManager.issuer=ours"])
+@pytest.mark.parametrize("more", [[], ["ha"], ["small"], ["ha", "small"], ["nacos-auth"]], ids="+".join)
+def test_production_values_combine_with_other_files_in_any_order(objects, more, tls):
+    files = [PRODUCTION, *(f"--values={CHART}/values-{name}.yaml" for name in more)]
+    found = objects(more=[*files, f"--set={tls}"])
+    assert found == objects(more=[*reversed(files), f"--set={tls}"])
+    expected = {
+        "--tls-required": "true",
+        "--auth": "kubernetes",
+        "--nacos-auth": "true",
+        "--nacos-admin-password-file": "/etc/rollbook/nacos/password",
+        "--anonymous-configs": "none",
+        "--service-roles": "true",
+        "--kubernetes-namespaces": "*=./*",
+    }
+    assert flags_of(found, "StatefulSet/rollbook-registry").items() >= expected.items()
+    assert found["StatefulSet/rollbook-registry"]["spec"]["volumeClaimTemplates"]
+
+
+@pytest.mark.parametrize(
+    ("option", "remedy"),
+    [
+        ("--set=tls.existingSecret=", "Set tls.certManager.issuer"),
+        ("--set=registry.nacos.adminPassword.existingSecret=", "Set registry.nacos.adminPassword"),
+        ("--set=registry.auth=none", "Set registry.auth=kubernetes"),
+        ("--set=registry.nacos.auth=false", "Set registry.nacos.auth=true"),
+        ("--set=registry.serviceRoles=false", "Set registry.serviceRoles=true"),
+        ("--set-json=kubernetesNamespaces=[]", "to kubernetesNamespaces"),
+        ("--set=registry.persistence.enabled=false,configs.enabled=false", "Set registry.persistence"),
+        (f"--values={CHART / 'values-nacos.yaml'}", "Set configs.anonymousAccess=none"),
+    ],
+)
+def test_production_values_reject_overrides_that_open_the_registry(render, option, remedy):
+    done = render({"tls": {"existingSecret": "ours"}}, more=[PRODUCTION, option])
+    assert done.returncode != 0
+    assert remedy in done.stderr
+
+
+def test_packaged_chart_contains_every_values_file(helm, tmp_path):
+    assert helm("package", str(CHART), "--destination", str(tmp_path)).returncode == 0
+    with tarfile.open(next(tmp_path.glob("*.tgz"))) as package:
+        assert {f"rollbook/{file.name}" for file in CHART.glob("values*")} <= set(package.getnames())
+
+
+def test_trusted_proxies_are_passed_to_the_registry_only_if_set(objects):
+    for values in ({}, {"registry": {"trustedProxies": None}, "preflight": None}):
+        assert "--trusted-proxies" not in flags_of(objects(values), "StatefulSet/rollbook-registry")
+    proxies = ["10.20.0.0/16", "192.0.2.7", "fd00:20::/64", "::1"]
+    found = objects({"registry": {"trustedProxies": proxies}})
+    assert flags_of(found, "StatefulSet/rollbook-registry")["--trusted-proxies"] == ",".join(proxies)
+
+
+@pytest.mark.parametrize("proxy", ["ingress.example", "10.0.0.0/33", "10.0.0.256", "10.0.0.1,10.0.0.2", ""])
+def test_a_trusted_proxy_must_be_an_address_or_a_network(render, proxy):
+    done = render({"registry": {"trustedProxies": [proxy]}})
+    assert done.returncode != 0
+    assert "trustedProxies" in done.stderr
 
 
 def test_service_roles_are_optional_and_need_authentication(objects, render):
