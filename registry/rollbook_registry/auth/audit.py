@@ -1,7 +1,7 @@
 """The audit trail: one ``audit`` log event for each administrative change, login, and denied change.
 
-An event contains only names and a status. It never contains a query string, a body, or the text of an error,
-any of which could hold a secret.
+An event contains names, a status, and what `audit_changes` reports about the committed records. It never
+contains a query string, a body, or the text of an error, any of which could hold a secret.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ import sys
 from collections import Counter
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 from weakref import WeakKeyDictionary
 
+import msgspec
 import structlog
 
 from rollbook.errors import Problem
@@ -22,15 +23,21 @@ from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 # This logger has its own level, so that raising --log-level does not turn off the audit trail.
 log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
 
 AuditResult = Literal["success", "denied", "failed"]
+RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 
 MAX_TEXT_LENGTH: Final = 512
 MAX_LISTED_OBJECTS: Final = 100
+MAX_CHANGES_BYTES: Final = 32 * 1024
+
+_AUTHOR_FIELDS: Final = ("made_by", "created_by", "created_ip", "changed_by", "changed_ip")
 
 # The limits on unsuccessful attempts. Successes are always logged.
 LIMIT_INTERVAL: Final = 60.0
@@ -53,9 +60,9 @@ def audit(
         result: ``denied`` for missing credentials or permissions, and ``failed`` for any other error.
         details: Further fields, such as ``api``. They must not contain unchecked input.
     """
-    name = "anonymous" if identity.role in ANONYMOUS_ROLES else _clean_text(identity.name)
-    address, target = unmap_ipv4(address), _clean_text(target)
-    has_effect = result == "success" or "changed" in details
+    name = "anonymous" if identity.role in ANONYMOUS_ROLES else clean_text(identity.name)
+    address, target = unmap_ipv4(address), clean_text(target)
+    has_effect = result == "success" or "changed" in details or "changes" in details
     if has_effect or _get_limits().should_log((name, address), (action, target, result)):
         log.info(
             "audit", identity=name, address=address, action=action, object=target, result=result, **details
@@ -79,7 +86,15 @@ def can_see_authors(viewer: ClientIdentity) -> bool:
     return viewer.role not in ANONYMOUS_ROLES
 
 
-def _clean_text(text: str) -> str:
+def present_record(record: RecordT, *, with_author: bool) -> RecordT:
+    """Return a durable record for a response. Unless ``with_author`` is set, its authors are left blank."""
+    if with_author:
+        return record
+    hidden = {name: "" for name in _AUTHOR_FIELDS if getattr(record, name, "")}
+    return msgspec.structs.replace(record, **hidden) if hidden else record
+
+
+def clean_text(text: str) -> str:
     """Truncate client-controlled text, and escape anything that a terminal would interpret."""
     if not text.isprintable():
         text = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text[: MAX_TEXT_LENGTH + 1])
@@ -117,6 +132,9 @@ class AuditedRequest:
         self.status: int = HTTPStatus.OK
         self.changed: dict[str, None] = {}
         self.details: dict[str, str] = {}
+        self._changes: list[dict[str, Any]] = []
+        self._changes_bytes = 0
+        self._omitted_changes = 0
 
     def __enter__(self) -> Self:
         self._token = _CURRENT_REQUEST.set(self)
@@ -128,6 +146,16 @@ class AuditedRequest:
             self.status = error.status if isinstance(error, Problem) else HTTPStatus.INTERNAL_SERVER_ERROR
         self.log_event()
 
+    def add_changes(self, changes: Sequence[dict[str, Any]]) -> None:
+        """Add the descriptions of committed changes to the event, up to `MAX_CHANGES_BYTES`."""
+        for change in changes:
+            size = len(msgspec.json.encode(change))
+            if self._changes_bytes + size > MAX_CHANGES_BYTES:
+                self._omitted_changes += 1
+            else:
+                self._changes.append(change)
+                self._changes_bytes += size
+
     def log_event(self) -> None:
         result = classify_status(self.status)
         if not self.action or (self.is_routine and result != "denied"):
@@ -138,6 +166,10 @@ class AuditedRequest:
         if self.changed and [*self.changed] != [self.target]:
             details["changed"] = [*self.changed][:MAX_LISTED_OBJECTS]
             details["changed_count"] = len(self.changed)
+        if self._changes:
+            details["changes"] = [*self._changes]
+        if self._omitted_changes:
+            details["changes_omitted"] = self._omitted_changes
         identity = self.identity or CURRENT_IDENTITY.get()
         audit(
             self.action, identity=identity, address=self.address, target=self.target, result=result, **details

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import audit, classify_status
+from rollbook_registry.auth.audit_changes import audit_update
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
@@ -32,11 +34,13 @@ from rollbook_registry.auth.core.nacos_token_extraction import (
     TOKEN_FIELD,
     make_invalid_token_error,
 )
+from rollbook_registry.auth.core.repeated_logins import RepeatedLogins
 from rollbook_registry.auth.core.user_records import (
     SigningKey,
     SigningKeyChange,
     User,
 )
+from rollbook_registry.auth.password_reset_events import audit_password_resets
 from rollbook_registry.auth.password_verification import PasswordChecker
 from rollbook_registry.auth.shielded_tasks import run_to_completion
 from rollbook_registry.auth.user_management import UserService
@@ -103,6 +107,7 @@ class LoginService:
             records, hasher, clock=clock, random=random, max_failures=max_failures
         )
         self._wall = wall
+        self._clock = clock
         self._random = random
         self._ttl = int(ttl)
         self._is_store_local = is_store_local
@@ -113,6 +118,9 @@ class LoginService:
         proves that the data directory is persistent.
         """
         self._token_cache: OrderedDict[bytes, tuple[ClientIdentity, User | None]] = OrderedDict()
+        self._repeated_logins = RepeatedLogins(ttl)
+        record_service.update_listeners.append(audit_update)
+        record_service.listeners.append(partial(audit_password_resets, record_service))
         self.users = UserService(
             records,
             record_service,
@@ -135,9 +143,15 @@ class LoginService:
         # If the password changes during the check, the token carries the old series and is therefore invalid.
         identity = await self.verify_password(username, password, peer=peer)
         login = await self.issue_token(identity, ttl=self._ttl, session=session)
-        audit("login", identity=identity, address=peer, target=username, result="success", method="password")
+        repeats: int | None = 0
         if self._may_lose_key and not session:
-            return login._replace(token_ttl=min(login.token_ttl, UNPROVEN_KEY_TTL))
+            login = login._replace(token_ttl=min(login.token_ttl, UNPROVEN_KEY_TTL))
+            repeats = self._repeated_logins.record_success(
+                username, peer, identity.login.series, self._clock()
+            )
+        if repeats is not None:
+            details = {"method": "password", **({"repeats": repeats} if repeats else {})}
+            audit("login", identity=identity, address=peer, target=username, result="success", **details)
         return login
 
     async def issue_token(self, identity: ClientIdentity, *, ttl: int, session: str = "") -> LoginResult:
@@ -171,12 +185,12 @@ class LoginService:
                 username, password_rules.normalize_password(password), peer
             )
         except Problem as problem:
+            self._repeated_logins.record_failure(username, peer, self._clock())
             audit(
                 "login",
                 identity=ANONYMOUS_CLIENT,
                 address=peer,
-                # An unknown username may be a password that was typed into the wrong field.
-                target=username if username in self._records.users else "unknown user",
+                target=self.password_checker.name_for_log(username),
                 result=classify_status(problem.status),
                 method="password",
             )

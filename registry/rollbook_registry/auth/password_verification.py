@@ -98,7 +98,7 @@ class PasswordChecker:
             self._throttle.record_failed_login(peer, name, self._clock())
             async with self.hasher.acquire_hashing_slot():
                 await self.hasher.verify_password(password, None if user is None else user.password)
-            raise _make_failed_login_error(name, peer)
+            raise self._make_failed_login_error(name, peer)
         with self._throttle.track_login_attempt(peer, name, digest, self._clock()):
             async with self.hasher.acquire_hashing_slot():
                 # Check again, because other attempts may have failed while this one was queued.
@@ -109,13 +109,17 @@ class PasswordChecker:
                 ) or await self.hasher.verify_password(password, None if user is None else user.password)
                 if user is None or not correct:
                     self._throttle.record_failed_login(peer, name, self._clock())
-                    raise _make_failed_login_error(name, peer)
+                    raise self._make_failed_login_error(name, peer)
         self._verified[name] = user, digest
         self._throttle.record_successful_login(peer, name, digest)
         return name, user
 
     def forget_user(self, username: str) -> None:
         self._verified.pop(username, None)
+
+    def name_for_log(self, username: str) -> str:
+        """Hide an unknown username, which may be a password that was typed into the wrong field."""
+        return username if username in self._records.users else "unknown user"
 
     def _compare_with_verified(self, name: str, user: User | None, digest: bytes) -> bool | None:
         """Compare a digest with the cached one. Return ``None`` if nothing is cached for this password."""
@@ -124,15 +128,14 @@ class PasswordChecker:
             return None
         return hmac.compare_digest(verified, digest)
 
-
-def _make_failed_login_error(username: str, peer: str) -> Problem:
-    log.info("login_failed", username=username, peer=peer)
-    return Problem(
-        "unauthenticated",
-        "invalid username or password",
-        field="username, password",
-        accepted="a valid username and password",
-    )
+    def _make_failed_login_error(self, username: str, peer: str) -> Problem:
+        log.info("login_failed", username=self.name_for_log(username), peer=peer)
+        return Problem(
+            "unauthenticated",
+            "invalid username or password",
+            field="username, password",
+            accepted="a valid username and password",
+        )
 
 
 class PasswordHasher:

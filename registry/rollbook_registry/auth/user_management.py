@@ -193,7 +193,7 @@ class UserService:
             is_admin = user.admin if admin is None else admin
             # Setting the same password again keeps the series, so that tokens remain valid.
             if renewed is not None and renewed.password != user.password:
-                user = renewed
+                user = msgspec.structs.replace(user, password=renewed.password, series=renewed.series)
             return UserChange(username, msgspec.structs.replace(user, admin=is_admin))
 
         await self._record_service.update_record(UserChange(username, None), update)
@@ -205,7 +205,8 @@ class UserService:
         if user is not None:
             self._check_not_last_administrator(username, user)
         await remove_user_from_roles(username, self._records, self._record_service)
-        await self._record_service.write_records(UserChange(username, None))
+        deleted = UserChange(username, None)
+        await self._record_service.update_record(deleted, lambda _: deleted)
         self._password_checker.forget_user(username)
         return True
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 from rollbook_common.program.heap import trim_heap
 from rollbook_common.program.pacing import select_paced
+from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import Deliveries
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.listener_reports import ListenedConfig, ListeningReport
+    from rollbook_registry.configs.core.records import ConfigRecord
     from rollbook_registry.configs.core.search import ConfigFilter
     from rollbook_registry.configs.settings import ConfigSettings
     from rollbook_registry.storage.core.record_kind import RecordChange
@@ -158,6 +160,14 @@ class ConfigCenter:
         await self.authorize(identity, key, READ)
         if not self.catalog.version_keys(key):
             await self._record_service.require_current()
+
+    def can_see_authors(self, viewer: ClientIdentity) -> bool:
+        """Return whether a viewer can see who published a version. If nobody can log in, everyone can."""
+        return self.access.is_open or can_see_authors(viewer)
+
+    def present_record(self, record: ConfigRecord, viewer: ClientIdentity) -> ConfigRecord:
+        """Return a record for a response, without its authors unless the viewer can see them."""
+        return present_record(record, with_author=self.can_see_authors(viewer))
 
     async def read_config(
         self,

@@ -37,6 +37,7 @@ FORM_ACTIONS: Final = {
     "users/{username}": "user.write",
     "users/{username}/password": "user.write",
     "users/{username}/delete": "user.delete",
+    "users/{name}/logout": "user.logout",
     "new-role": "role.write",
     "roles/{role}": "role.write",
     "roles/{role}/delete": "role.delete",

@@ -124,6 +124,9 @@ class Renderer:
             **constants,
         )
 
+    def add_global(self, name: str, value: object) -> None:
+        self._environment.globals[name] = value
+
     def compile_templates(self, *names: str) -> None:
         """Compile templates ahead of their first use. This is safe to call from another thread."""
         for name in names:

@@ -21,6 +21,7 @@ from rollbook.model import check_metadata
 from rollbook.model.limits import request_too_large
 from rollbook.model.records import NACOS_OVERRIDE_REASON, PersistentInstance, ServiceSettings
 from rollbook_common.program.pausable_computations import split_into_steps
+from rollbook_registry.auth.audit_changes import audit_replacement
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
 from rollbook_registry.naming.explanations import find_listed_instance
@@ -98,7 +99,9 @@ class RecordWriter:
         return format_record_creator(CURRENT_IDENTITY.get()) if self._checks_creators else ""
 
     async def _commit(self, change: CatalogChange, precondition: Precondition) -> None:
-        if precondition == UNCONDITIONAL:
+        """Replace a record. Even an unconditional write reads the old record, to audit what it changes."""
+        is_unconditional = precondition == UNCONDITIONAL
+        if is_unconditional and (is_dry_run() or isinstance(change, PersistentInstanceChange)):
             await self._record_service.write_records(change)
             return
 
@@ -107,7 +110,14 @@ class RecordWriter:
             return change
 
         kind: Any = type(change)
-        await self._record_service.update_record(kind(change[0], None), replace_stored)
+        try:
+            await self._record_service.update_record(kind(change[0], None), replace_stored)
+        except Problem as problem:
+            # Neither contention nor the size of the old record must fail an unconditional write.
+            if not is_unconditional or problem.code not in {"conflict", "too_large"}:
+                raise
+            await self._record_service.write_records(change)
+            audit_replacement(change)
 
     def check_planned_records(
         self, entries: list[Entry], services: list[ServiceKey], namespaces: dict[str, Namespace]

@@ -44,6 +44,8 @@ class RecordService:
         """Called in order with committed changes of every kind."""
         self.write_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called with the changes that were written through this replica, in the task that wrote them."""
+        self.update_listeners: list[Callable[[RecordChange, RecordChange], None]] = []
+        """Called with the old and the new record after `update_record` commits, in the task that wrote it."""
         self.outdated_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called with a deletion for each record that a reload is about to change. See `RecordStore`."""
         self.reload_listeners: list[Callable[[], None]] = []
@@ -154,6 +156,10 @@ class RecordService:
         if self._store.state is StoreState.CURRENT:
             await work()
             return
+        self.defer_until_store_current(work, name)
+
+    def defer_until_store_current(self, work: Callable[[], Coroutine[None, None, None]], name: str) -> None:
+        """Run ``work`` in a background task once the store is available."""
         self._start_deferred_task(self._run_deferred(work, name), name)
 
     def _start_deferred_task(self, work: Coroutine[None, None, None], name: str) -> None:
@@ -225,7 +231,8 @@ class RecordService:
             value = await self._store.read_value(key)
             stored = self._codec.decode_record(KeyChange(key, value))
             unreadable = isinstance(stored, UnreadableRecord)
-            wanted = update(absent if unreadable else cast("ChangeT", stored))
+            current = absent if unreadable else cast("ChangeT", stored)
+            wanted = update(current)
             if wanted is None:
                 return
             end_dry_run()
@@ -237,5 +244,7 @@ class RecordService:
                     raise
             else:
                 self._announce_written([wanted])
+                for listener in self.update_listeners:
+                    listener(current, wanted)
                 return
         raise Problem("conflict", "the update repeatedly conflicted with concurrent changes; try again")

@@ -47,6 +47,7 @@ ACTIONS: Final = {
     "POST /quotas/check": "",
     "PUT /users/{username}": "user.write",
     "DELETE /users/{username}": "user.delete",
+    "DELETE /users/{name}/sessions": "user.logout",
     "PUT /roles/{role}": "role.write",
     "DELETE /roles/{role}": "role.delete",
     "POST /configs": "config.batch",
@@ -76,7 +77,7 @@ def format_target(names: Mapping[str, str]) -> str:
         return f"{service}/{key}"
     if "dataId" in names:
         return f"{namespace}/{group}/{names['dataId']}"
-    return names.get("username") or names.get("role") or names.get("namespace", "")
+    return names.get("username") or names.get("name") or names.get("role") or names.get("namespace", "")
 
 
 def describe_route(

@@ -65,7 +65,7 @@ class LoginThrottle:
             (
                 (address, username),
                 self._max_failures,
-                f"as {username!r} from {address}",
+                f"with this username from {address}",  # the username may be a mistyped password
                 tried.count(username),
             ),
             ((address,), self._max_failures * ADDRESS_LIMIT_FACTOR, f"from {address}", len(tried)),

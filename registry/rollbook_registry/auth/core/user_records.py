@@ -51,13 +51,17 @@ class User(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=Tr
 
     Attributes:
         series: A random value that is regenerated with each password and embedded in tokens. Changing the
-            password or recreating the user therefore revokes existing tokens.
+            password or recreating the user therefore revokes existing tokens. It is also regenerated when an
+            administrator logs the user out.
         admin: Whether the user is an administrator, with access to the entire Nacos API.
+        unaudited_resets: The times of the password resets by ``rollbook-records`` that no registry has
+            written to its audit log yet.
     """
 
     password: ScryptHash
     series: str
     admin: bool = False
+    unaudited_resets: tuple[str, ...] = ()
 
 
 class SigningKey(msgspec.Struct, frozen=True, gc=False, kw_only=True):

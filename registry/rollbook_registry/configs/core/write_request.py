@@ -24,6 +24,7 @@ class Author(NamedTuple):
         name: A user, service account, or pod.
         source: The object that manages the configuration, if any, such as ``configmap shop/orders``.
         is_write_only: Whether the author lacks read access, so responses must not reveal stored fields.
+        sees_authors: Whether responses can name the authors of stored versions.
         detaches_copy: Whether the write turns a bridge's read-only copy into an ordinary configuration.
         note: The author's description of the change, which is shown in the history.
         restored_version: The version that the change rolls back to, if any.
@@ -36,6 +37,7 @@ class Author(NamedTuple):
     detaches_copy: bool = False
     note: str = ""
     restored_version: int = 0
+    sees_authors: bool = False
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:

@@ -30,7 +30,7 @@ from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
-from rollbook_registry.console.configs.search_and_activity import make_variant_url
+from rollbook_registry.console.configs.search_and_activity import make_variant_url, name_author
 from rollbook_registry.console.forms import FormValues, read_form
 from rollbook_registry.console.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
 from rollbook_registry.console.page_types import Page
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.parsers.findings import Finding
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.console.api_calls import ApiCaller
@@ -273,7 +274,7 @@ class ConfigEditor:
             draft = await self._read_draft(request, key, values)
         except Problem as problem:
             return await self._render(request, key, values, problem)
-        refusal = _find_other_change(values, draft)
+        refusal = _find_other_change(values, draft, self._center, request.viewer)
         publishes = values.get_text("step") == PUBLISH_STEP
         if refusal is None and publishes and values.get_text("reviewed") == draft.compute_digest():
             try:
@@ -483,14 +484,16 @@ def _get_addresses(values: FormValues) -> list[str]:
     )
 
 
-def _find_other_change(values: FormValues, draft: Draft) -> Problem | None:
+def _find_other_change(
+    values: FormValues, draft: Draft, center: ConfigCenter, viewer: ClientIdentity
+) -> Problem | None:
     """Return a conflict if someone else has changed the configuration since the form was opened."""
     base = values.get_text("base")
     if base == draft.base.strip() or base.partition(" ")[0] != draft.target.gray:
         return None
     record = draft.current.record if draft.current is not None else None
     what = (
-        f"was changed by {record.changed_by or record.changed_ip} (version {record.version})"
+        f"was changed by {name_author(center, record, viewer) or 'another client'} (version {record.version})"
         if record is not None
         else "was deleted"
     )

@@ -29,6 +29,7 @@ from rollbook_registry.configs.core.search import ConfigFilter, make_name_patter
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.api_calls import make_config_call
+from rollbook_registry.console.configs.search_and_activity import name_author
 from rollbook_registry.console.page_types import Page
 from rollbook_registry.console.rendering import SECURITY_HEADERS, format_config_key, format_namespace
 from rollbook_registry.console.secret_masking import guess_format
@@ -162,6 +163,7 @@ class ConfigPages:
     def __init__(self, center: ConfigCenter, renderer: Renderer, api: ApiCaller) -> None:
         self._center = center
         self._renderer = renderer
+        renderer.add_global("name_author", lambda record, viewer: name_author(self._center, record, viewer))
         self._api = api
         self._diffs = RequestQueue("diffs")
         self._listings = RequestQueue("requests for configuration pages")

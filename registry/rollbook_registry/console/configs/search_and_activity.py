@@ -128,11 +128,17 @@ async def list_recent_changes(
             record.changed_at,
             key.config,
             _describe_change(key.gray, record),
-            record.source or record.changed_by or record.changed_ip,
+            record.source or name_author(center, record, viewer),
             record.note,
         )
         for key, record in changes[:limit]
     ]
+
+
+def name_author(center: ConfigCenter, record: ConfigRecord, viewer: ClientIdentity) -> str:
+    """Return who published a version, or an empty string if that is unknown or hidden from the viewer."""
+    shown = center.present_record(record, viewer)
+    return shown.changed_by or shown.changed_ip
 
 
 def _describe_change(gray: str, record: ConfigRecord) -> str:

@@ -391,7 +391,7 @@ def reset_password(place: str, *, username: str, password_file: Path | None, **v
     """Reset a lost password without logging in.
 
     Running registries accept the new password immediately and revoke the user's tokens. The user's
-    permissions do not change. Because the command writes directly to PLACE, it leaves no audit event.
+    permissions do not change. The registry logs an audit event, either immediately or when it next starts.
     """
     password = read_password(f"New password for {username}", password_file, confirm=True)
 

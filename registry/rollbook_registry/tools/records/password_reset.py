@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -18,12 +19,14 @@ if TYPE_CHECKING:
     from rollbook_registry.tools.records.digests import IndexedStore
 
 MAX_LISTED_USERS = 20
+MAX_UNAUDITED_RESETS = 100
 
 
 async def replace_password(records: IndexedStore, *, username: str, password: bytes) -> None:
     """Set the password of an existing user, and revoke the user's tokens.
 
-    A missing user is not created, because a typo or the wrong store would then look like a success.
+    A missing user is not created, because a typo or the wrong store would then look like a success. The
+    record also receives the time of the reset, from which a registry logs the audit event.
     """
     prefix = f"{USERS.name}/"
     key = prefix + username
@@ -40,6 +43,9 @@ async def replace_password(records: IndexedStore, *, username: str, password: by
     if not isinstance(found, UserChange) or found.user is None:
         raise Problem("bad_value", f"this version cannot parse the record {key}; restore it from a backup")
     hashed = await asyncio.to_thread(compute_password_hash, password, salt=secrets.token_bytes(SALT_BYTES))
-    user = msgspec.structs.replace(found.user, password=hashed, series=secrets.token_hex(SERIES_BYTES))
+    resets = (*found.user.unaudited_resets, datetime.now(UTC).isoformat())[-MAX_UNAUDITED_RESETS:]
+    user = msgspec.structs.replace(
+        found.user, password=hashed, series=secrets.token_hex(SERIES_BYTES), unaudited_resets=resets
+    )
     change = RECORD_CODEC.encode_record(UserChange(username, user), previous=previous)
     await records.store.write_batch([KeyChange(key, change.value)], expect={key: previous})

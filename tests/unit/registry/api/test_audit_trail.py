@@ -46,6 +46,7 @@ NAMES = {
     "version": "1",
     "gray": "tag_a",
     "username": "bob",
+    "name": "bob",
     "role": "team",
 }
 ADDRESS = {"ip": "127.0.0.1", "port": 80}
@@ -116,6 +117,7 @@ NATIVE_WRITES = [
     ("PUT /users/{username}", {"password": SECRET}, "user.write", "bob"),
     ("PUT /roles/{role}", {"users": ["bob"]}, "role.write", "team"),
     ("DELETE /roles/{role}", None, "role.delete", "team"),
+    ("DELETE /users/{name}/sessions", None, "user.logout", "bob"),
     ("DELETE /users/{username}", None, "user.delete", "bob"),
     ("PUT /configs/{dataId}", CONTENT, "config.publish", CONFIG),
     ("POST /configs", {"configs": [{"data_id": "app.yaml", "text": CONTENT + "2"}]}, "config.batch", ""),

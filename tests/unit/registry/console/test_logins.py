@@ -86,7 +86,7 @@ async def test_wrong_passwords_are_rejected_and_rate_limited(registry, person):
         assert person.status == 401
     page = await person.submit("/console/login", username="root", password=PASSWORD)
     assert person.status == 429
-    assert "Too many failed logins as &#39;root&#39; from 127.0.0.1" in page
+    assert "Too many failed logins with this username from 127.0.0.1" in page
     assert "rollbook-login" not in cookies(person)
 
 

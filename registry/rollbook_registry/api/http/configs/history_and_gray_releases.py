@@ -57,6 +57,7 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_
 if TYPE_CHECKING:
     from rollbook_registry.api.http.api_request import ApiRequest
     from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
 
@@ -318,11 +319,12 @@ class ConfigVersionsApi:
             ),
         ]
 
-    async def _authorize_reader(self, request: ApiRequest, *keys: ConfigKey) -> None:
+    async def _authorize_reader(self, request: ApiRequest, *keys: ConfigKey) -> ClientIdentity:
         self._center.check_enabled()
         identity = await request.authenticate()
         for key in keys:
             await self._center.authorize_reader(identity, key)
+        return identity
 
     # --- history ---------------------------------------------------------------------------------------
 
@@ -332,14 +334,15 @@ class ConfigVersionsApi:
         The history remains available after the configuration is deleted.
         """
         key = build_config_key(values)
-        await self._authorize_reader(request, key)
+        viewer = await self._authorize_reader(request, key)
         current = self._center.catalog.find_record(VersionKey(key))
         if current is None:
             raise Problem(
                 "not_found", f"configuration {key} does not exist and has no history", field="dataId"
             )
         records = [current, *self._center.catalog.history(VersionKey(key))]
-        return make_json_response(ConfigHistory(versions=[make_config_info(key, r) for r in records]))
+        versions = [make_config_info(key, self._center.present_record(r, viewer)) for r in records]
+        return make_json_response(ConfigHistory(versions=versions))
 
     async def get_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get the content of a specific version."""
@@ -427,9 +430,14 @@ class ConfigVersionsApi:
     async def list_gray_versions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List a configuration's gray releases."""
         key = build_config_key(values)
-        await self._authorize_reader(request, key)
-        found = self._center.catalog.gray_versions(key)
-        return make_json_response(GrayVersions(gray=[_describe_gray_version(config) for config in found]))
+        viewer = await self._authorize_reader(request, key)
+        gray = [
+            _describe_gray_version(
+                config, make_config_info(key, self._center.present_record(config.record, viewer))
+            )
+            for config in self._center.catalog.gray_versions(key)
+        ]
+        return make_json_response(GrayVersions(gray=gray))
 
     async def get_gray_version(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get the content of a gray release or of the regular version.
@@ -513,13 +521,13 @@ def _make_rule(gray: str, ips: tuple[str, ...]) -> GrayRule:
     return GrayRule(ips=ips)
 
 
-def _describe_gray_version(config: StoredConfig, version: ConfigInfo | None = None) -> GrayVersion:
+def _describe_gray_version(config: StoredConfig, version: ConfigInfo) -> GrayVersion:
     rule = config.record.rule or GrayRule()
     return GrayVersion(
         gray=config.key.gray,
         ips=rule.ips,
         tag=rule.tag,
-        version=version or make_config_info(config.key.config, config.record),
+        version=version,
     )
 
 

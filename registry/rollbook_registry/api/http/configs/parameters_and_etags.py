@@ -35,6 +35,7 @@ from rollbook.model.limits import CONTENT_LIMIT, MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook_registry.api.http import parameters, schemas
 from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
+from rollbook_registry.auth.audit import present_record
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import FORMAL, ConfigRecord
@@ -90,7 +91,7 @@ def describe_written(config: StoredConfig, author: Author, sent: ConfigDetails |
         sent: The attributes that the client sent with the content, or ``None`` if the content came from the
             registry, as in a rollback.
     """
-    record = config.record
+    record = present_record(config.record, with_author=author.sees_authors)
     if author.is_write_only:
         known: dict[str, Any] = {"type": "", "annotation": author.annotate(record.version)}
         if sent is not None:
@@ -309,7 +310,11 @@ async def authorize_author(
     elif source:
         permissions.check_is_operator(identity, f"send {SOURCE_HEADER}")
     author = Author.from_identity(identity, request.client_ip, source)
-    return author._replace(is_write_only=not center.access.can_read(identity, key), note=note)
+    return author._replace(
+        is_write_only=not center.access.can_read(identity, key),
+        note=note,
+        sees_authors=center.can_see_authors(identity),
+    )
 
 
 async def read_config_text(request: ApiRequest) -> bytes:

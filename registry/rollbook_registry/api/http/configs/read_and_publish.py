@@ -365,7 +365,10 @@ class ConfigsApi:
                 total=len(found), next=str(page[-1].key.config) if len(left) > size else "", configs=[]
             )
         )
-        configs = (make_config_info(config.key.config, config.record) for config in page)
+        configs = (
+            make_config_info(config.key.config, self._center.present_record(config.record, identity))
+            for config in page
+        )
         return await make_large_response(encode_in_parts(fields | {"configs": configs}))
 
     async def get_config(self, request: ApiRequest, values: ParameterValues) -> web.Response:
@@ -452,8 +455,11 @@ class ConfigsApi:
             if detaches:
                 return None
             author = Author.from_identity(identity, request.peer)
-            if note or not can_access(identity, key, READ):
-                author = author._replace(note=note, is_write_only=not can_access(identity, key, READ))
+            author = author._replace(
+                note=note,
+                is_write_only=not can_access(identity, key, READ),
+                sees_authors=center.can_see_authors(identity),
+            )
             return self._publish(key, request.body, author, details, None)
 
         return handle

@@ -17,6 +17,7 @@ from rollbook_registry.api.http.middleware import make_json_response
 from rollbook_registry.api.http.records.route_builders import Description, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import prepare_filter
+from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
@@ -102,7 +103,10 @@ class NamespacesApi:
             self._registry.catalog, await self._configs.count_readable(identity), can_read
         )
         names = await run_paced(sort_in_steps(list(found)))
-        return await make_list_response("namespaces", (self._describe_namespace(n, can_read) for n in names))
+        return await make_list_response(
+            "namespaces",
+            (self._describe_namespace(n, can_read, with_author=can_see_authors(identity)) for n in names),
+        )
 
     async def set_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Set a namespace's description and quotas.
@@ -117,7 +121,9 @@ class NamespacesApi:
         check_namespace_limits(record)
         precondition = Precondition.from_headers(request.headers)
         await self._record_writer.write_namespace_record(namespace, record, precondition=precondition)
-        return make_json_response(self._describe_namespace(namespace))
+        return make_json_response(
+            self._describe_namespace(namespace, with_author=await request.can_see_authors())
+        )
 
     async def delete_namespace(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Delete a namespace's description and quotas.
@@ -136,13 +142,15 @@ class NamespacesApi:
         await self._record_writer.write_namespace_record(namespace, None, precondition=precondition)
         return web.Response(status=204)
 
-    def _describe_namespace(self, namespace: str, can_read: ServiceFilter = any_service) -> NamespaceShown:
+    def _describe_namespace(
+        self, namespace: str, can_read: ServiceFilter = any_service, *, with_author: bool
+    ) -> NamespaceShown:
         usage = count_readable_usage(self._registry.catalog, namespace, can_read)
         record = self._records.namespaces.get(namespace)
         return NamespaceShown(
             namespace=namespace,
             services=usage.services,
             instances=usage.instances,
-            record=record,
+            record=record and present_record(record, with_author=with_author),
             etag="" if record is None else compute_etag(record),
         )

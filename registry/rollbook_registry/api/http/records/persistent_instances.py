@@ -13,6 +13,7 @@ from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.json_stream import make_list_response
 from rollbook_registry.api.http.records.route_builders import read_route, write_route
 from rollbook_registry.api.http.service_access import find_service_filter, read_precondition
+from rollbook_registry.auth.audit import present_record
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.record_kinds import OverrideChange, PersistentInstanceChange
 from rollbook_registry.storage.core.preconditions import compute_etag
@@ -67,12 +68,15 @@ class PersistentInstancesApi:
         """
         self._record_service.check_records_known()
         namespace = values[parameters.NAMESPACE_FILTER]
-        can_read = await find_service_filter(request)
+        can_read, with_author = await find_service_filter(request), await request.can_see_authors()
         instances = list(self._records.persistent_instances.values())
         return await make_list_response(
             "definitions",
             (
-                PersistentInstanceListed(**msgspec.structs.asdict(one), etag=compute_etag(one))
+                PersistentInstanceListed(
+                    **msgspec.structs.asdict(present_record(one, with_author=with_author)),
+                    etag=compute_etag(one),
+                )
                 if namespace in {None, one.entry.namespace} and can_read(one.entry.service_key)
                 else None
                 for one in instances

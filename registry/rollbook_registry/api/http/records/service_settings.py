@@ -26,6 +26,7 @@ from rollbook_registry.api.http.records.authorization import is_operator_request
 from rollbook_registry.api.http.records.route_builders import Metadata, read_route, write_route
 from rollbook_registry.api.http.route_types import RequestBody, Route
 from rollbook_registry.api.http.service_access import find_service_filter, read_precondition
+from rollbook_registry.auth.audit import present_record
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:
@@ -137,12 +138,13 @@ class ServiceSettingsApi:
         # resources, which cannot express those settings.
         hidden: dict[str, Any] = {"clusters": {}} if is_operator_request(request) else {}
         stored, can_read = self._records.service_settings, await find_service_filter(request)
+        with_author = await request.can_see_authors()
         found = (
             SettingsListed(
                 namespace=key.namespace,
                 group=key.group,
                 service=key.name,
-                settings=msgspec.structs.replace(settings, **hidden),
+                settings=present_record(msgspec.structs.replace(settings, **hidden), with_author=with_author),
                 etag=compute_etag(settings),
             )
             if namespace in {None, key.namespace} and can_read(key)
@@ -151,11 +153,14 @@ class ServiceSettingsApi:
         )
         return await make_list_response("services", found)
 
-    async def get_settings(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+    async def get_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Get a service's settings."""
         self._record_service.check_records_known()
+        with_author = await request.can_see_authors()
         settings = self._find_settings(parameters.build_service_key(values))
-        return make_json_response(settings, headers={"ETag": compute_etag(settings)})
+        return make_json_response(
+            present_record(settings, with_author=with_author), headers={"ETag": compute_etag(settings)}
+        )
 
     async def set_settings(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Create or replace a service's settings.

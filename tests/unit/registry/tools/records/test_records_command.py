@@ -8,15 +8,18 @@ import contextlib
 import socket
 import threading
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
+import structlog
 from aiohttp import web
 from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.servers import starter, until
 from tests.support.storage.fake_etcd import ScriptedEtcd
 from tests.support.storage.record_exports import encode_export, parse_export
 
@@ -547,6 +550,34 @@ async def test_reset_password_takes_effect_in_a_running_registry(start, server, 
             pass
     new = (await logins.log_in("root", "a-new-password", peer="127.0.0.1")).access_token
     assert (await registry.request("GET", "/users", token=new))[0] == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["sqlite", "etcd"])
+async def test_resets_are_audited_once_even_if_the_registry_is_stopped(server, tmp_path, store):
+    settings = {"etcd_endpoints": (server.url,)} if store == "etcd" else {}
+    place = ("--etcd-endpoints", server.url) if store == "etcd" else ("--data-dir", tmp_path)
+
+    async def reset(name):
+        arguments = "reset-password", *place, "-u", name, "--password-file", "-"
+        await asyncio.to_thread(run, *arguments, given="a-new-password")
+
+    def list_resets():
+        return [(e["identity"], e["action"], e["object"]) for e in logged if "reset_at" in e]
+
+    with (
+        structlog.testing.capture_logs() as logged,
+        mock.patch("rollbook_common.program.logs.configure_logging"),
+    ):
+        async with starter(tmp_path) as start:
+            await start_with_users(lambda **more: start(**settings, **more))
+            await reset("root")
+            await until(list_resets)
+        await reset("ann")
+        async with starter(tmp_path) as start:
+            await start(auth="users", **settings)
+            await until(lambda: len(list_resets()) > 1)
+    assert list_resets() == [("rollbook-records", "user.write", name) for name in ("root", "ann")]
 
 
 def test_reset_password_does_not_create_a_database(tmp_path):

@@ -139,7 +139,7 @@ class ConfigHistoryHandlers:
     def _describe_entry(
         self, request: RequestContext, key: ConfigKey, entry: HistoryEntry, *, with_text: bool = False
     ) -> dict[str, Any]:
-        record, changed = entry.record, entry.changed
+        record, changed = entry.record, self._center.present_record(entry.changed, request.identity)
         is_formal = entry.key.gray == FORMAL
         return {
             "id": get_history_id(entry.key),

@@ -20,6 +20,7 @@ from rollbook_registry.api.nacos.http.configs.pagination import EMPTY_REPLY, mak
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant, read_config_key
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
 from rollbook_registry.api.nacos.http.response_formats import V1, V1_CONFIGS
+from rollbook_registry.auth.audit import present_record
 from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter
 
@@ -56,7 +57,7 @@ class ConfigSearchHandlers:
         return {
             **_describe_config(config, get_tenant(request.parameters)),
             "md5": config.record.md5,
-            **_describe_details(config),
+            **_describe_details(config, with_author=self._center.can_see_authors(request.identity)),
         }
 
     async def show_config_v3(self, request: RequestContext) -> dict[str, Any]:
@@ -65,17 +66,22 @@ class ConfigSearchHandlers:
             raise NacosError(
                 "Config not exist, please publish Config first.", status=404, code=NacosErrorCode.NOT_FOUND
             )
+        record = self._center.present_record(config.record, request.identity)
         return {
             **_describe_config_v3(config),
             "content": config.content.decode(),
             "encryptedDataKey": config.record.encrypted_data_key,
-            "createUser": config.record.changed_by or None,
-            "createIp": config.record.created_ip,
+            "createUser": record.changed_by or None,
+            "createIp": record.created_ip,
         }
 
     async def show_details(self, request: RequestContext) -> dict[str, Any]:
         config = await self._find_formal(request)
-        data = _describe_details(config) if config is not None else None
+        data = (
+            _describe_details(config, with_author=self._center.can_see_authors(request.identity))
+            if config is not None
+            else None
+        )
         return {"code": 200, "message": None, "data": data}
 
     async def show_beta(self, request: RequestContext) -> dict[str, Any]:
@@ -100,7 +106,7 @@ class ConfigSearchHandlers:
         return _describe_config_v3(beta) | {
             "content": beta.content.decode(),
             "encryptedDataKey": beta.record.encrypted_data_key,
-            "createUser": beta.record.changed_by or None,
+            "createUser": self._center.present_record(beta.record, request.identity).changed_by or None,
             "grayName": BETA,
             "grayRule": format_gray_rule(beta.record.rule),
         }
@@ -264,8 +270,8 @@ def _describe_config_v3(config: StoredConfig) -> dict[str, Any]:
     }
 
 
-def _describe_details(config: StoredConfig) -> dict[str, Any]:
-    record = config.record
+def _describe_details(config: StoredConfig, *, with_author: bool) -> dict[str, Any]:
+    record = present_record(config.record, with_author=with_author)
     return {
         "createTime": round(record.created_at * 1000),
         "modifyTime": _to_milliseconds(config),
