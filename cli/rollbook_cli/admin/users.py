@@ -1,4 +1,4 @@
-"""Implements ``rollbook user``, which manages the users who log in with a password."""
+"""Implements ``rollbook user``, which manages users and ends people's sessions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rollbook_cli import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.passwords import read_password
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
-from rollbook_common.api.responses import UserList, UserShown
+from rollbook_common.api.responses import EndedSessions, UserList, UserShown
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
@@ -80,13 +80,38 @@ async def delete_user(api: ApiClient, name: str) -> None:
     click.echo(f"User {name} deleted")
 
 
+@api_command("logout")
+@click.argument("name")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Accept a single sign-on name for which no login is recorded, such as after a store outage.",
+)
+async def log_out_user(api: ApiClient, name: str, *, force: bool) -> None:
+    """End all sessions of a user or of a person who uses single sign-on.
+
+    NAME is the identity in the audit log, such as alice or sso:ann. This revokes the person's console
+    sessions and tokens, and closes the connections that use them. It does not prevent a new login.
+    """
+    path, query = f"{_user_url_path(name)}/sessions", {"force": "true"} if force else None
+    ended = await api.send_json("DELETE", path, EndedSessions, query=query, scoped=False)
+    if ended.sessions is None:
+        click.echo(f"Ended all sessions and tokens of the local user {name}. The password still works.")
+    elif ended.sessions:
+        click.echo(f"Ended {ended.sessions} single sign-on session{'s' * (ended.sessions > 1)} of {name}")
+    else:
+        click.echo(f"No active sessions of {name} were recorded. Any others with this exact name have ended.")
+    for other in ended.still_logged_in:
+        click.echo(f"Warning: {other} is a different identity and is still logged in", err=True)
+
+
 def _user_url_path(name: str) -> str:
     return f"/users/{quote(name, safe='')}"
 
 
-@click.group("user", cls=GroupWithGlobalOptions, commands=[get_users, set_user, delete_user])
+@click.group("user", cls=GroupWithGlobalOptions, commands=[get_users, set_user, log_out_user, delete_user])
 def user_commands() -> None:
-    """Manage users and their passwords.
+    """Manage users, their passwords, and their sessions.
 
     Managing users requires an administrator's credentials (--token-file).
     """

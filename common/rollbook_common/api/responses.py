@@ -91,6 +91,19 @@ class UserList(msgspec.Struct, kw_only=True):
     users: list[UserShown]
 
 
+class EndedSessions(msgspec.Struct, kw_only=True):
+    """The result of logging a person out.
+
+    `sessions` is the number of recorded single sign-on sessions that were ended, or null for a local user,
+    whose tokens are not counted. `still_logged_in` names a person who uses single sign-on and has the same
+    name as the local user.
+    """
+
+    name: str
+    sessions: int | None
+    still_logged_in: list[str]
+
+
 class EntryExplanation(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     """One publisher's entry for an instance, and the merge rule that applied to it.
 

@@ -41,6 +41,7 @@ from rollbook_registry.api.http.records.persistent_instances import PersistentIn
 from rollbook_registry.api.http.records.service_settings import ServiceSettingsApi
 from rollbook_registry.api.http.roles import RolesApi
 from rollbook_registry.api.http.service_access import protect_routes
+from rollbook_registry.api.http.user_sessions import UserSessionsApi
 from rollbook_registry.api.http.users import UsersApi
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.context import NacosContext
@@ -55,6 +56,7 @@ from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.auth.role_management import RoleService
+from rollbook_registry.auth.session_management import SessionService
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.console.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
@@ -179,6 +181,13 @@ class RegistryServer:
             is_data_dir_temporary=is_data_dir_temporary,
         )
         self.logins.external_series = settings.oidc_series
+        self.user_sessions = SessionService(
+            self.auth_records,
+            self.record_service,
+            wall=time.time,
+            random=secrets.token_bytes,
+            external_series=settings.oidc_series,
+        )
         self.revocations = Revocations(self.logins.check_identity)
         self.record_service.listeners.append(self.revocations.note_changes)
         self.long_polls = LongPolls(settings.max_long_polls, self.revocations)
@@ -343,6 +352,7 @@ class RegistryServer:
                 self.settings.privileged_accounts,
             ).routes(),
             *UsersApi(self.logins.users, self.roles).routes(),
+            *UserSessionsApi(self.user_sessions).routes(),
             *ConfigsApi(self.configs, self.long_polls).routes(),
             *ConfigVersionsApi(self.configs).routes(),
             *ConfigClientsApi(self.configs, self.replication).routes(),
@@ -500,6 +510,7 @@ class RegistryServer:
                 configs=self.configs,
                 auth_records=self.auth_records,
                 logins=self.logins,
+                user_sessions=self.user_sessions,
                 roles=self.roles,
                 long_polls=self.long_polls,
                 api_routes=routes,

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.auth.role_management import RoleService
+    from rollbook_registry.auth.session_management import SessionService
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.replication.client_reports import ClientReport
     from rollbook_registry.replication.replicator import Replication
@@ -37,6 +38,7 @@ class ConsoleContext(ApiContext):
     configs: ConfigCenter
     auth_records: AuthRecords
     logins: LoginService
+    user_sessions: SessionService
     roles: RoleService
     long_polls: LongPolls
     describe_client: Callable[[str, int], ClientReport]

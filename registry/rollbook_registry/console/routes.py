@@ -71,7 +71,7 @@ class Console:
         registry, logins = context.registry, context.logins
         self._context = context
         self._access = context.configs.access.services
-        self._sessions = sessions = BrowserSessions(logins, context.settings)
+        self._sessions = sessions = BrowserSessions(logins, context.user_sessions, context.settings)
         self._renderer = renderer = Renderer(
             login_kinds=sessions.login_kinds,
             has_configs=context.configs.enabled,
@@ -99,7 +99,13 @@ class Console:
             *SettingsActions(registry, self._access).make_pages(actions),
             *make_outage_pages(registry.outages, self._access, actions),
             *NamespacePages(registry, context.configs, renderer).make_pages(actions),
-            *UserPages(logins.users, context.auth_records, renderer).make_pages(actions),
+            *UserPages(
+                logins.users,
+                context.user_sessions,
+                context.auth_records,
+                renderer,
+                has_single_sign_on=sessions.login_kinds.single_sign_on,
+            ).make_pages(actions),
             *RolePages(context.roles, renderer, is_enforced=self._access.is_enforced).make_pages(actions),
             Page("GET", "/console/language", self._switch_language, open_to_all=True),
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),

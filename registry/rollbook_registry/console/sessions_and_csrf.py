@@ -4,9 +4,9 @@ The session cookie holds the same signed token that the API accepts: either a lo
 account token. As a result, a session works on every replica, has the same permissions as in the API, and is
 revoked for the same reasons.
 
-The only session state that the registry keeps is a durable list of the sessions that were ended by logging
-out. A login token contains the session ID, so the API rejects it after a logout too. A service account token
-was issued by Kubernetes and stays valid until it expires, so only the cookie that wraps it can be revoked.
+The only session state that the registry keeps is in the logout records. A login token contains the session
+ID, so the API rejects it after a logout too. A service account token was issued by Kubernetes and stays valid
+until it expires, so only the cookie that wraps it can be revoked.
 
 Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
 derived from a cookie.
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.logins import LoginResult, LoginService
     from rollbook_registry.auth.oidc.settings import OidcSettings
+    from rollbook_registry.auth.session_management import SessionService
 
 SESSION_COOKIE: Final = "rollbook-login"
 FORM_COOKIE: Final = "rollbook-form"
@@ -86,7 +87,8 @@ class LoginKinds(NamedTuple):
 
 
 class BrowserSessions:
-    def __init__(self, logins: LoginService, settings: OidcSettings) -> None:
+    def __init__(self, logins: LoginService, user_sessions: SessionService, settings: OidcSettings) -> None:
+        self._user_sessions = user_sessions
         self._logins = logins
         self._settings = settings
         # With --auth none, all clients have the same permissions, so the console offers no login.
@@ -144,7 +146,8 @@ class BrowserSessions:
     ) -> None:
         """Start a session for someone whom the identity provider has authenticated."""
         ttl = min(int(self._settings.nacos_token_ttl), MAX_SESSION_AGE)
-        login = await self._logins.issue_token(identity, ttl=ttl, session=self._logins.make_session_id())
+        session = await self._user_sessions.start_external_session(identity.name, ttl=ttl)
+        login = await self._logins.issue_token(identity, ttl=ttl, session=session)
         if len(login.access_token) > MAX_TOKEN_LENGTH:
             raise Problem(
                 "too_large", "your groups map to more roles than fit in a cookie (--oidc-group-roles)"

@@ -35,6 +35,9 @@ log = structlog.get_logger("rollbook.logins")
 ATTEMPT_COOKIE_PREFIX: Final = "rollbook-sso-"
 """Each login in progress has its own cookie, which stores its secret and the path to open afterward."""
 
+_REJECTION_MARK: Final = "."
+"""Appended to a login's secret once for each time that the provider has rejected the requested scopes."""
+
 MAX_ATTEMPTS: Final = 3
 """The number of tabs that can log in at the same time. More cookies could exceed the header size limit."""
 
@@ -58,17 +61,22 @@ class SingleSignOnPages:
     async def start_login(self, request: PageRequest) -> web.Response:
         path = get_local_path(request.get_text("next"))
         path = get_local_path(path if len(quote(path)) <= MAX_PATH_LENGTH else "")
-        attempt = self._make_attempt(secrets.token_urlsafe(32))
+        # Browsers send the oldest cookies first.
+        pending = [name for name in request.http.cookies if name.startswith(ATTEMPT_COOKIE_PREFIX)]
+        return await self._redirect_to_provider(request, path, old_cookies=pending[: 1 - MAX_ATTEMPTS])
+
+    async def _redirect_to_provider(
+        self, request: PageRequest, path: str, *, old_cookies: list[str], rejections: int = 0
+    ) -> web.Response:
+        attempt = self._make_attempt(secrets.token_urlsafe(32) + _REJECTION_MARK * rejections)
         try:
-            location = await self._provider.start_login(attempt)
+            location = await self._provider.start_login(attempt, rejections)
         except Problem as problem:
             return self._show_failure(request, path, problem)
         response = web.Response(
             status=web.HTTPSeeOther.status_code, headers={"Location": location, "Cache-Control": "no-store"}
         )
-        # Browsers send the oldest cookies first.
-        pending = [name for name in request.http.cookies if name.startswith(ATTEMPT_COOKIE_PREFIX)]
-        for name in pending[: 1 - MAX_ATTEMPTS]:
+        for name in old_cookies:
             response.del_cookie(name, path=LOGIN_PATH)
         response.set_cookie(
             _name_cookie(attempt.derive("state")),
@@ -85,11 +93,20 @@ class SingleSignOnPages:
         cookie = _name_cookie(request.get_text("state"))
         secret, _, path = request.http.cookies.get(cookie, "").partition(":")
         path = get_local_path(unquote(path))
+        attempt, rejections = self._make_attempt(secret), secret.count(_REJECTION_MARK) + 1
+        if (
+            request.get_text("error") == "invalid_scope"
+            and _has_matching_state(request, attempt)
+            and self._provider.can_request_other_scopes(rejections)
+        ):
+            return await self._redirect_to_provider(
+                request, path, old_cookies=[cookie], rejections=rejections
+            )
         response = self._login_pages.render_same_site_redirect(request, path)
         try:
             with audit_attempt("login", request.http, method="oidc") as event:
                 try:
-                    person = await self._identify(request, self._make_attempt(secret))
+                    person = await self._identify(request, attempt)
                 except Problem as problem:
                     if problem.subject:
                         event.target = EXTERNAL_PREFIX + problem.subject
@@ -106,8 +123,7 @@ class SingleSignOnPages:
         return response
 
     async def _identify(self, request: PageRequest, attempt: LoginAttempt) -> Person:
-        state = request.get_text("state").encode(errors="replace")
-        if not attempt.secret or not hmac.compare_digest(state, attempt.derive("state").encode()):
+        if not _has_matching_state(request, attempt):
             raise Problem(
                 "forbidden",
                 "this login has expired, or it was started in another browser or at another address. Make "
@@ -127,6 +143,11 @@ class SingleSignOnPages:
         if problem.status != web.HTTPForbidden.status_code:
             log.warning("single_sign_on_failed", error=problem.detail)
         return self._login_pages.render_login(request, path, problem=problem)
+
+
+def _has_matching_state(request: PageRequest, attempt: LoginAttempt) -> bool:
+    state = request.get_text("state").encode(errors="replace")
+    return bool(attempt.secret) and hmac.compare_digest(state, attempt.derive("state").encode())
 
 
 def _name_cookie(state: str) -> str:

@@ -1,4 +1,4 @@
-"""The user list, and forms for managing users and changing passwords."""
+"""The user list, and forms for managing users, changing passwords, and logging people out."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, Role
 from rollbook_registry.auth.core.role_records import BUILT_IN_ROLES, MAX_ROLES, is_built_in
 from rollbook_registry.auth.core.user_records import check_username
+from rollbook_registry.auth.session_management import check_can_end_sessions, check_person_name
 from rollbook_registry.console.action_form import Action, check_name_is_free, compute_version
 from rollbook_registry.console.allowed_actions import find_refusal
 from rollbook_registry.console.api_calls import ApiCall
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.session_management import SessionService
     from rollbook_registry.auth.user_management import UserService
     from rollbook_registry.console.action_form import ActionPages
     from rollbook_registry.console.page_types import PageRequest
@@ -50,8 +52,31 @@ class UserRow(NamedTuple):
     roles: list[str]
 
 
+class UsersView(NamedTuple):
+    """The data for the user list.
+
+    Attributes:
+        users: The local users, or ``None`` if password logins are off.
+        external_sessions: The number of sessions of each person who is logged in with single sign-on, or
+            ``None`` if the viewer cannot see them.
+    """
+
+    users: list[UserRow] | None
+    external_sessions: dict[str, int] | None
+
+
 class UserPages:
-    def __init__(self, users: UserService, records: AuthRecords, renderer: Renderer) -> None:
+    def __init__(
+        self,
+        users: UserService,
+        sessions: SessionService,
+        records: AuthRecords,
+        renderer: Renderer,
+        *,
+        has_single_sign_on: bool,
+    ) -> None:
+        self._sessions = sessions
+        self._has_single_sign_on = has_single_sign_on
         self._users = users
         self._records = records
         self._renderer = renderer
@@ -63,17 +88,21 @@ class UserPages:
             *actions.make_pages(f"{USERS_PATH}/{{username}}", self.open_user, max_fields=_MAX_FIELDS),
             *actions.make_pages(f"{USERS_PATH}/{{username}}/password", self.open_password),
             *actions.make_pages(f"{USERS_PATH}/{{username}}/delete", self.open_deletion),
+            *actions.make_pages(f"{USERS_PATH}/{{name}}/logout", self.open_logout),
         ]
 
     async def show_users(self, request: PageRequest) -> web.Response:
-        if not self._users.login_required:
-            return self._renderer.render_page("users.html", None, viewer=request.viewer, path=USERS_PATH)
-        self._users.check_can_manage_users(request.viewer)
-        rows = [
-            UserRow(user.username, user.global_admin, self._find_roles(user.username))
-            for user in self._users.list_users(by=request.viewer)
-        ]
-        return self._renderer.render_page("users.html", rows, viewer=request.viewer, path=USERS_PATH)
+        viewer, rows, sessions = request.viewer, None, None
+        if self._users.login_required:
+            self._users.check_can_manage_users(viewer)
+            rows = [
+                UserRow(user.username, user.global_admin, self._find_roles(user.username))
+                for user in self._users.list_users(by=viewer)
+            ]
+        if self._has_single_sign_on and not find_refusal(lambda: check_can_end_sessions(viewer)):
+            sessions = self._sessions.list_external_sessions()
+        view = UsersView(rows, sessions)
+        return self._renderer.render_page("users.html", view, viewer=viewer, path=USERS_PATH)
 
     async def open_new(self, request: PageRequest) -> Action:
         can_see_roles = not find_refusal(lambda: self._users.check_can_manage_users(request.viewer))
@@ -184,6 +213,33 @@ class UserPages:
             check_permission=self._users.check_can_manage_users,
             result=gettext("User %(name)s deleted.", name=name),
             back=USERS_PATH,
+            is_destructive=True,
+        )
+
+    async def open_logout(self, request: PageRequest) -> Action:
+        name = check_person_name(request.path["name"])
+        check_can_end_sessions(request.viewer)
+        self._sessions.check_is_known(name)
+        if name.startswith(EXTERNAL_PREFIX):
+            effect = gettext(
+                "All sessions and command-line tokens of %(name)s will be revoked. To prevent a new login, "
+                "first remove this person's access at the identity provider.",
+                name=name,
+            )
+        else:
+            effect = gettext(
+                "All sessions and tokens of the local user %(name)s will be revoked, including those of "
+                "applications that use this account. To prevent a new login, change the password instead.",
+                name=name,
+            )
+        return Action(
+            title=gettext("End all sessions of %(name)s", name=name),
+            effect=effect,
+            button=gettext("End sessions"),
+            make_call=lambda _: ApiCall("delete_user_sessions", {"name": name}),
+            check_permission=check_can_end_sessions,
+            result=gettext("All sessions of %(name)s have ended.", name=name),
+            back=LOGIN_PATH if request.viewer.name == name else USERS_PATH,
             is_destructive=True,
         )
 

@@ -24,6 +24,9 @@ CLOCK_LEEWAY: Final = 10.0
 EXTERNAL_PREFIX: Final = "sso:"
 """The name prefix of external identities. Usernames and service accounts cannot contain a colon."""
 
+MAX_EXTERNAL_NAME_LENGTH: Final = 255
+"""The maximum length of an external identity's name, without the prefix."""
+
 
 class Role(Enum):
     """The type of a client. :mod:`.permissions` defines what each type is allowed to do."""

@@ -1,8 +1,12 @@
 """The record kind that lists the console sessions from which a user or service account has logged out.
 
-Sessions are not stored, so a logout has to be. A session ID starts with the time of the login, which lets the
-record stay small without a cleanup task: when the list is full, its oldest ID becomes a cutoff, and every
-session that started before that one is treated as ended.
+A session is valid without being stored, so a logout has to be. A session ID starts with the time of the
+login, which lets the record stay small without a cleanup task: when the list is full, its oldest ID becomes a
+cutoff, and every session that started before that one is treated as ended.
+
+The record also lists a person's single sign-on logins, so that an administrator can find and end them. Each
+of these sessions gets a higher ID than any in the record, so their order does not depend on the replicas'
+clocks.
 """
 
 from __future__ import annotations
@@ -18,15 +22,39 @@ from rollbook_registry.storage.core.record_kind import RecordKind
 
 MAX_LISTED_SESSIONS: Final = 100
 
+CLOCK_MARGIN: Final = 60.0
+"""Seconds by which a cutoff lies in the future, to cover unrecorded logins on a replica whose clock is ahead.
+
+Versions that do not record logins take session IDs from the clock alone, so the person cannot log in to them
+for this long.
+"""
+
+_TIME_DIGITS: Final = 12
+
 SESSION_ID: Final = re.compile(r"[0-9a-f]{28}")
 _SUBJECT: Final = re.compile(r"[0-9a-f]{32}")
 
 
+class RecordedLogin(NamedTuple):
+    """A single sign-on session. It ends at the Unix time ``expires``, or when the ``series`` changes."""
+
+    session: str
+    expires: int
+    series: str
+
+
 class Logouts(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """The ended sessions of one subject: those in ``sessions``, and all up to and including ``cutoff``."""
+    """The ended sessions of one subject: those in ``sessions``, and all up to and including ``cutoff``.
+
+    Attributes:
+        name: The subject's name, if a single sign-on login has ever been recorded for it.
+        logins: The latest single sign-on sessions.
+    """
 
     sessions: tuple[str, ...] = ()
     cutoff: str = ""
+    name: str = ""
+    logins: tuple[RecordedLogin, ...] = ()
 
     def has_ended(self, session: str) -> bool:
         return session <= self.cutoff or session in self.sessions
@@ -34,7 +62,28 @@ class Logouts(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults
     def with_session(self, session: str) -> Logouts:
         sessions = sorted({*self.sessions, session})
         cutoff = max((self.cutoff, *sessions[:-MAX_LISTED_SESSIONS]))
-        return Logouts(sessions=tuple(sessions[-MAX_LISTED_SESSIONS:]), cutoff=cutoff)
+        return msgspec.structs.replace(self, sessions=tuple(sessions[-MAX_LISTED_SESSIONS:]), cutoff=cutoff)
+
+    def make_next_session_id(self, now: float, random: bytes) -> str:
+        """Return a session ID that is higher than the cutoff and every recorded login."""
+        latest = max((self.cutoff, *(login.session for login in self.logins)))
+        milliseconds = int(latest[:_TIME_DIGITS], 16) + 1 if SESSION_ID.fullmatch(latest) else 0
+        return max(make_session_id(now, random), _format_session_id(milliseconds, random))
+
+    def with_login(self, name: str, login: RecordedLogin, now: float) -> Logouts:
+        logins = [*self._find_unexpired(now), login]
+        return msgspec.structs.replace(self, name=name, logins=tuple(logins[-MAX_LISTED_SESSIONS:]))
+
+    def with_all_ended(self, now: float) -> Logouts:
+        cutoff = self.make_next_session_id(now + CLOCK_MARGIN, b"\xff" * 8)
+        later = tuple(session for session in self.sessions if session > cutoff)
+        return Logouts(sessions=later, cutoff=cutoff, name=self.name)
+
+    def count_active(self, now: float, series: str) -> int:
+        return sum(login.series == series for login in self._find_unexpired(now))
+
+    def _find_unexpired(self, now: float) -> list[RecordedLogin]:
+        return [login for login in self.logins if login.expires > now and not self.has_ended(login.session)]
 
 
 class LogoutsChange(NamedTuple):
@@ -44,7 +93,11 @@ class LogoutsChange(NamedTuple):
 
 def make_session_id(now: float, random: bytes) -> str:
     """Build a session ID from the Unix time and 8 random bytes."""
-    return f"{int(now * 1000):012x}{random.hex()}"
+    return _format_session_id(int(now * 1000), random)
+
+
+def _format_session_id(milliseconds: int, random: bytes) -> str:
+    return f"{milliseconds:0{_TIME_DIGITS}x}{random.hex()}"
 
 
 def make_subject_key(name: str) -> str:

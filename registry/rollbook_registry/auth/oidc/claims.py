@@ -9,6 +9,7 @@ from urllib.parse import unquote
 import jwt
 
 from rollbook.errors import Problem
+from rollbook_registry.auth.core.identity import MAX_EXTERNAL_NAME_LENGTH as MAX_NAME_LENGTH
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.oidc.settings import OidcSettings
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 Claims = dict[str, Any]
 
 CLOCK_SKEW: Final = 60
-MAX_NAME_LENGTH: Final = 255
+MAX_LOGGED_NAMES: Final = 100
 
 _ALGORITHMS: Final = (
     "RS256",
@@ -89,10 +90,48 @@ def _make_token_error(reason: str) -> Problem:
     return Problem("forbidden", f"the identity provider's ID token was rejected: {reason}")
 
 
-def find_name(claims: Claims) -> str:
-    """Return the person's username or email address, or an empty string if neither is usable."""
-    email = None if claims.get("email_verified") in (False, "false") else claims.get("email")
-    return next(filter(_is_name, (claims.get("preferred_username"), email)), None) or ""
+def wants_userinfo(claims: Claims, groups_claim: str) -> bool:
+    """Return whether userinfo could add to an ID token's claims, or report that its address is unverified."""
+    name, groups = _find_name(claims), find_groups(claims, groups_claim)
+    return not name or groups is None or _has_address(claims, {name, *groups})
+
+
+def needs_userinfo(claims: Claims, groups_claim: str) -> bool:
+    """Return whether an ID token's claims are insufficient to determine what the person can access."""
+    groups = find_groups(claims, groups_claim)
+    return groups is None or (_has_address(claims, groups) and claims.get("email_verified") is None)
+
+
+def merge_userinfo(claims: Claims, userinfo: Claims) -> Claims:
+    """Add userinfo to an ID token's claims. The address is unverified if either source says so."""
+    merged = userinfo | {name: value for name, value in claims.items() if value is not None}
+    return merged | {"email_verified": False} if _is_unverified(userinfo) else merged
+
+
+def _is_unverified(claims: Claims) -> bool:
+    """Some providers send this claim as a string. Others, such as Entra ID and AD FS, never send it."""
+    value = claims.get("email_verified")
+    return value is not None and str(value).lower() != "true"
+
+
+def _has_address(claims: Claims, values: set[str]) -> bool:
+    return not _find_addresses(claims).isdisjoint(map(str.casefold, values))
+
+
+def _find_addresses(claims: Claims) -> set[str]:
+    return {address.casefold() for address in find_groups(claims, "email") or ()}
+
+
+def _find_unverified_addresses(claims: Claims) -> set[str]:
+    """Anyone can claim these addresses, so they count as neither a name nor a group, in any claim."""
+    return _find_addresses(claims) if _is_unverified(claims) else set()
+
+
+def _find_name(claims: Claims, sources: tuple[str, ...] = ("preferred_username", "email")) -> str:
+    """Return the first usable name among the ``sources`` claims, or an empty string if there is none."""
+    unverified = _find_unverified_addresses(claims)
+    names = (claims[source] for source in sources if _is_name(claims.get(source)))
+    return next((name for name in names if name.casefold() not in unverified), "")
 
 
 def _is_name(value: object) -> bool:
@@ -112,7 +151,8 @@ def find_groups(claims: Claims, name: str) -> set[str] | None:
 
 def map_to_person(claims: Claims, settings: OidcSettings) -> Person:
     """Apply the group mapping. Raises a 403 `Problem` for someone who is in no mapped group."""
-    name, claim = find_name(claims) or claims["sub"], settings.oidc_groups_claim
+    name = _find_name(claims) or _find_name(claims, ("upn",)) or claims["sub"]  # AD FS sends only "upn"
+    claim = settings.oidc_groups_claim
     if not _is_name(claims["sub"]):
         raise _make_token_error(f"its subject must consist of 1 to {MAX_NAME_LENGTH} printable characters")
     groups = find_groups(claims, claim)
@@ -125,14 +165,33 @@ def map_to_person(claims: Claims, settings: OidcSettings) -> Person:
             else f'the identity provider sent no "{claim}" claim (see --oidc-groups-claim and --oidc-scopes)'
         )
         raise Problem("forbidden", f"access denied for {name}: {reason}", subject=name)
-    mapping = settings.oidc_roles_by_group
-    roles = {role for group in groups for role in mapping.get(group, ())}
-    is_administrator = not groups.isdisjoint(map(unquote, settings.oidc_administrator_groups))
+    mapping, unverified = settings.oidc_roles_by_group, _find_unverified_addresses(claims)
+    trusted = {group for group in groups if group.casefold() not in unverified}
+    roles = {role for group in trusted for role in mapping.get(group, ())}
+    is_administrator = not trusted.isdisjoint(map(unquote, settings.oidc_administrator_groups))
     if not roles and not is_administrator:
-        raise Problem(
-            "forbidden",
-            f"access denied for {name}: none of your groups is mapped to a role. Ask an administrator for "
-            "access",
-            subject=name,
+        reason = (
+            "none of your groups is mapped to a role. Ask an administrator for access"
+            if trusted == groups
+            else "the identity provider has not verified your email address. Verify it, and try again"
         )
+        raise Problem("forbidden", f"access denied for {name}: {reason}", subject=name)
     return Person(name, claims["sub"], is_administrator, tuple(sorted(roles)))
+
+
+def describe_groups(claims: Claims, groups_claim: str) -> dict[str, object]:
+    """Return log fields that list the person's groups and the names of the claims that the provider sent."""
+    groups = find_groups(claims, groups_claim) or set()
+    return {
+        "groups_claim": groups_claim,
+        "groups": _list_for_log(groups),
+        "group_count": len(groups),
+        "claims": _list_for_log(set(claims)),
+    }
+
+
+def _list_for_log(names: set[str]) -> list[str]:
+    return [
+        "".join(c if c.isprintable() else ascii(c)[1:-1] for c in name[:MAX_NAME_LENGTH])[:MAX_NAME_LENGTH]
+        for name in sorted(names)[:MAX_LOGGED_NAMES]
+    ]

@@ -15,9 +15,19 @@ from urllib.parse import quote, urlencode
 
 import aiohttp
 import msgspec
+import structlog
 
 from rollbook.errors import Problem
-from rollbook_registry.auth.oidc.claims import Claims, find_groups, find_name, map_to_person, verify_id_token
+from rollbook_registry.auth.oidc.claims import (
+    Claims,
+    describe_groups,
+    find_groups,
+    map_to_person,
+    merge_userinfo,
+    needs_userinfo,
+    verify_id_token,
+    wants_userinfo,
+)
 from rollbook_registry.auth.oidc.settings import SECURE_URL, is_secure_url
 
 if TYPE_CHECKING:
@@ -26,10 +36,29 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.oidc.claims import Person
     from rollbook_registry.auth.oidc.settings import OidcSettings
 
+log = structlog.get_logger("rollbook.logins")
+
 T = TypeVar("T")
 
 TIMEOUT: Final = 10.0
 """The total time limit, in seconds, for the requests that start a login or finish it."""
+
+USERINFO_TIMEOUT: Final = 5.0
+"""The part of `TIMEOUT` after which a login continues without userinfo, if it can."""
+
+DEFAULT_SCOPES: Final = (
+    ("profile", "email", "groups"),
+    ("profile", "email"),
+    ("profile", "groups"),
+    ("email", "groups"),
+    ("groups",),
+    (),
+)
+"""The scopes to request without ``--oidc-scopes``. Each ``invalid_scope`` error advances to the next entry.
+
+Keycloak advertises every scope of the realm, but rejects those that are not assigned to the client, and its
+error does not say which. Each entry takes two redirects, and browsers follow at most 20 in a row.
+"""
 
 MAX_RESPONSE_BYTES: Final = 1024 * 1024
 
@@ -83,13 +112,18 @@ class OidcProvider:
         self._make_tls_context = settings.make_oidc_tls_factory()
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
 
-    async def start_login(self, attempt: LoginAttempt) -> str:
-        """Return the authorization URL to redirect the browser to."""
+    def can_request_other_scopes(self, rejections: int) -> bool:
+        return not self._settings.oidc_scopes and rejections < len(DEFAULT_SCOPES)
+
+    async def start_login(self, attempt: LoginAttempt, rejections: int = 0) -> str:
+        """Return the authorization URL, given how often the provider has rejected this login's scopes."""
         async with self._connect() as http:
             metadata = await self._discover(http)
         # Dex and Okta send groups only for this scope, whereas Entra ID rejects it.
-        groups = {"groups"}.intersection(metadata.scopes_supported or ())
-        scopes = self._settings.oidc_scopes or ("profile", "email", *groups)
+        has_groups = "groups" in (metadata.scopes_supported or ())
+        scopes = self._settings.oidc_scopes or [
+            scope for scope in DEFAULT_SCOPES[rejections] if has_groups or scope != "groups"
+        ]
         query = {
             "response_type": "code",
             "client_id": self._settings.oidc_client_id,
@@ -115,14 +149,36 @@ class OidcProvider:
             claims = verify_id_token(
                 tokens.id_token, keys=keys, nonce=attempt.derive("nonce"), settings=settings
             )
-            is_complete = find_name(claims) and find_groups(claims, settings.oidc_groups_claim) is not None
-            if metadata.userinfo_endpoint and not is_complete:
-                headers = {"Authorization": f"Bearer {tokens.access_token}"}
-                userinfo = await _fetch(http, metadata.userinfo_endpoint, Claims, headers=headers)
-                if userinfo.get("sub") != claims["sub"]:
-                    raise _make_provider_error("its userinfo response describes someone else")
-                claims = userinfo | {name: value for name, value in claims.items() if value is not None}
-        return map_to_person(claims, settings)
+            if metadata.userinfo_endpoint and wants_userinfo(claims, settings.oidc_groups_claim):
+                claims = await self._add_userinfo(http, metadata.userinfo_endpoint, tokens, claims)
+        try:
+            return map_to_person(claims, settings)
+        except Problem as problem:
+            groups = describe_groups(claims, settings.oidc_groups_claim)
+            log.warning("single_sign_on_denied", error=problem.detail, **groups)
+            raise
+
+    async def _add_userinfo(
+        self, http: aiohttp.ClientSession, url: str, tokens: _Tokens, claims: Claims
+    ) -> Claims:
+        """Add userinfo to the claims. AD FS always responds with 401, so do without it where possible."""
+        claim, headers = self._settings.oidc_groups_claim, {"Authorization": f"Bearer {tokens.access_token}"}
+        try:
+            timeout = aiohttp.ClientTimeout(total=USERINFO_TIMEOUT)
+            userinfo = await _fetch(http, url, Claims, headers=headers, timeout=timeout)
+        except Problem as problem:
+            if not needs_userinfo(claims, claim):
+                log.info("userinfo_unavailable", error=problem.detail)
+                return claims
+            missing = claim if find_groups(claims, claim) is None else "email_verified"
+            raise Problem(
+                "not_ready",
+                f'{problem.detail}. To log in without that endpoint, add the "{missing}" claim to the ID '
+                "token, or change --oidc-groups-claim",
+            ) from None
+        if userinfo.get("sub") != claims["sub"]:
+            raise _make_provider_error("its userinfo response describes someone else")
+        return merge_userinfo(claims, userinfo)
 
     def _make_token_request(self, metadata: _Metadata, attempt: LoginAttempt, code: str) -> dict[str, Any]:
         client_id, secret = self._settings.oidc_client_id, self._settings.read_oidc_client_secret()

@@ -60,7 +60,8 @@ class OidcSettings(AuthSettings):
     oidc_scopes: tuple[str, ...] = setting(
         (),
         "Comma-separated scopes to request for single sign-on, in addition to 'openid'. By default, the "
-        "registry requests 'profile' and 'email', and also 'groups' if the provider advertises it.",
+        "registry requests 'profile' and 'email', and also 'groups' if the provider advertises it. If the "
+        "provider rejects these, the registry tries again with fewer scopes.",
     )
     oidc_ca_file: Path | None = setting(
         None,
