@@ -51,6 +51,8 @@ class FirstAdministrator:
         self._has_no_users = has_no_users
         self._create_first_user = create_first_user
         self._set_password = set_password
+        self.has_password_file = False
+        """Whether the account is reserved for the password file, which may still be waiting for the store."""
 
     async def apply_password_file(self, password_file: Path | None) -> None:
         if password_file is not None and self._has_no_users():
@@ -132,6 +134,14 @@ class FirstAdministrator:
                 "so; start the registry with --nacos-auth true",
                 field="--nacos-auth",
                 accepted="true",
+            )
+        if self.has_password_file and self._has_no_users():
+            raise Problem(
+                "forbidden",
+                "cannot create the first administrator through the API, because the registry creates it "
+                "from --nacos-admin-password-file",
+                field="--nacos-admin-password-file",
+                accepted="a login with the password in that file",
             )
         if self._has_configs() and self._has_no_users():
             raise Problem(

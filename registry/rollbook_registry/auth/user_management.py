@@ -79,6 +79,7 @@ class UserService:
 
         If the store is unavailable, this is deferred until it becomes available.
         """
+        self.first_administrator.has_password_file = password_file is not None
         await self._record_service.run_when_store_current(
             lambda: self.first_administrator.apply_password_file(password_file), "first administrator"
         )

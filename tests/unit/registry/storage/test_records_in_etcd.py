@@ -115,6 +115,19 @@ async def test_login_token_is_valid_on_every_replica(etcd, replica, tmp_path):
 
 
 @pytest.mark.slow
+async def test_administrator_cannot_be_claimed_while_the_password_file_waits(etcd, replica, tmp_path):
+    password = tmp_path / "password"
+    password.write_text("correct horse")
+    registry = await replica("a", etcd_start_wait=0.1, nacos_auth=True, nacos_admin_password_file=password)
+    with pytest.raises(Problem, match="creates it from --nacos-admin-password-file"):
+        await registry.server.logins.users.first_administrator.claim("claimed first", peer="127.0.0.1")
+    await etcd.serve()
+    await until(lambda: registry.server.auth_records.users)
+    status, body, _ = await registry.request("POST", f"{LOGIN}?username=nacos&password=correct%20horse")
+    assert status == 200, body
+
+
+@pytest.mark.slow
 async def test_only_ephemeral_instances_work_without_etcd_or_a_local_copy(etcd, replica, tmp_path):
     password = tmp_path / "password"
     password.write_text("correct horse")
