@@ -34,12 +34,16 @@ from rollbook_cli.api_client import ApiClient, RefusedError, UnreachableError, o
 from rollbook_cli.connection_errors import explain_session_errors
 from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
+from rollbook_cli.diagnose.doctor_findings import Level
+from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum, check_replicas, check_security
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
 from rollbook_cli.output.formats import JSON, TABLE, print_result
 from rollbook_cli.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
 from rollbook_common.api.bridge_report import BridgeReport
+from rollbook_common.api.cluster_view import MemberView
 from rollbook_common.api.config_delivery import describe_state, group_problems
+from rollbook_common.api.installation import InstallationReport
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook_common.api.store_failures import EtcdSpace, get_store_advice
@@ -83,13 +87,13 @@ class Finding(msgspec.Struct):
         advice: the suggested fix, or an empty string if there is none.
     """
 
-    level: Literal["ok", "warning", "error"]
+    level: Level
     subject: str
     detail: str
     advice: str = ""
 
     def __str__(self) -> str:
-        color = {"ok": "green", "warning": "yellow", "error": "red"}[self.level]
+        color = {"ok": "green", "error": "red"}.get(self.level, "yellow")
         text = f"{style(self.level.ljust(7), fg=color)}  {self.subject}: {self.detail}"
         return f"{text}\n         {self.advice}" if self.advice else text
 
@@ -118,11 +122,12 @@ class _BridgeHealth(msgspec.Struct):
 
 
 class _StoreHealth(msgspec.Struct):
-    """The store fields of ``GET /cluster``. Older registries do not report them."""
+    """The store and replica fields of ``GET /cluster``. Older registries do not report them."""
 
     store_failure: str | None = None
     store_copy_failure: str = ""
     etcd_space: EtcdSpace | None = None
+    members: list[MemberView] = []
 
 
 _port = option_type(int, minimum=1, maximum=MAX_PORT)
@@ -146,6 +151,11 @@ _port = option_type(int, minimum=1, maximum=MAX_PORT)
     help="Also check Rollbook's workloads, webhook, bridge, sidecars and RBAC permissions in Kubernetes.",
 )
 @click.option(
+    "--strict",
+    is_flag=True,
+    help="Also exit with 1 if a security gap is open, or if a finding is unchecked.",
+)
+@click.option(
     "--kubeconfig",
     default="",
     envvar="KUBECONFIG",
@@ -161,25 +171,27 @@ _port = option_type(int, minimum=1, maximum=MAX_PORT)
     help="Output format.",
 )
 @click.pass_context
-def run_doctor(context: click.Context, /, **options: Any) -> None:
+def run_doctor(context: click.Context, /, *, strict: bool, **options: Any) -> None:
     """Diagnose problems with a registry, sidecar or bridge.
 
     Checks whether the server is usable from this machine, and suggests a fix for each problem. Exits with 1
-    if any check reports an error.
+    if any check reports an error. Security gaps are reported too, but cause a failure only with --strict.
 
     The command connects only to the host given by --at. By default, it checks the registry or sidecar that
     runs on this machine. With --cluster, it also connects to the Kubernetes API server.
     """
-    findings = asyncio.run(_collect_findings(context.obj, **options))
+    findings = asyncio.run(_collect_findings(context.obj, strict=strict, **options))
     if options["output"] == JSON:
         print_result(JSON, findings, str)
-    if any(finding.level == "error" for finding in findings):
+    failures = {"error", "open", "unchecked"} if strict else {"error"}
+    if any(finding.level in failures for finding in findings):
         raise click.exceptions.Exit(exit_codes.FAILURE)
 
 
 async def _collect_findings(
     settings: dict[str, Any],
     *,
+    strict: bool,
     register: bool,
     cluster: bool,
     kubeconfig: str,
@@ -201,6 +213,9 @@ async def _collect_findings(
             server = _Server(address, http, settings["token"], tls, is_stored=settings["is_stored"], **ports)
             async for finding in server.check(versions, registers=register):
                 report(finding)
+    if strict and not any(finding.subject.startswith("security") for finding in findings):
+        advice = "Use --at with the address of a registry."
+        report(Finding("unchecked", "security", "could not be checked: no registry responded", advice))
     if cluster:
         async with open_kubernetes_client(kubeconfig) as kube:
             async for level, subject, detail, advice in check_cluster(kube, versions):
@@ -289,6 +304,8 @@ class _Server:
                 yield finding
         yield await self._check_sessions()
         yield await self._check_grpc()
+        async for finding in self._check_installation():
+            yield finding
         if registers:
             yield await self._check_udp()
 
@@ -327,6 +344,8 @@ class _Server:
         except click.ClickException as error:
             yield Finding("warning", "store", f"could not be checked: {error.message}")
             return
+        if health.members:
+            yield Finding(*check_replicas(health.members))
         space = health.etcd_space
         if reason := health.store_failure:
             detail = f"failing ({reason}); changes to configurations and other records may be rejected"
@@ -338,6 +357,19 @@ class _Server:
         if reason := health.store_copy_failure:
             detail = f"cannot be updated ({reason}); a restart while etcd is down would serve stale records"
             yield Finding("warning", "local copy of etcd", detail, get_store_advice(reason))
+
+    async def _check_installation(self) -> AsyncIterator[Finding]:
+        try:
+            report = await self._api.fetch_json("/installation", InstallationReport, scoped=False)
+        except click.ClickException as error:
+            is_old = isinstance(error, RefusedError) and error.code == "not_found"
+            advice = "Upgrade the registry." if is_old else "Run the command as an administrator."
+            yield Finding("unchecked", "security", f"could not be checked: {error.message}", advice)
+            return
+        if report.etcd is not None:
+            yield Finding(*check_etcd_quorum(report.etcd))
+        for fields in check_security(report.security):
+            yield Finding(*fields)
 
     async def _check_certificate(self) -> Finding:
         async with asyncio.timeout(CONNECT_TIMEOUT):

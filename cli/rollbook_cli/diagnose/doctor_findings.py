@@ -1,8 +1,11 @@
-"""The result type that the Kubernetes and bridge checks of ``rollbook doctor`` share."""
+"""The result type that the checks of ``rollbook doctor`` share."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-ClusterFinding = tuple[Literal["ok", "warning", "error"], str, str, str]
+Level = Literal["ok", "warning", "error", "open", "unchecked"]
+"""``open`` marks a security gap. Like ``unchecked``, it affects the exit status only with ``--strict``."""
+
+ClusterFinding = tuple[Level, str, str, str]
 """The fields of a ``doctor.Finding``: level, subject, detail and advice."""

@@ -24,6 +24,7 @@ from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigV
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
 from rollbook_registry.api.http.diagnostics import DiagnosticsApi
 from rollbook_registry.api.http.fast_path import FastPath
+from rollbook_registry.api.http.installation import InstallationApi
 from rollbook_registry.api.http.instances import InstancesApi
 from rollbook_registry.api.http.long_polls import LongPolls
 from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
@@ -357,6 +358,7 @@ class RegistryServer:
             *ConfigVersionsApi(self.configs).routes(),
             *ConfigClientsApi(self.configs, self.replication).routes(),
             *DiagnosticsApi(self.api, self.replication, self._record_store).routes(),
+            *InstallationApi(self.api, self.configs, self.logins, records, self._record_store).routes(),
             *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
             *PrometheusDiscoveryApi(self.registry).routes(),
             *NamespaceInstancesApi(self.api).routes(),

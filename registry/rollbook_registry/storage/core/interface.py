@@ -21,6 +21,7 @@ from rollbook.errors import Problem, bad_value
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 
+    from rollbook_common.api.installation import EtcdQuorum
     from rollbook_common.api.store_failures import EtcdSpace
 
 log = structlog.get_logger("rollbook.registry")
@@ -110,6 +111,14 @@ class RecordStore(ABC):
     @property
     def copy_failure(self) -> StoreOutcome | None:
         """Why the local copy of a remote store cannot be updated, or ``None``."""
+        return None
+
+    @property
+    def is_etcd(self) -> bool:
+        return False
+
+    async def check_etcd_quorum(self) -> EtcdQuorum | None:
+        """Return the health of etcd's members, or ``None`` if the store is not etcd."""
         return None
 
     @property

@@ -1,4 +1,4 @@
-"""The requests that report and reclaim etcd's space."""
+"""The requests that report and reclaim etcd's space, and that check its quorum."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from rollbook_common.api.installation import EtcdQuorum
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
 from rollbook_registry.storage.etcd.core.space_planner import (
@@ -26,6 +27,10 @@ STATUS_PATH: Final = "/v3/maintenance/status"
 ALARM_PATH: Final = "/v3/maintenance/alarm"
 DEFRAGMENT_PATH: Final = "/v3/maintenance/defragment"
 COMPACT_PATH: Final = "/v3/kv/compaction"
+MEMBERS_PATH: Final = "/v3/cluster/member/list"
+
+QUORUM_TIMEOUT: Final = 2.0
+"""Seconds after which a quorum check counts a silent member as down."""
 
 SPACE_ALARM: Final = "NOSPACE"
 
@@ -45,6 +50,16 @@ class _Status(msgspec.Struct, rename="camel"):
     db_size_in_use: int = 0
     db_size_quota: int | None = None  # added in etcd 3.6
     errors: list[str] = []
+    leader: int = 0
+
+
+class _Member(msgspec.Struct, rename="camel"):
+    member_id: int = msgspec.field(default=0, name="ID")
+    is_learner: bool = False
+
+
+class _MemberList(msgspec.Struct):
+    members: list[_Member] = []
 
 
 class _Alarm(msgspec.Struct):
@@ -57,6 +72,7 @@ class _AlarmList(msgspec.Struct):
 
 
 _decode_status = msgspec.json.Decoder(_Status, strict=False).decode
+_decode_members = msgspec.json.Decoder(_MemberList, strict=False).decode
 _decode_alarms = msgspec.json.Decoder(_AlarmList, strict=False).decode
 
 
@@ -73,6 +89,32 @@ class EtcdMaintenanceApi:
         members = [result for result in results if isinstance(result, MemberSpace)]
         silent = results.count(StoreOutcome.TIMEOUT)
         return SpaceSurvey(members, silent=silent, down=len(results) - len(members) - silent)
+
+    async def survey_quorum(self) -> EtcdQuorum:
+        """Count the healthy voting members.
+
+        Only the configured endpoints are contacted, because the URLs that members advertise may be
+        unreachable and must not receive the registry's credentials. An endpoint that fails is assumed to
+        stand for one member that is down.
+        """
+        urls = dict.fromkeys(self._urls)
+        results = await asyncio.gather(*map(self._fetch_membership, urls))
+        statuses = [status for status, _ in results if status is not None]
+        members = max((members for _, members in results), key=len)
+        voters = {member.member_id for member in members if not member.is_learner}
+        seen = {status.header.member_id for status in statuses}
+        healthy = voters & {status.header.member_id for status in statuses if status.leader}
+        unaccounted = len({member.member_id for member in members} - seen) - (len(urls) - len(statuses))
+        unknown = max(0, min(len(voters - seen), unaccounted))
+        return EtcdQuorum(voters=len(voters), healthy=len(healthy), unknown=unknown)
+
+    async def _fetch_membership(self, url: str) -> tuple[_Status | None, list[_Member]]:
+        status, members, request = None, [], self._client.request_maintenance
+        with contextlib.suppress(EtcdError):
+            status = await request(url, STATUS_PATH, b"{}", _decode_status, timeout=QUORUM_TIMEOUT)
+            listed = await request(url, MEMBERS_PATH, b"{}", _decode_members, timeout=QUORUM_TIMEOUT)
+            members = listed.members
+        return status, members
 
     async def compact_member(self, url: str, revision: int) -> None:
         """Compact the cluster, and wait until this member has freed the pages of the discarded revisions."""

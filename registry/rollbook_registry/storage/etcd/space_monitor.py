@@ -30,6 +30,7 @@ from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+    from rollbook_common.api.installation import EtcdQuorum
     from rollbook_registry.storage.core.interface import KeyChange
     from rollbook_registry.storage.etcd.client import EtcdClient
     from rollbook_registry.storage.etcd.core.space_planner import SpaceAction, SpaceSurvey
@@ -40,6 +41,9 @@ log = structlog.get_logger("rollbook.registry")
 SURVEY_INTERVAL: Final = 5.0
 URGENT_SURVEY_INTERVAL: Final = 1.0
 MIN_SURVEY_INTERVAL: Final = 0.05
+
+QUORUM_MAX_AGE: Final = 2.0
+"""Seconds for which a quorum check is reused, so that clients cannot make the registry flood etcd."""
 
 SURVEYS_PER_STEP: Final = 4
 """The number of surveys that this replica's writes trigger between two compactions."""
@@ -81,12 +85,30 @@ class SpaceMonitor:
         self._unsurveyed_bytes = 0
         self._unclaimed_bytes = 0
         self._monitor: asyncio.Task[None] | None = None
+        self._quorum_check: asyncio.Task[EtcdQuorum] | None = None
+        self._quorum_expiry = 0.0
+
+    async def check_quorum(self) -> EtcdQuorum:
+        """Return the result of a recent check. Callers share one check and cannot cancel it."""
+        check = self._quorum_check
+        if check is None or (check.done() and asyncio.get_running_loop().time() >= self._quorum_expiry):
+            check = self._quorum_check = asyncio.create_task(self._survey_quorum())
+        return await asyncio.shield(check)
+
+    async def _survey_quorum(self) -> EtcdQuorum:
+        try:
+            return await self._maintenance.survey_quorum()
+        finally:
+            self._quorum_expiry = asyncio.get_running_loop().time() + QUORUM_MAX_AGE
 
     def start(self) -> None:
         self._monitor = start_essential_task(self._monitor_space(), "etcd space")
 
     async def close(self) -> None:
         await stop_task(self._monitor)
+        if self._quorum_check is not None:
+            self._quorum_check.cancel()
+            await asyncio.wait([self._quorum_check])
 
     async def run_write(
         self,

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
+    from rollbook_common.api.installation import EtcdQuorum
     from rollbook_common.api.store_failures import EtcdSpace
     from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess
     from rollbook_registry.storage.etcd.space_monitor import SpacePolicy
@@ -155,6 +156,13 @@ class EtcdStore(RecordStore):
     @property
     def copy_failure(self) -> StoreOutcome | None:
         return self._copy.failure
+
+    @property
+    def is_etcd(self) -> bool:
+        return True
+
+    async def check_etcd_quorum(self) -> EtcdQuorum | None:
+        return None if self._space_monitor is None else await self._space_monitor.check_quorum()
 
     @property
     def etcd_space(self) -> EtcdSpace | None:

@@ -1,0 +1,55 @@
+"""The checks of ``rollbook doctor`` for security gaps, missing replicas, and etcd's quorum."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+    from rollbook_common.api.cluster_view import MemberView
+    from rollbook_common.api.installation import EtcdQuorum, SecurityCheck
+
+
+def check_security(checks: Sequence[SecurityCheck]) -> Iterator[ClusterFinding]:
+    for check in checks:
+        if check.is_open:
+            yield "open", f"security ({check.name})", check.risk, check.remedy
+    if unchecked := ", ".join(check.name for check in checks if check.is_open is None):
+        advice = "Run the command in the operator pod or as an administrator, once the registry is ready."
+        yield "unchecked", "security", f"could not be checked: {unchecked}", advice
+    elif not any(check.is_open for check in checks):
+        yield "ok", "security", f"passed {format_count(len(checks), 'check')}", ""
+
+
+def check_replicas(peers: Sequence[MemberView]) -> ClusterFinding:
+    missing = [str(p.ordinal) for p in peers if not p.linked or p.rank not in {"provisional", "ready"}]
+    if not missing:
+        return "ok", "replicas", f"connected to {format_count(len(peers), 'other replica')}", ""
+    advice = "Run `rollbook cluster`, and check the pods and logs of these replicas."
+    return "warning", "replicas", f"missing or not serving: {', '.join(missing)}", advice
+
+
+def check_etcd_quorum(etcd: EtcdQuorum) -> ClusterFinding:
+    subject, quorum = "etcd quorum", etcd.voters // 2 + 1
+    if not etcd.voters:
+        advice = "Check that etcd has a quorum, and that the registry's etcd user can list its members."
+        return "unchecked", subject, "could not be checked: etcd did not list its members", advice
+    if etcd.voters == etcd.healthy == 1:
+        return "ok", subject, "etcd has a single voting member, so it is not highly available", ""
+    state = f"{etcd.healthy} of {etcd.voters} voting members are known to be healthy"
+    if etcd.healthy > quorum:
+        spare = format_count(etcd.healthy - quorum, "member")
+        return "ok", subject, f"{state}, so etcd can lose {spare}", ""
+    if etcd.healthy + etcd.unknown > quorum:
+        advice = "List the URL of every member in store.etcd.endpoints (--etcd-endpoints)."
+        return "unchecked", subject, f"could not be checked: {state}", advice
+    advice = (
+        "Use at least three voting members (etcd.replicas)."
+        if etcd.healthy == etcd.voters
+        else "Restore the missing members before you restart another; see docs/troubleshooting/registry.md."
+    )
+    return "warning", subject, f"{state}, so etcd cannot lose another member", advice

@@ -1,0 +1,150 @@
+"""The route from which ``rollbook doctor`` learns about security gaps and etcd's quorum."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook.patterns import WILDCARD
+from rollbook_common.api.installation import InstallationReport, SecurityCheck
+from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
+from rollbook_registry.api.http.middleware import make_json_response
+from rollbook_registry.api.http.route_types import ResponseSpec, Route
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aiohttp import web
+
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.api_request import ApiRequest
+    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.auth.logins import LoginService
+    from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.storage.core.interface import RecordStore
+    from rollbook_registry.storage.record_service import RecordService
+
+
+class InstallationApi:
+    def __init__(
+        self,
+        context: ApiContext,
+        configs: ConfigCenter,
+        logins: LoginService,
+        records: RecordService,
+        store: RecordStore,
+    ) -> None:
+        self._context = context
+        self._access = configs.access
+        self._logins = logins
+        self._records = records
+        self._store = store
+
+    def routes(self) -> list[Route]:
+        response = ResponseSpec(200, "The report of the replica that responds.", type=InstallationReport)
+        return [Route("GET", "/installation", handler=self.describe_installation, responses=(response,))]
+
+    async def describe_installation(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """Report the security gaps that are still open, and the state of etcd's quorum.
+
+        Only administrators and the operator receive the results of the security checks, unless the registry
+        has no authentication at all.
+        """
+        viewer, checks = await request.authenticate(), self._check_security()
+        if not self._access.is_open and viewer.role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
+            # A client that was admitted as unrestricted can already see that authentication is off.
+            visible = "authentication" if viewer.role is Role.UNRESTRICTED else ""
+            checks = [c if c.name == visible else msgspec.structs.replace(c, is_open=None) for c in checks]
+        etcd = await self._store.check_etcd_quorum()
+        return make_json_response(InstallationReport(security=checks, etcd=etcd))
+
+    def _read_records(self, is_open: Callable[[], bool]) -> bool | None:
+        """Evaluate a check that depends on users or roles, unless they have not been loaded."""
+        try:
+            self._records.check_records_known()
+        except Problem:
+            return None
+        return is_open()
+
+    def _check_security(self) -> list[SecurityCheck]:
+        settings, access = self._context.settings, self._access
+        serves_nacos = settings.serves_nacos_http or settings.serves_nacos_grpc
+        rules = settings.namespace_rules.rules
+        shares_services = not rules or any(
+            rule.kubernetes_namespace == WILDCARD
+            and rule.namespace != SAME_NAMESPACE
+            and not rule.service.strip(WILDCARD)
+            for rule in rules
+        )
+        lacks_shared_store = len(settings.peer_addresses) > 1 and not self._store.is_etcd
+        return [
+            SecurityCheck(
+                name="TLS",
+                is_open=settings.tls_certificate_file is None or not settings.tls_required,
+                risk="tokens, passwords and configurations can travel in plaintext",
+                remedy="Set tls.existingSecret or tls.certManager.issuer, and tls.required=true "
+                "(--tls-certificate-file, --tls-key-file and --tls-required true).",
+            ),
+            SecurityCheck(
+                name="authentication",
+                is_open=not settings.needs_identity,
+                risk="any client can change any instance through the native API",
+                remedy="Set registry.auth=kubernetes (--auth users).",
+            ),
+            SecurityCheck(
+                name="Nacos logins",
+                is_open=serves_nacos and not settings.needs_login,
+                risk="anonymous Nacos clients can register and change instances",
+                remedy="Set registry.nacos.auth=true (--nacos-auth true).",
+            ),
+            SecurityCheck(
+                name="first administrator",
+                is_open=settings.needs_login and self._read_records(self._logins.users.has_no_users),
+                risk="no user exists, so the first client to ask may become the administrator",
+                remedy="Set registry.nacos.adminPassword.existingSecret (--nacos-admin-password-file).",
+            ),
+            SecurityCheck(
+                name="anonymous access to configurations",
+                is_open=settings.configs
+                and self._read_records(lambda: bool(access.list_grants(ANONYMOUS_CLIENT))),
+                risk="clients can access configurations without logging in",
+                remedy="With authentication on, set configs.anonymousAccess=none (--anonymous-configs none), "
+                "and remove anonymous clients from all roles.",
+            ),
+            SecurityCheck(
+                name="service permissions",
+                is_open=not access.services.is_enforced,
+                risk="roles do not limit which services a client can read or change",
+                remedy="Set registry.serviceRoles=true (--service-roles true).",
+            ),
+            SecurityCheck(
+                name="anonymous access to services",
+                is_open=settings.auth != "users"
+                and (
+                    not settings.needs_identity
+                    or not access.services.is_enforced
+                    or self._read_records(lambda: bool(access.services.list_grants(ANONYMOUS_CLIENT)))
+                ),
+                risk="clients can access services without logging in",
+                remedy="With authentication on, set registry.serviceRoles=true (--service-roles true), and "
+                "remove anonymous clients from all roles.",
+            ),
+            SecurityCheck(
+                name="pod namespaces",
+                # With --auth users, pods have no access of their own.
+                is_open=settings.auth != "users" and (not settings.needs_identity or shares_services),
+                risk="pods of every Kubernetes namespace share services and configurations",
+                remedy='With authentication on, set kubernetesNamespaces to ["*=./*"] '
+                "(--kubernetes-namespaces), without rules such as *=public/*.",
+            ),
+            SecurityCheck(
+                name="durable storage",
+                is_open=self._context.has_temporary_records or lacks_shared_store,
+                risk="users, roles and configurations are not stored durably",
+                remedy="Set registry.persistence.enabled=true (--data-dir), or etcd.enabled=true "
+                "(--etcd-endpoints) if there are several replicas.",
+            ),
+        ]
