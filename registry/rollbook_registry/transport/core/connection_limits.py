@@ -11,7 +11,9 @@ import enum
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Hashable, Iterator
+    from collections.abc import Hashable, Iterator
+
+    from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
 
 
 class HttpPortKind(enum.StrEnum):
@@ -79,7 +81,7 @@ class ConnectionLimiter(Generic[ConnectionT]):
             clients instead (see :meth:`assign_client`).
     """
 
-    def __init__(self, limits: ConnectionLimits, proxies: Container[str] = ()) -> None:
+    def __init__(self, limits: ConnectionLimits, proxies: TrustedProxies | tuple[()] = ()) -> None:
         self.limits = limits
         self._proxies = proxies
         self._connections: dict[ConnectionT, _CountedConnection] = {}
