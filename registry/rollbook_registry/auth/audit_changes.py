@@ -77,7 +77,7 @@ def _name_record(change: RecordChange) -> str:
 def _compare_fields(before: Any, after: Any, prefix: str = "") -> Iterator[dict[str, Any]]:
     """Compare two structs. If one is ``None``, its fields count as having their defaults."""
     for info in msgspec.structs.fields(after or before):
-        default = None if info.default is msgspec.NODEFAULT else info.default
+        default: Any = None if info.default is msgspec.NODEFAULT else info.default
         old, new = getattr(before, info.name, default), getattr(after, info.name, default)
         field = prefix + _API_NAMES.get(info.name, info.name)
         if old == new or field in _BOOKKEEPING_FIELDS:
@@ -103,7 +103,8 @@ def _list_missing(label: str, items: Sequence[Any], others: Sequence[Any]) -> di
     """List the items that are not among ``others``. If the list is too long, add the number left out."""
     known = set(map(_format_item, others))
     missing = [text for text in dict.fromkeys(map(_format_item, items)) if text not in known]
-    listed, size = [], 0
+    listed: list[str] = []
+    size = 0
     for text in missing:
         size += len(msgspec.json.encode(text)) + 1
         if size > MAX_LIST_BYTES:

@@ -44,7 +44,7 @@ def test_rejection_names_the_limit_and_the_time_to_retry():
     problem = caught.value
     assert problem.status == 429
     assert problem.field == "username"
-    assert "'ann' from 10.0.0.1" in problem.detail
+    assert "with this username from 10.0.0.1" in problem.detail
     assert "--nacos-login-failures" in problem.detail
     assert "42 s" in problem.detail
 

@@ -1009,7 +1009,9 @@ async def test_an_override_written_while_its_instance_goes_offline_keeps_its_wei
         value = await read(key)
         json = next(competing_writes, None)
         if json is not None:
+            record_service._store.read_value = read  # the competing write reads the record too
             await registry.request("PUT", f"{INSTANCE_PATH}/override", json=json)
+            record_service._store.read_value = read_then_overwrite
         return value
 
     record_service._store.read_value = read_then_overwrite

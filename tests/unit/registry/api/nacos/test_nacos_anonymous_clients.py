@@ -80,7 +80,7 @@ async def test_anonymous_client_cannot_change_an_administrators_persistent_insta
         assert (answer.status, "administrator" in answer.body) == (403, True), (method, answer)
     (instance,) = (await registry.request("GET", "/services/orders"))[1]["instances"]
     assert (instance.get("weight", 1.0), instance.get("enabled", True)) == (1.0, True)
-    (found,) = (await registry.request("GET", "/definitions"))[1]["definitions"]
+    (found,) = (await registry.request("GET", "/definitions", token=admin))[1]["definitions"]
     assert found["made_by"] == "administrator:ops/admin"
 
 
@@ -90,7 +90,7 @@ async def test_anonymous_client_cannot_change_an_administrators_settings(launch,
     nacos = Nacos(registry)
     for method, options in (("PUT", {"protectThreshold": "0"}), ("DELETE", {})):
         assert (await nacos.ask(method, "/ns/service", serviceName="orders", **options)).status == 403
-    shown = (await registry.request("GET", SETTINGS))[1]
+    shown = (await registry.request("GET", SETTINGS, token=admin))[1]
     assert shown == {"protect_threshold": 0.5, "made_by": "administrator:ops/admin"}
     # The body of a GET response is a valid PUT request.
     assert (await registry.request("PUT", SETTINGS, json=shown, token=admin))[0] == 200
