@@ -226,6 +226,13 @@ def test_the_steps_of_the_readme_work(production, helm):
     helm("test", "rollbook", namespace=RELEASE_NAMESPACE)
 
 
+def test_doctor_finds_nothing_open(production):
+    # This runs before the tests below, because doctor also reports recently rejected clients.
+    command = ("exec", "deployment/rollbook-operator", "--", "rollbook", "doctor", "--strict")
+    done = production.kubectl.run(*command, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 async def test_a_spring_application_works_as_the_guide_describes(production, tmp_path):
     try:
         BUILDS["spring"].ready()
