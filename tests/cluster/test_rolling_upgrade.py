@@ -115,7 +115,8 @@ def write_records(registry, name):
     ):  # fmt: skip
         registry.call(method, path, json.dumps(body))
     registry.nacos("POST", "/auth/login", **ALICE)  # The first login creates the signing key.
-    logout = {"key": f"logout/{md5(name)}", "value": {"sessions": ["1" * 28]}}
+    logouts = {"sessions": ["1" * 28], "name": f"sso:{name}", "logins": [["2" * 28, 2**32, "series"]]}
+    logout = {"key": f"logout/{md5(name)}", "value": logouts}
     registry.records("import", given=json.dumps(logout))
     kinds = {record["key"].partition("/")[0] for record in export_settled_records(registry)}
     assert set(RECORD_CODEC._by_name) - kinds == set(), "write a record of each kind in this function"

@@ -292,6 +292,54 @@ async def test_errors_from_the_provider_are_explained(registry, provider, new_pa
     await expect_failure(page, "--oidc-ca-file")
 
 
+async def test_rejected_scopes_are_dropped_without_a_redirect_loop(registry, provider, new_page):
+    in_token = {"ann": {"groups": ["readers"]}}  # as with a mapper on the client
+    for scopes, tokens in (["groups"], in_token), (["email"], {}), (["profile", "email", "groups"], in_token):
+        await provider.start(registry.url, groups=GROUPS, unassignedScopes=scopes, alteredTokens=tokens)
+        page = await sign_in(await new_page(), registry.url, "ann")
+        await expect(page.locator("h1")).to_have_text("sso:ann")
+    await provider.start(registry.url, groups=GROUPS, unassignedScopes=["openid"])
+    await (page := await new_page()).goto(f"{registry.url}/console/login/sso")
+    await expect_failure(page, "invalid_scope")
+
+
+async def test_a_login_needs_no_userinfo_if_the_id_token_has_the_groups(registry, provider, new_page):
+    tokens = {"id": {"groups": ["readers"], "upn": "ann@corp"}, "guest": {"groups": ["a\n", "Readers"]}}
+    await provider.start(registry.url, groups=GROUPS, rejectsUserinfo=True, alteredTokens=tokens)
+    page = await sign_in(await new_page(), registry.url, "id")
+    await expect(page.locator("h1")).to_have_text("sso:ann@corp")
+    await expect_failure(await sign_in(await new_page(), registry.url, "root"), 'add the "groups" claim')
+    await expect_failure(await sign_in(await new_page(), registry.url, "guest"), "none of your groups")
+    await until(lambda: registry.find_log_events("single_sign_on_denied"))
+    assert registry.find_log_events("single_sign_on_denied")[0]["groups"] == ["Readers", "a\\n"]
+
+
+async def test_an_administrator_ends_one_persons_sessions(registry, provider, new_page, tmp_path):
+    await provider.start(registry.url, groups=GROUPS)
+    name = "Zoë <b>/'$(id)"
+    person = await sign_in(await new_page(), registry.url, name)
+    root = await sign_in(await new_page(), registry.url, "root")
+    assert (await run_cli(tmp_path, *await create_command(root)))[0] == 0
+    await root.goto(f"{registry.url}/console/users")
+    await root.screenshot(path=tmp_path / "users.png", full_page=True)
+    assert await find_faults(root) == []
+    await root.get_by_role("row").filter(has_text=name).get_by_role("link", name="End sessions").click()
+    await root.get_by_role("button", name="End sessions").click()
+    await expect(root.get_by_text(f"All sessions of sso:{name} have ended.")).to_be_visible()
+    await expect(root.get_by_role("row").filter(has_text=name)).to_have_count(0)
+    await person.reload()
+    await expect(person.locator("h1")).to_have_text("Log in")
+
+    person = await sign_in(await new_page(), registry.url, name)
+    await expect(person.locator("h1")).to_have_text(f"sso:{name}")
+    status, output = await run_cli(tmp_path, "rollbook", "user", "logout", name[:3] + "x")
+    assert status != 0, output
+    status, output = await run_cli(tmp_path, "rollbook", "user", "logout", f"sso:{name}")
+    assert (status, output) == (0, f"Ended 1 single sign-on session of sso:{name}\n")
+    await person.reload()
+    await expect(person.locator("h1")).to_have_text("Log in")
+
+
 async def test_kubernetes_mode_needs_no_password_logins(start, provider, new_page, tmp_path):
     server = ApiServer(Key("k1"))
     async with server.server:
@@ -323,8 +371,8 @@ async def test_login_and_logout_apply_to_both_replicas_behind_an_ingress(provide
             assert (await replica.request("GET", "/services", token=token))[0] == 200
 
         await page.get_by_role("button", name="Log out").click()
-        await until(lambda: first.server.auth_records.logouts and second.server.auth_records.logouts)
         for replica in first, second:
+            await until(lambda r=replica: not r.server.user_sessions.list_external_sessions())
             assert (await replica.request("GET", "/services", token=token))[0] == 401
         await page.close()
 

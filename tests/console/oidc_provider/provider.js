@@ -17,13 +17,26 @@ const provider = new Provider(`https://localhost:${options.port}`, {
   jwks: { keys: [{ ...key.export({ format: 'jwk' }), kid: randomUUID() }] },
   cookies: { keys: [randomUUID()] },
   pkce: { required: () => true },
-  claims: { openid: ['sub'], profile: ['preferred_username'], email: ['email'], groups: ['groups'] },
+  claims: { openid: ['sub'], profile: ['preferred_username'], email: ['email', 'email_verified'], groups: ['groups'] },
   conformIdTokenClaims: !options.claimsInIdToken,
-  features: { devInteractions: { enabled: false }, userinfo: { enabled: !options.claimsInIdToken } },
+  features: { devInteractions: { enabled: false }, userinfo: { enabled: !options.claimsInIdToken || !!options.rejectsUserinfo } },
   findAccount: (_, name) => ({
     accountId: name,
-    claims: () => ({ sub: name, preferred_username: name, groups: options.groups[name] ?? [] }),
+    claims: () => ({ sub: name, preferred_username: name, groups: options.groups[name] ?? [], ...options.claims?.[name] }),
   }),
+});
+
+// Keycloak rejects advertised scopes that are not assigned to the client, and AD FS rejects userinfo requests.
+provider.use(async (context, next) => {
+  const { scope, state, redirect_uri } = context.query;
+  if (context.path === '/auth' && scope.split(' ').some((name) => options.unassignedScopes?.includes(name))) {
+    const error = { error: 'invalid_scope', error_description: `Invalid scopes: ${scope}`, state };
+    return context.redirect(`${redirect_uri}?${new URLSearchParams(error)}`);
+  }
+  if (context.path !== '/me' || !options.rejectsUserinfo) return next();
+  context.set('WWW-Authenticate', 'Bearer error="invalid_token"');
+  context.body = '';
+  context.status = 401;
 });
 
 // The login page accepts any name without a password.

@@ -160,6 +160,7 @@ http(
 )
 http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /roles/{role}"])
 http("GET /openapi.json")
+http(["GET /installation"])
 http(["GET /outages", "DELETE /outages/{service}"])
 http("GET /config-deliveries")
 http("GET /events", query={"limit": 200})
@@ -754,6 +755,7 @@ for entry_point, target in {
 MEASURED_ELSEWHERE = {
     "Logins and passwords have their own limits and tests.": expand(
         "{PUT,DELETE} /users/{username}",
+        "DELETE /users/{name}/sessions",
         "POST /nacos/{v1/auth,v1/auth/users,v3/auth/user}/login",
         "POST /nacos/{v1/auth/users,v3/auth/user}/admin",
         "{POST,PUT,DELETE} /nacos/{v1/auth/users,v3/auth/user}",

@@ -87,6 +87,8 @@ async def revoke(registry, kind, token):
             await logins.users.update_user("ann", by=ROOT, admin=False)
         case "logout":
             await logins.end_session("ann", logins.verify_token(token).login.session)
+        case "all sessions":
+            await registry.server.user_sessions.end_sessions("ann", by=ROOT)
         case "key":
             key = SigningKey(secret=random.randbytes(32))
             await records.write_records(SigningKeyChange(SIGNING_KEY_NAME, key))
@@ -140,7 +142,9 @@ async def stack(registry):
         yield stack
 
 
-@pytest.mark.parametrize("kind", ["password", "deletion", "demotion", "logout", "key", "expiry"])
+@pytest.mark.parametrize(
+    "kind", ["password", "deletion", "demotion", "logout", "all sessions", "key", "expiry"]
+)
 async def test_a_revocation_ends_every_kind_of_connection(registry, stack, kind):
     server, expires = registry.server, kind == "expiry"
     await server.logins.users.update_user("ann", by=ROOT, admin=True)
@@ -185,7 +189,7 @@ async def test_changes_to_other_users_and_a_promotion_end_no_connections(registr
     assert len(list(server.nacos_context.iter_subscriptions())) == 2
 
 
-@pytest.mark.parametrize("kind", ["password", "deletion", "demotion"])
+@pytest.mark.parametrize("kind", ["password", "deletion", "demotion", "all sessions"])
 async def test_a_session_with_a_password_survives_a_new_key_but_not_a_change_to_its_user(registry, kind):
     await registry.server.logins.users.update_user("ann", by=ROOT, admin=True)
     basic = {"Authorization": "Basic " + base64.b64encode(f"ann:{SECRET}".encode()).decode()}

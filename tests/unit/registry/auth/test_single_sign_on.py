@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
 import sys
+import time
 from urllib.parse import parse_qs, urlsplit
 
 import jwt
@@ -14,13 +16,21 @@ from aiohttp.test_utils import RawTestServer
 from cryptography.hazmat.primitives.asymmetric import ec
 from tests.support.console.html_client import visitor
 from tests.support.registry.servers import starter
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.config_access import ConfigAccess
 from rollbook_registry.auth.core.identity import make_external_identity
 from rollbook_registry.auth.core.role_records import WRITE, Grant, RoleChange, RoleRecord
 from rollbook_registry.auth.oidc import provider
-from rollbook_registry.auth.oidc.claims import map_to_person, verify_id_token
+from rollbook_registry.auth.oidc.claims import (
+    describe_groups,
+    map_to_person,
+    merge_userinfo,
+    needs_userinfo,
+    verify_id_token,
+    wants_userinfo,
+)
 from rollbook_registry.auth.oidc.settings import OidcSettings
 
 ISSUER = "https://localhost/realms/company"
@@ -91,6 +101,28 @@ def test_names_and_groups_are_found_in_the_usual_claims(options, claim, claims, 
 def test_a_denial_explains_what_is_missing(options, claims, message):
     with pytest.raises(Problem, match=message):
         map_to_person(claims | {"sub": "id"}, OidcSettings(**options))
+
+
+@pytest.mark.parametrize("claim", ["email", "preferred_username"])
+@pytest.mark.parametrize("in_userinfo", [True, False, "false", None])
+@pytest.mark.parametrize("in_token", [True, "true", False, "False", None])
+def test_an_unverified_address_is_neither_a_group_nor_a_name(options, claim, in_token, in_userinfo):
+    settings = OidcSettings(**options, oidc_groups_claim=claim, oidc_administrator_groups=("a@b",))
+    token = {"sub": "id", "email": "a@b", "preferred_username": "a@b", "email_verified": in_token}
+    assert wants_userinfo(token, claim)
+    assert needs_userinfo(token, claim) is (in_token is None)
+    claims = merge_userinfo(token, {"email_verified": in_userinfo})
+    if {in_token, in_userinfo} <= {True, "true", None}:
+        assert map_to_person(claims, settings) == ("a@b", "id", True, ())
+    else:
+        with pytest.raises(Problem, match=r"denied for id: .* not verified"):
+            map_to_person(claims, settings)
+
+
+def test_the_logged_groups_are_bounded():
+    fields = describe_groups({"groups": [f"{n}" + "\x1b" * 999 for n in range(500)]}, "groups")
+    assert (fields["group_count"], len(fields["groups"])) == (500, 100)
+    assert all(group.isprintable() and len(group) <= 255 for group in fields["groups"])
 
 
 def test_only_a_published_asymmetric_key_can_sign_an_id_token(options):
@@ -197,6 +229,46 @@ async def test_changing_the_mapping_or_turning_single_sign_on_off_revokes_tokens
             registry = await start(**settings)
             token = token or await issue_token(registry)
             assert (await registry.request("GET", "/services", token=token))[0] == status
+
+
+async def test_ending_sessions_does_not_depend_on_the_clocks_of_replicas(start, options, tmp_path):
+    async def log_in(replica, name="ann"):
+        identity = make_external_identity(name, admin=name == "root", roles=["viewer"])
+        session = await replica.server.user_sessions.start_external_session(identity.name, ttl=18000)
+        return (await replica.server.logins.issue_token(identity, ttl=600, session=session)).access_token
+
+    async def check(replica, token):
+        await replica.server.record_service.confirm_current()
+        return (await replica.request("GET", "/services", token=token))[0]
+
+    async with serve_scripted_etcd() as (_, url), contextlib.AsyncExitStack() as stack:
+
+        async def start_replica(skew):
+            replica = await start(**options, etcd_endpoints=(url,), data_dir=tmp_path / str(skew))
+            stack.push_async_callback(replica.server._stack.aclose)
+            replica.server.user_sessions._wall = lambda: time.time() + skew
+            return replica
+
+        ahead, behind = await start_replica(3600), await start_replica(-3600)
+        root = await log_in(behind, "root")
+        for issuer, other in (ahead, behind), (behind, ahead), (behind, behind):
+            token = await log_in(issuer)
+            assert await check(other, token) == 200
+            assert (await other.request("DELETE", "/users/sso:root/sessions", token=token))[0] == 403
+            for typo in "ann", "sso:Ann":
+                status, body, *_ = await other.request("DELETE", f"/users/{typo}/sessions", token=root)
+                assert (status, "Similar names: sso:ann" in str(body)) == (404, True)
+            status, body, *_ = await other.request("DELETE", "/users/sso:ann/sessions", token=root)
+            assert (status, body["sessions"]) == (200, 1)
+            assert [await check(replica, token) for replica in (ahead, behind)] == [401, 401]
+        assert await check(await start_replica(0), token) == 401
+
+
+async def test_an_unrecorded_session_can_be_ended_by_force(start, options):
+    registry = await start(**options)
+    token = await issue_token(registry)
+    for query, status in ("", 404), ("?force=true", 200), ("", 401):
+        assert (await registry.request("DELETE", f"/users/sso:ann/sessions{query}", token=token))[0] == status
 
 
 @pytest.mark.slow
