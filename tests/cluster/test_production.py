@@ -257,8 +257,9 @@ async def test_a_spring_application_works_as_the_guide_describes(production, tmp
     nacos = {"username": "stock", "password": USER_PASSWORD}
     nacos |= {"discovery.namespace": SHOP, "config.namespace": SHOP}
     properties = {f"spring.cloud.nacos.{name}": value for name, value in nacos.items()}
+    server = f"https://{HOST}:8848"
     async with Sdk(
-        "spring", f"{HOST}:8848", tmp_path, name="stock", environment=environment, properties=properties
+        "spring", server, tmp_path, name="stock", environment=environment, properties=properties
     ) as stock:
         await until(lambda: stock.do("greeting"), lambda greeting: greeting == "hello")
         production.shop.apply(published("stock", "greeting: good evening"))
