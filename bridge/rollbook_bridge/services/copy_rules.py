@@ -6,8 +6,9 @@ bridges are named. Copies that nacos-sync has brought to the remote side are imp
 that move to Rollbook would otherwise lose them. nacos-sync does not forward the result.
 
 An address is listed once on each side. An instance that registered there takes precedence, followed by a copy
-from nacos-sync, and then by the copy whose origin sorts first. Copies contain nothing that is specific to a
-replica of the bridge, so the registries merge the copies of all replicas.
+from nacos-sync, and then by the copy whose origin sorts first. The exception is a registration that seems to
+be abandoned, next to which a healthy copy is listed. Copies contain nothing that is specific to a replica of
+the bridge, so the registries merge the copies of all replicas.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from rollbook_common.nacos_client.copy_marks import (
     is_nacos_sync_copy,
     is_native,
     mark_export,
+    mark_import,
 )
 
 if TYPE_CHECKING:
@@ -108,9 +110,8 @@ class RemoteList:
         exported = {
             copy_key(i) for i in local if is_marked_export(i) and is_copy_from(i, remote_name) and i.healthy
         }
-        return {
-            key: i for key, i in _select_copies(sources, local, remote_name).items() if key not in exported
-        }
+        selected = _select_copies(sources, local, remote_name)
+        return {key: mark_import(i) for key, i in selected.items() if key not in exported}
 
     def select_exports(self, local: Sequence[Instance], *, name: str) -> Copies:
         """Return the copies that the remote side should list.
@@ -135,7 +136,7 @@ def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], orig
     # A copy turns unhealthy when its publisher stops, so a usable copy outranks any copy that is not.
     blocks_usable, blocks_unusable = set(), set()
     for i in target:
-        is_usable = is_native(i) or (i.healthy and i.enabled)
+        is_usable = not _may_be_abandoned(i) if is_native(i) else i.healthy and i.enabled
         other = find_bridge_origin(i)
         has_priority = other is None or other < origin
         if is_usable and has_priority:
@@ -156,6 +157,17 @@ def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], orig
         for key, i in best.items()
         if (i.ip, i.port) not in (blocks_usable if i.healthy and i.enabled else blocks_unusable)
     }
+
+
+def _may_be_abandoned(instance: Instance) -> bool:
+    """Return whether an instance looks like the registration of a process that was killed.
+
+    Such a registration stays listed as unhealthy until it expires, although the process may already be
+    running again on the other side. In contrast, the health of a pod or a persistent instance is the result
+    of a check, and an instance that is disabled or not ready was taken out of service on purpose.
+    """
+    is_in_service = instance.enabled and instance.ready
+    return not instance.healthy and is_in_service and instance.ephemeral and not instance.owner
 
 
 class Drift(NamedTuple):

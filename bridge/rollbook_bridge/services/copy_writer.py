@@ -125,9 +125,13 @@ class BridgedService:
 
     async def _read_true_health(self, connection: RemoteConnection) -> None:
         listed = self.remote.instances
-        healthy = {decode_instance(i).key for i in await connection.query_healthy(self._remote_key)}
+        found = map(decode_instance, await connection.query_healthy(self._remote_key))
+        # A healthy copy can share its key with an unhealthy native instance.
+        healthy = {(i.key, i.instance_id) for i in found}
         if self.remote.instances is listed:  # otherwise, a push has queued the service again
-            self.remote.update([msgspec.structs.replace(i, healthy=i.key in healthy) for i in listed])
+            self.remote.update(
+                [msgspec.structs.replace(i, healthy=(i.key, i.instance_id) in healthy) for i in listed]
+            )
 
     async def unsubscribe(self) -> None:
         link, connection = self._reader, self._subscribed_on

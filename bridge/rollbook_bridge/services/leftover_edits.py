@@ -1,9 +1,9 @@
 """Reports native instances on the remote side that have inherited an edit of a copy.
 
-Nacos keeps an edit for the address, and never expires it after a batch. An instance that registers there
-later gets the copy's weight and metadata, and is invisible if the copy was taken offline. The bridge does not
-undo such an edit, because an operator may since have edited the native instance too, and Nacos does not
-record which of the two a setting was meant for.
+An instance that registers at the address before the edit has expired (see ``edit_expiry``) gets the copy's
+weight and metadata, and is invisible if the copy was taken offline. The bridge does not undo such an edit,
+because an operator may since have edited the native instance too, and Nacos does not record which of the two
+a setting was meant for.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from rollbook.errors import Problem
 from rollbook_bridge.services.copy_rules import is_service_selected
 from rollbook_bridge.services.remote_connection_pool import decode_instance
 from rollbook_bridge.status import Skipped
-from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_common.nacos_client.copy_marks import EXPORT_KEY, has_leftover_edit
+from rollbook_common.nacos_client.copy_marks import MARK_KEYS, has_leftover_edit
 from rollbook_common.nacos_client.instance_catalog import list_all_instances
 
 if TYPE_CHECKING:
@@ -59,9 +58,9 @@ async def report_leftover_edits(settings: BridgeSettings, server: RemoteServer, 
 
 def _describe(service: ServiceKey, instance: Instance) -> Skipped:
     state = f"online with weight {instance.weight:g}" if instance.enabled else "offline, so no caller sees it"
+    keys = " and ".join(sorted(MARK_KEYS.intersection(instance.metadata)))
     detail = (
         f"this native instance has inherited an edit of an earlier copy at its address, and is {state}; in "
-        f"the remote side's console, check its state, weight, and metadata, and remove the keys {EXPORT_KEY} "
-        f"and {ORIGIN_KEY}"
+        f"the remote side's console, check its state, weight, and metadata, and remove the keys {keys}"
     )
     return Skipped("instances", "import", f"{service} {instance.key}", "leftover_edit", detail)

@@ -243,4 +243,5 @@ def _make_entry(key: ServiceKey, instance: Instance) -> Entry:
         enabled=instance.enabled,
         alive=instance.healthy,
         metadata=instance.metadata,
+        instance_id=instance.instance_id,
     )

@@ -188,6 +188,7 @@ def decode_instance(instance: GrpcInstance) -> Instance:
         weight=weight,
         enabled=instance.enabled is not False,
         healthy=instance.healthy is not False,
+        ephemeral=instance.ephemeral is not False,
         instance_id=instance.instance_id or "",
         metadata=metadata,
     )

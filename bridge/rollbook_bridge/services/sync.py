@@ -17,6 +17,7 @@ from rollbook_bridge.services.copy_repair import name_reason
 from rollbook_bridge.services.copy_rules import RemoteList, is_copy_from, is_service_selected
 from rollbook_bridge.services.copy_writer import BridgedService
 from rollbook_bridge.services.drain_acks import HeldAcks
+from rollbook_bridge.services.edit_expiry import EditExpiry
 from rollbook_bridge.services.leftover_edits import report_leftover_edits
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
 from rollbook_bridge.services.outage_grace import OutageGrace
@@ -80,6 +81,7 @@ class ServiceSync:
         self._damaged: set[BridgedService] = set()
         self._unreadable: set[BridgedService] = set()  # services whose imports await the end of --keep-for
         self._acks = HeldAcks()
+        self._edits = EditExpiry(settings, remote)
         self._counts = Counter({"import": 0, "export": 0})
         self._tasks: set[asyncio.Task[None]] = set()
         self._crashes: asyncio.Queue[BaseException] = asyncio.Queue()
@@ -90,6 +92,8 @@ class ServiceSync:
                 self._spawn(self._work())
             self._spawn(self._compare_remote_lists())
             self._spawn(report_leftover_edits(self._settings, self._server, self._status))
+            if self._is_exporting:
+                self._spawn(self._edits.run())
             raise await self._crashes.get()
 
     async def plan(self) -> list[Planned]:
@@ -262,6 +266,9 @@ class ServiceSync:
             can_repair = can_repair and is_connected and self._is_local_usable
             if await service.export_copies(local, can_repair=can_repair):
                 self._observe_lag(key, "export")
+            if not service.read_problem:
+                copies, listed = service.exports.copies, service.remote.instances
+                self._edits.observe(key, copies, listed, is_starting=not self.synced.is_set())
         for send in acks:
             self._acks.release(key, send)
         return is_connected

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
-
-from rollbook.model.identifiers import MAX_HOST_LENGTH
-
-if TYPE_CHECKING:
-    from rollbook.model import Instance
 
 ORIGIN_KEY: Final = "sourceClusterId"
 """The metadata key that names the registry from which an instance was copied. nacos-sync also uses it."""
 
 NOT_ATTEMPTED: Final = "the first connection attempt has not finished"
 """The initial error of a link. The bridge contacts the remote side only after it has reached Rollbook."""
-
-
-def get_origin(instance: Instance) -> str:
-    """Return the registry that an instance was copied from, for display, or an empty string."""
-    return instance.metadata.get(ORIGIN_KEY, "")[:MAX_HOST_LENGTH]
 
 
 class LinkReport(msgspec.Struct, kw_only=True):

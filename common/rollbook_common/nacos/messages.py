@@ -62,6 +62,7 @@ class GrpcInstance(msgspec.Struct, rename="camel", kw_only=True):
     weight: float | None = None
     healthy: bool | None = None
     enabled: bool | None = None
+    ephemeral: bool | None = None
     cluster_name: str | None = None
     metadata: dict[str, str | None] | None = None
     instance_id: str | None = None

@@ -186,6 +186,13 @@ class RemoteConnection:
         if not instances:
             del self._added_instances[service]
 
+    async def register_instance(self, service: ServiceKey, instance: GrpcInstance) -> None:
+        """Replace this connection's instances of a service with one that is not part of a batch."""
+        request = messages.InstanceRequest(
+            **_name_service(service), type="registerInstance", instance=_fill_defaults(instance)
+        )
+        await self._request("InstanceRequest", request, service)
+
     async def _send_batch(self, service: ServiceKey, type_: str, batch: Sequence[GrpcInstance]) -> str | None:
         request = messages.BatchInstanceRequest(
             **_name_service(service), type=type_, instances=[_fill_defaults(i) for i in batch]

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 import xxhash
 
 from rollbook.model.digest import format_digest
-from rollbook_common.api.bridge_report import get_origin
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_common.nacos_client.copy_marks import get_origin
 from rollbook_registry.naming.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.leases import CHECK_FAILURE_KEY, LeaseEntry
 from rollbook_registry.naming.merge import (

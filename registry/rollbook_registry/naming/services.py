@@ -19,6 +19,7 @@ from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
 from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
@@ -158,7 +159,7 @@ class Service(msgspec.Struct, gc=False, eq=False):
             self.persistent += sign
             counts.persistent += sign
             counts.persistent_healthy += sign * instance.healthy
-        elif ORIGIN_KEY in metadata:
+        elif ORIGIN_KEY in metadata and not has_leftover_edit(instance):
             self.copies += sign
 
     def start_change_log(self, *, is_new: bool = False) -> None:

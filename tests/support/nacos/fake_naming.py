@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import itertools
 import json
+import time
 
 import msgspec
 from tests.support.nacos.fake_routes import RejectedError, route, rpc
@@ -14,6 +15,8 @@ from rollbook_common.nacos.messages import GrpcInstance
 
 MAX_METADATA_LENGTH = 1024
 MAX_MESSAGE_BYTES = 10 * 2**20
+EDIT_LIFETIME = 60
+UNHEALTHY_AFTER, REMOVE_AFTER = 15, 30
 
 _DEFAULTS = {
     "weight": 1.0,
@@ -33,6 +36,7 @@ class FakeNaming:
         persistent: Services that reject ephemeral instances.
         offline: The ``(ip, port)`` pairs that an operator has taken offline.
         edits: An operator's changes, by service, IP address, port, and cluster. They outlast the instance.
+        edit_timers: When each edit lost its instance. Only instances outside a batch start and cancel timers.
         thresholds: The protection threshold of each service whose settings have been saved.
         service_metadata: The metadata of those services.
         only_adds: Whether a batch only adds instances, as in r-nacos.
@@ -46,12 +50,15 @@ class FakeNaming:
         self.persistent, self.offline = set(), set()
         self.only_adds = False
         self.largest_replication = 0
+        self.edit_timers, self._heartbeats, self._singles = {}, {}, {}
+        self._skipped_seconds = 0
         self._replicated_sizes = {}
         self._clock = itertools.count(1)
 
     def register(self, service, instances, *, client=None):
         """Replace the instances that a client, by default a native application, has registered."""
         hosts = msgspec.to_builtins(list(instances))
+        self._singles.pop((service, client), None)
         self.batches.setdefault(service, {})[client] = [
             _DEFAULTS | {name: value for name, value in host.items() if value is not None} for host in hosts
         ]
@@ -68,9 +75,38 @@ class FakeNaming:
                 connection.push("NotifySubscriberRequest", serviceInfo=self._describe_service(service))
 
     def remove_instances_of(self, client):
-        for service, batches in self.batches.items():
-            if batches.pop(client, None):
+        for service in self.batches:
+            self._deregister(service, client)
+
+    def pass_time(self, seconds):
+        """Skip ahead, and run the periodic tasks that expire edits and the instances of 1.x clients."""
+        self._skipped_seconds += seconds
+        now = self._read_time()
+        for (service, client), heard_at in list(self._heartbeats.items()):
+            if now - heard_at > REMOVE_AFTER:
+                self._deregister(service, client)
+            elif now - heard_at > UNHEALTHY_AFTER:
+                self.batches[service][client][0]["healthy"] = False
                 self.push_service(service)
+        for address, started_at in list(self.edit_timers.items()):
+            if now - started_at > EDIT_LIFETIME:
+                del self.edit_timers[address], self.edits[address]  # Nacos does not push this change
+
+    def _read_time(self):
+        return time.monotonic() + self._skipped_seconds
+
+    def _register_single(self, service, host, client):
+        self.register(service, [host], client=client)
+        (host,) = self.batches[service][client]
+        address = self._singles[service, client] = service, host["ip"], host["port"], host["clusterName"]
+        self.edit_timers.pop(address, None)
+
+    def _deregister(self, service, client):
+        self._heartbeats.pop((service, client), None)
+        if (address := self._singles.pop((service, client), None)) in self.edits:
+            self.edit_timers.setdefault(address, self._read_time())
+        if self.batches.get(service, {}).pop(client, None):
+            self.push_service(service)
 
     def list_hosts(self, service):
         """Return all instances, including disabled ones, with the operator's edits applied."""
@@ -131,9 +167,9 @@ class FakeNaming:
         service = read_service_key(body)
         if body["type"] == "registerInstance":
             self._check_kind(service, persistent=False)
-            self.register(service, [body["instance"]], client=connection)
-        elif self.batches.get(service, {}).pop(connection, None):  # this removes a whole batch too
-            self.push_service(service)
+            self._register_single(service, body["instance"], connection)
+        else:
+            self._deregister(service, connection)  # this removes a whole batch too
         return {"type": body["type"]}
 
     @rpc("BatchInstanceRequest")
@@ -181,14 +217,15 @@ class FakeNaming:
         service, host = read_service_key(query), _read_host(query)
         host["ephemeral"] = query.get("ephemeral") != "false"
         self._check_kind(service, persistent=not host["ephemeral"])
-        self.register(service, [host], client=(host["ip"], host["port"]))
+        client = host["ip"], host["port"]
+        self._register_single(service, host, client)
+        if host["ephemeral"]:
+            self._heartbeats[service, client] = self._read_time()
         return "ok"
 
     @route("DELETE /v1/ns/instance")
     def _deregister_over_http(self, query):
-        service = read_service_key(query)
-        if self.batches.get(service, {}).pop((query["ip"], int(query["port"])), None):
-            self.push_service(service)
+        self._deregister(read_service_key(query), (query["ip"], int(query["port"])))
         return "ok"
 
     @route("PUT /v1/ns/instance")

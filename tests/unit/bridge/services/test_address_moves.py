@@ -88,7 +88,10 @@ class World:
             self.run(len(self.steps))
 
     def check(self):
-        """Each side lists the address once: its own instance, or else the other side's."""
+        """Each side lists the address once: its own instance, or else the other side's.
+
+        If its own instance has crashed and the other side's is healthy, it lists both.
+        """
         for side, other in SIDES, SIDES[::-1]:
             expected = self.native[side] or self.native[other]
             if side == "nacos" and not self.native[side] and expected and not expected.healthy:
@@ -96,7 +99,8 @@ class World:
             listed = [
                 msgspec.structs.replace(i, metadata={}, instance_id="") for i in self.list_instances(side)
             ]
-            assert listed == ([expected] if expected else []), side
+            has_moved = expected and not expected.healthy and self.native[other] not in (None, expected)
+            assert listed == [i for i in (expected, has_moved and self.native[other]) if i], side
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from rollbook.errors import Problem
-from rollbook.model import Instance
+from rollbook.model import Instance, check_metadata
 from rollbook.model.identifiers import format_instance_key
 from rollbook_bridge.services.copy_repair import (
     MAX_REPAIRS,
@@ -19,7 +19,13 @@ from rollbook_bridge.services.copy_repair import (
 )
 from rollbook_bridge.services.copy_rules import RemoteList, find_drift
 from rollbook_bridge.services.remote_connection_pool import send_accepted
-from rollbook_common.nacos_client.copy_marks import EXPORT_KEY, mark_export
+from rollbook_common.nacos_client.copy_marks import (
+    EXPORT_KEY,
+    IMPORT_KEY,
+    get_origin,
+    mark_export,
+    mark_import,
+)
 
 NACOS_SYNC = {"sourceClusterId": "third", "destClusterId": "west", "syncSource": "NACOS"}
 
@@ -33,6 +39,10 @@ def make(n, origin="", **fields):
 
 def exported(n, origin="east", **fields):
     return mark_export(make(n, origin, **fields))
+
+
+def imported(n, origin="west", **fields):
+    return mark_import(make(n, origin, **fields))
 
 
 def edited(instance, edit):
@@ -65,7 +75,7 @@ def test_copy_omits_pod_specific_and_replica_specific_fields():
     dropped = {"preserved.ip.delete.timeout": "5", "preserved.instance.id.generator": "snowflake"}
     pod = make(1, owner="uid", instance_id="pod-1", metadata=kept | dropped, **values)
     assert exports(listing(), pod) == [exported(1, metadata=kept | {"sourceClusterId": "east"}, **values)]
-    assert imports(listing(pod)) == [make(1, metadata=kept | {"sourceClusterId": "west"}, **values)]
+    assert imports(listing(pod)) == [imported(1, metadata=kept | {"sourceClusterId": "west"}, **values)]
 
 
 def test_copies_of_bridges_and_instances_without_a_port_are_not_copied():
@@ -74,7 +84,7 @@ def test_copies_of_bridges_and_instances_without_a_port_are_not_copied():
 
 
 def test_unhealthy_instances_are_imported_but_not_exported():
-    assert imports(listing(make(1, healthy=False))) == [make(1, "west", healthy=False)]
+    assert imports(listing(make(1, healthy=False))) == [imported(1, healthy=False)]
     assert exports(listing(), make(1, healthy=False)) == []
 
 
@@ -82,9 +92,33 @@ def test_unhealthy_instances_are_imported_but_not_exported():
 @pytest.mark.parametrize("origin", ["east", "north"])
 def test_an_instance_that_inherits_the_edit_of_a_copy_is_native(instance_id, origin):
     remote = listing(edited(make(1, instance_id=instance_id), exported(1, origin)))
-    assert imports(remote) == [make(1, "west")]
+    assert imports(remote) == [imported(1)]
     assert exports(remote, make(1)) == []
     assert find_drift({}, remote.instances, "east") is None
+
+
+@pytest.mark.parametrize("earlier", [imported(1), exported(1, "west")])
+def test_a_local_instance_that_inherits_the_edit_of_a_copy_is_native(earlier):
+    native = edited(make(1, instance_id="orders:80:10.0.0.1"), earlier)
+    assert exports(listing(), native) == [exported(1)]
+    assert imports(listing(make(1)), native) == []
+    assert (get_origin(native), get_origin(earlier)) == ("", "west")
+
+
+def test_imported_copies_are_not_copied_again_even_after_an_edit():
+    for copy in imported(1), edited(imported(1), exported(1, "north")), make(1, "west"):
+        assert exports(listing(), copy) == imports(listing(copy)) == []
+        assert imports(listing(make(1)), copy) == [imported(1)]
+
+
+@pytest.mark.parametrize(
+    ("metadata", "has_key"),
+    [({"v": "x" * 1000}, True), ({"v": "é" * 16370}, False), ({str(n): "" for n in range(1023)}, False)],
+)
+def test_the_import_key_never_pushes_metadata_over_the_rollbook_limit(metadata, has_key):
+    (copy,) = imports(listing(make(1, metadata=metadata)))
+    check_metadata(copy.metadata)
+    assert (IMPORT_KEY in copy.metadata) == has_key
 
 
 @pytest.mark.parametrize("earlier", [exported(1, "a"), make(1, metadata=NACOS_SYNC)])
@@ -109,9 +143,27 @@ def test_the_export_key_never_pushes_metadata_over_the_nacos_limit(size, has_key
     assert (EXPORT_KEY in copy.metadata) == has_key
 
 
-def test_an_address_that_registered_on_the_target_is_not_copied_in_any_cluster_or_state():
-    assert exports(listing(make(1, cluster="other", healthy=False)), make(1)) == []
-    assert imports(listing(make(1)), make(1, enabled=False)) == []
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"cluster": "other"},
+        {"enabled": False},
+        {"healthy": False, "enabled": False},
+        {"healthy": False, "ready": False},
+        {"healthy": False, "owner": "uid"},
+        {"healthy": False, "ephemeral": False},
+    ],
+)
+def test_an_address_that_registered_on_the_target_is_not_copied(fields):
+    assert exports(listing(make(1, **fields)), make(1)) == imports(listing(make(1)), make(1, **fields)) == []
+
+
+def test_only_a_usable_copy_is_listed_next_to_the_registration_of_a_killed_process():
+    killed = make(1, healthy=False)
+    assert exports(listing(killed), make(1)) == [exported(1)]
+    assert imports(listing(make(1)), killed) == [imported(1)]
+    for unusable in killed, make(1, enabled=False):
+        assert exports(listing(killed), unusable) == imports(listing(unusable), killed) == []
 
 
 def test_replicas_choose_the_same_version_of_an_instance_that_is_listed_twice():
@@ -120,7 +172,7 @@ def test_replicas_choose_the_same_version_of_an_instance_that_is_listed_twice():
 
 
 def test_a_copy_from_nacos_sync_is_imported_unless_it_came_from_here():
-    assert imports(listing(make(1, metadata=NACOS_SYNC))) == [make(1, "west")]
+    assert imports(listing(make(1, metadata=NACOS_SYNC))) == [imported(1)]
     assert imports(listing(make(1, metadata=NACOS_SYNC | {"sourceClusterId": "east"}))) == []
     assert exports(listing(), make(1, metadata=NACOS_SYNC)) == []
 
@@ -136,8 +188,8 @@ def test_the_bridge_takes_over_when_a_copy_from_nacos_sync_turns_unhealthy():
 
 
 def test_the_last_known_health_applies_while_the_protection_threshold_is_reached():
-    remote, down = listing(make(1), make(2), is_protected=True), make(1, "west", healthy=False)
-    assert imports(remote, previous=[down]) == imports(remote, down) == [down, make(2, "west")]
+    remote, down = listing(make(1), make(2), is_protected=True), imported(1, healthy=False)
+    assert imports(remote, previous=[down]) == imports(remote, down) == [down, imported(2)]
 
 
 def test_instances_are_retained_after_reconnecting_until_seen_or_expired():
@@ -145,9 +197,9 @@ def test_instances_are_retained_after_reconnecting_until_seen_or_expired():
     remote.retain(until=45)
     remote.update([make(1, weight=2.0)])
     remote.expire(44)
-    assert imports(remote) == [make(1, "west", weight=2.0), make(2, "west")]
+    assert imports(remote) == [imported(1, weight=2.0), imported(2)]
     remote.update([])
-    assert imports(remote) == [make(2, "west")]
+    assert imports(remote) == [imported(2)]
     remote.expire(45)
     assert imports(remote) == []
 
@@ -296,7 +348,10 @@ def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
             expected = {i.ip for r in neighbors for i in r.native.values() if i.healthy}
             imported = [registries[b] for a, b in edges if a == n]
             expected |= {i.ip for r in (registry, *imported) for i in r.native.values()}
-            assert sorted(i.ip for i in registry.instances) == sorted(expected)
+            # A healthy copy is also listed next to an unhealthy native instance.
+            healthy = {i.ip for r in neighbors for i in r.native.values() if i.healthy}
+            doubled = [i.ip for i in registry.native.values() if not i.healthy and i.ip in healthy]
+            assert sorted(i.ip for i in registry.instances) == sorted([*expected, *doubled])
             for copy in (i for i in registry.instances if i.metadata):
                 sources = [(i.weight, i.healthy) for r in neighbors if (i := r.native.get(copy.key))]
                 assert (copy.weight, copy.healthy) in sources

@@ -102,7 +102,7 @@ async def test_two_replicas_sync_both_ways_and_stopping_one_causes_no_disruption
     values = {"cluster": "a", "weight": 2.5, "metadata": {"v": "1", "preserved.ip.delete.timeout": "90000"}}
     for source, target, n, origin in (east, west, 4, "east"), (west, east, 5, "west"):
         source.put(entry(n, STOCK, **values))
-        marks = {"sourceClusterId": origin} | ({"rollbook.copy": "1"} if source is east else {})
+        marks = {"sourceClusterId": origin} | {"rollbook.copy" if source is east else "rollbook.import": "1"}
         await wait_listed(target, {n: {"v": "1"} | marks}, STOCK, field="metadata")
         assert [(i.cluster, i.weight) for i in target.follow(STOCK).view.instances] == [("a", 2.5)]
         source.put(entry(n, STOCK, alive=False, **values))
