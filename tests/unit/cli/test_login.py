@@ -62,6 +62,16 @@ async def test_login_saves_a_private_token_until_logout(cli, secured):
 
 
 @pytest.mark.slow
+async def test_user_logout_revokes_tokens_but_keeps_the_password(cli, secured):
+    await log_in(cli, secured.url, "-u", "root")
+    assert "Similar names: root" in (await cli("user", "logout", "rooot", status=1)).stderr
+    assert "Ended all sessions and tokens" in (await cli("user", "logout", "root")).stdout
+    assert "renew it with `rollbook login`" in (await cli("user", "get", status=1)).stderr
+    await log_in(cli)
+    await cli("user", "get")
+
+
+@pytest.mark.slow
 async def test_login_prompts_on_a_terminal(secured):
     async with TerminalProcess(sys.executable, "-m", "rollbook_cli", "login", secured.url) as terminal:
         await terminal.shows("Username:")

@@ -74,10 +74,7 @@ class InstallationApi:
         serves_nacos = settings.serves_nacos_http or settings.serves_nacos_grpc
         rules = settings.namespace_rules.rules
         shares_services = not rules or any(
-            rule.kubernetes_namespace == WILDCARD
-            and rule.namespace != SAME_NAMESPACE
-            and not rule.service.strip(WILDCARD)
-            for rule in rules
+            rule.kubernetes_namespace == WILDCARD and rule.namespace != SAME_NAMESPACE for rule in rules
         )
         lacks_shared_store = len(settings.peer_addresses) > 1 and not self._store.is_etcd
         return [

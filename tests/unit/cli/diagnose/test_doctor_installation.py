@@ -17,6 +17,7 @@ from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum
 from rollbook_common.api.installation import EtcdQuorum
 from rollbook_registry.api.http.installation import InstallationApi
 from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.auth.core.role_records import READ, Grant, RoleChange, RoleRecord
 
 pytestmark = pytest.mark.slow
 
@@ -49,26 +50,60 @@ async def test_an_older_registry_is_unchecked(start, monkeypatch):
     assert (await doctor(registry, "--strict"))[0] == 1
 
 
-async def test_production_settings_pass_only_for_a_privileged_client(start, tmp_path):
+@pytest.fixture
+async def check_production(start, tmp_path):
+    """Return a function that runs ``doctor --strict`` against the production settings with some changes."""
     key, authority, token = Key("k1"), Authority(tmp_path), tmp_path / "token"
     (tmp_path / "password").write_text("a long password")
     api = ApiServer(key)
-    async with api.server:
-        registry = await start(
-            ApiServerClient(api.url, ssl_context=None, token="own"),
-            auth="kubernetes",
-            operator_account="ops/operator",
-            nacos_auth=True,
-            nacos_admin_password_file=tmp_path / "password",
-            service_roles=True,
-            kubernetes_namespaces=("*=./*",),
-            **authority.settings(),
-        )
+    settings = {
+        "auth": "kubernetes",
+        "operator_account": "ops/operator",
+        "nacos_auth": True,
+        "nacos_admin_password_file": tmp_path / "password",
+        "service_roles": True,
+        "kubernetes_namespaces": ("*=./*",),
+        **authority.settings(),
+    }
+
+    async def check(account="ops/operator", anonymous_role=None, **changes):
+        registry = await start(ApiServerClient(api.url, ssl_context=None, token="own"), **settings | changes)
+        if anonymous_role:
+            role = RoleRecord(anonymous=True, **anonymous_role)
+            await registry.server.record_service.write_records(RoleChange("guests", role))
+        token.write_text(key.token(account=account))
         arguments = "--strict", "--registry-ca", str(authority.file), "--token-file", str(token)
-        for account, expected in (("ops/operator", (0, "ok")), ("shop/default", (1, "unchecked"))):
-            token.write_text(key.token(account=account))
-            status, found = await doctor(registry, *arguments, scheme="https")
-            assert (status, found["security"]) == expected, found
+        status, found = await doctor(registry, *arguments, scheme="https")
+        return status, {subject: level for subject, level in found.items() if subject.startswith("security")}
+
+    async with api.server:
+        yield check
+
+
+@pytest.mark.parametrize(
+    ("account", "status", "level"), [("ops/operator", 0, "ok"), ("shop/default", 1, "unchecked")]
+)
+async def test_production_settings_pass_only_for_a_privileged_client(
+    check_production, account, status, level
+):
+    assert await check_production(account) == (status, {"security": level})
+
+
+@pytest.mark.parametrize(
+    ("changes", "gaps"),
+    [
+        ({"tls_required": False}, ["TLS"]),
+        ({"nacos_auth": False, "nacos_admin_password_file": None}, ["Nacos logins"]),
+        ({"nacos_admin_password_file": None}, ["first administrator"]),
+        ({"anonymous_configs": "read"}, ["anonymous access to configurations"]),
+        ({"anonymous_role": {"grants": (Grant(access=READ),)}}, ["anonymous access to configurations"]),
+        ({"service_roles": False}, ["service permissions", "anonymous access to services"]),
+        ({"kubernetes_namespaces": ()}, ["pod namespaces"]),
+        ({"kubernetes_namespaces": ("*=./*", "*=public/orders")}, ["pod namespaces"]),
+    ],
+)
+async def test_each_gap_is_reported_on_its_own(check_production, changes, gaps):
+    assert await check_production(**changes) == (1, {f"security ({gap})": "open" for gap in gaps})
 
 
 async def test_a_missing_replica_is_reported(tmp_path):
