@@ -153,7 +153,7 @@ registry:
     administratorGroups: []
     # -- Claim that lists a person's groups. Use dots to select a nested claim.
     groupsClaim: groups
-    # -- Scopes to request in addition to `openid`. If empty, the registry requests `profile` and `email`, and also `groups` if the provider advertises it.
+    # -- Scopes to request in addition to `openid`. If empty, the registry requests `profile` and `email`, and also `groups` if the provider advertises it, and tries again with fewer scopes if the provider rejects them.
     scopes: []
     # -- URL to which the provider returns after a login, as `https://HOST/console/login/callback`. If empty, it is derived from the `Host` and `X-Forwarded-Proto` headers.
     redirectUrl: ""

@@ -115,7 +115,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Network and TLS",
         common="--host --http-port --session-port --grpc-port --tls-certificate-file --tls-key-file",
-        advanced="--tls-* --allowed-hosts",
+        advanced="--tls-* --allowed-hosts --trusted-proxies",
     ),
     OptionGroup(
         "Storage",
