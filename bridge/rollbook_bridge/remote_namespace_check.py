@@ -16,6 +16,8 @@ from rollbook_bridge.remote_is_self_check import fetch_remote_boot_ids
 from rollbook_common.nacos_client.listings import RemoteServer
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from rollbook_bridge.settings import BridgeSettings
 
 log = structlog.get_logger("rollbook.bridge")
@@ -31,7 +33,7 @@ async def check_remote_namespaces(settings: BridgeSettings) -> None:
         try:
             names = await remote.list_namespaces()
         except Problem as problem:
-            if problem.code not in {"forbidden", "not_found"}:
+            if problem.code not in {"forbidden", "not_found", "internal"}:
                 raise
             for id_ in wanted:
                 await _check_unlisted(remote, id_)
@@ -40,20 +42,23 @@ async def check_remote_namespaces(settings: BridgeSettings) -> None:
         for id_, local in wanted.items():
             if id_ in names:
                 continue
-            if meant := [key for key, name in names.items() if id_.lower() in {key.lower(), name.lower()}]:
-                advice = "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
-            elif any(await fetch_remote_boot_ids(settings)):
+            meant = [key for key, n in names.items() if id_.lower() in {key.lower(), n.title.lower()}]
+            if not meant and any(await fetch_remote_boot_ids(settings)):
                 continue  # The remote side is Rollbook, where namespaces do not need to be created.
-            elif await _is_in_use(remote, id_):
+            # Applications also mistake a display name for an ID, and then depend on its configurations.
+            if await _is_in_use(id_, remote.list_configs, *([] if meant else [remote.list_services])):
                 continue
-            else:
-                advice = "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
+            advice = (
+                "did you mean " + " or ".join(f"{local}={key}" for key in meant) + "?"
+                if meant
+                else "create it there, or use one of these IDs: " + ", ".join(sorted(names)[:20])
+            )
             raise bad_value("--namespaces", id_, f"the ID of a namespace on the remote side; {advice}")
 
 
-async def _is_in_use(remote: RemoteServer, namespace: str) -> bool:
-    """Return whether a namespace contains a service or a configuration that the user may list."""
-    for list_items in remote.list_services, remote.list_configs:
+async def _is_in_use(namespace: str, *listings: Callable[[str], Awaitable[object]]) -> bool:
+    """Return whether a namespace contains anything that the user may list."""
+    for list_items in listings:
         try:
             if await list_items(namespace):
                 return True

@@ -1,6 +1,6 @@
 """The ``rollbook migration status`` command, which reports whether Nacos can be switched off.
 
-:mod:`.nacos_reader` reads Nacos, :mod:`.comparison` compares the result with Rollbook, and :mod:`.command`
-prints the :mod:`.report`. A failed request never aborts the comparison or passes for an empty result. It
-becomes an ``unchecked`` finding instead.
+:mod:`.comparison` reads Nacos with the bridge's client and compares it with Rollbook, with the help of
+:mod:`.clients`, :mod:`.configs` and :mod:`.accounts`. :mod:`.command` prints the :mod:`.report`. A failed
+request never aborts the comparison or passes for an empty result. It becomes an ``unchecked`` finding.
 """

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_cli.migration.nacos_reader import Connection, NacosReader
     from rollbook_cli.migration.report import Report
+    from rollbook_common.nacos_client.node_state import Connection, NacosNode
 
 
 _UNKNOWN: Final = "unknown"
@@ -34,10 +34,10 @@ class NacosClients:
         self.subscribers: defaultdict[ServiceKey, set[str]] = defaultdict(set)
         self.registered: defaultdict[ServiceKey, set[tuple[str, int]]] = defaultdict(set)
         self._report = report
-        self._nodes: dict[str, NacosReader] = {}
+        self._nodes: dict[str, NacosNode] = {}
         self._bridge_ips: set[str] = set()
 
-    async def read(self, nacos: NacosReader, addresses: Sequence[NacosReader]) -> None:
+    async def read(self, nacos: NacosNode, addresses: Sequence[NacosNode]) -> None:
         await self._find_nodes(nacos, addresses)
         clients: dict[str, list[str]] = {}
         connections: dict[str, Connection] = {}
@@ -92,7 +92,7 @@ class NacosClients:
                 found |= {*await node.read_listeners(key)}
         return {ip or _UNKNOWN for ip in found - self._bridge_ips}
 
-    async def _find_nodes(self, nacos: NacosReader, addresses: Sequence[NacosReader]) -> None:
+    async def _find_nodes(self, nacos: NacosNode, addresses: Sequence[NacosNode]) -> None:
         for reader in addresses:
             with self._report.checking("", "nodes", reader.url):
                 first = self._nodes.setdefault(await reader.read_own_address(), reader)

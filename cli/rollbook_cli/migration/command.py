@@ -14,7 +14,7 @@ from rollbook_cli.manifests.schema import KINDS
 from rollbook_cli.migration.report import UNCHECKED
 from rollbook_cli.output.formats import JSON, TABLE, WIDE, YAML, no_headers_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
-from rollbook_common.program.tables import format_table
+from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
     from rollbook_cli.api_client import ApiClient
@@ -69,13 +69,21 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     callback=_split_commas,
     metavar="NAMES",
     help="Comma-separated Nacos users that Rollbook does not need, such as the bridge's user. The user in "
-    "--remote-credentials-file is always ignored.",
+    "--remote-credentials-file does not have to exist in Rollbook.",
+)
+@click.option(
+    "--gray-tags",
+    multiple=True,
+    callback=_split_commas,
+    metavar="TAGS",
+    help="Comma-separated tags of gray releases to look for in every configuration. Nacos cannot list tag "
+    "releases, and only the history of Nacos 2.5 or later reveals recent ones.",
 )
 @click.option(
     "--manifests",
     is_flag=True,
-    help="Print the missing namespaces, persistent instances and service settings as manifests for "
-    "`rollbook apply`.",
+    help="Print the missing namespaces, persistent instances, service settings, gray releases and roles as "
+    "manifests for `rollbook apply`.",
 )
 @click.option(
     "--output",
@@ -95,21 +103,22 @@ async def show_migration_status(
     remote_grpc_port: int,
     namespaces: list[str],
     ignore_users: list[str],
+    gray_tags: list[str],
     manifests: bool,
     output: str,
 ) -> None:
     """Check whether Nacos can be switched off.
 
     Lists the instances, subscribers, listeners and other clients that still use Nacos, apart from the bridge.
-    Also lists the configurations, namespaces, persistent instances, service settings and users that are
-    missing or different in Rollbook. The command changes nothing.
+    Also lists the configurations, gray releases, namespaces, persistent instances, service settings, users
+    and permissions that are missing or different in Rollbook. What Nacos does not reveal is listed below the
+    verdict, and does not affect the exit status. The command changes nothing.
 
     Exits with 0 if Nacos can be switched off, 1 if it is still needed, and 2 if something could not be
     checked. The exit status is the same with --manifests.
     """
     # These modules import aiohttp, which would slow down the start of every other command.
-    from rollbook_cli.migration.comparison import compare_with_nacos  # noqa: PLC0415
-    from rollbook_cli.migration.nacos_reader import NacosSettings  # noqa: PLC0415
+    from rollbook_cli.migration.comparison import NacosSettings, compare_with_nacos  # noqa: PLC0415
     from rollbook_common.nacos_client import remote_settings  # noqa: PLC0415
 
     try:
@@ -117,17 +126,21 @@ async def show_migration_status(
         settings = NacosSettings(addresses, remote_credentials_file, remote_ca_file)
         remote_settings.check_remote_settings(settings)
         mapping = remote_settings.parse_namespace_map(namespaces) if namespaces else {}
-        if remote_credentials_file:
-            ignore_users.append(remote_settings.read_credentials(remote_credentials_file)[0])
+        login = (
+            remote_settings.read_credentials(remote_credentials_file)[0] if remote_credentials_file else ""
+        )
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
-    report = await compare_with_nacos(api, settings, {r: local for local, r in mapping.items()}, ignore_users)
-    findings = sorted(report.findings)
+    local_names = {id_: local for local, id_ in mapping.items()}
+    report = await compare_with_nacos(
+        api, settings, local_names, ignored_users=ignore_users, login=login, gray_tags=gray_tags
+    )
+    findings, notes = sorted(report.findings), sorted(report.notes)
     if manifests:
         order = [*KINDS.values()]
         records = sorted(report.records.values(), key=lambda r: (order.index(type(r)), r.identity))
         print_manifests(records, output)
-        if remaining := [each for each in findings if each.state in _NOT_IN_MANIFESTS]:
+        if remaining := [each for each in findings if _needs_manual_step(each)] + notes:
             click.echo(_format_findings(remaining, output), err=True)
     else:
         result = {
@@ -135,12 +148,20 @@ async def show_migration_status(
             "complete": not report.is_incomplete,
             "namespaces": report.namespaces,
             "findings": findings,
+            "notes": notes,
+            "not_checked": report.not_checked,
         }
-        print_result(output, result, lambda: _format_findings(findings, output))
-    click.echo(_summarize(report), err=manifests or output in {JSON, YAML})
+        print_result(output, result, lambda: _format_findings([*findings, *notes], output))
+    lines = [_summarize(report), "Not checked:", *(f"  - {item}" for item in report.not_checked)]
+    click.echo("\n".join(map(make_visible, lines)), err=manifests or output in {JSON, YAML})
     if findings:
         code = exit_codes.COMPARISON_FAILED if report.is_incomplete else exit_codes.DIFFERENCES_FOUND
         raise click.exceptions.Exit(code)
+
+
+def _needs_manual_step(finding: Finding) -> bool:
+    has_other_advice = finding.state == "missing" and finding.detail and "--manifests" not in finding.detail
+    return finding.state in _NOT_IN_MANIFESTS or bool(has_other_advice)
 
 
 def _format_findings(findings: list[Finding], output: str) -> str:
@@ -160,7 +181,8 @@ def _summarize(report: Report) -> str:
         return 'Do not switch Nacos off: some checks failed. See the items with the state "unchecked".'
     if report.findings:
         return "Nacos is still needed."
-    return f"Nacos can be switched off. Checked namespaces: {', '.join(report.namespaces)}."
+    advice = ' Review the items with the state "note" first.' if report.notes else ""
+    return f"Nacos can be switched off. Checked namespaces: {', '.join(report.namespaces)}.{advice}"
 
 
 @click.group("migration", cls=GroupWithGlobalOptions, commands=[show_migration_status])

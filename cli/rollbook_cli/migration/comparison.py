@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Instance
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, InstanceKey, format_url_host
-from rollbook_cli.api_client import RefusedError
-from rollbook_cli.configs.content import fetch_formal_text
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import (
     CheckSpec,
@@ -23,119 +22,153 @@ from rollbook_cli.manifests.schema import (
     make_spec,
     record_id,
 )
-from rollbook_cli.manifests.validation import check_record
+from rollbook_cli.migration.accounts import AccountComparison
 from rollbook_cli.migration.clients import NacosClients
-from rollbook_cli.migration.nacos_reader import NacosReader
+from rollbook_cli.migration.configs import ConfigComparison, name_of
 from rollbook_cli.migration.report import UNCHECKED, Report
 from rollbook_cli.output.formats import select_fields
-from rollbook_common.api.responses import UserList
+from rollbook_common.nacos_client.accounts import read_accounts
 from rollbook_common.nacos_client.copy_marks import MARK_KEYS, find_bridge_origin
+from rollbook_common.nacos_client.instance_catalog import (
+    NacosCluster,
+    find_service_namespaces,
+    list_all_instances,
+    read_service,
+)
+from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.node_state import NacosNode
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Mapping, Sequence
+    from pathlib import Path
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
     from rollbook_cli.api_client import ApiClient
     from rollbook_cli.manifests.schema import Record
-    from rollbook_cli.migration.nacos_reader import NacosCluster, NacosInstance, NacosService, NacosSettings
+    from rollbook_common.nacos_client.instance_catalog import NacosInstance, NacosService
+    from rollbook_common.nacos_client.listings import RemoteNamespace
+    from rollbook_common.nacos_client.remote_settings import RemoteAddress
 
-_ENCRYPTED_PREFIX: Final = "cipher-"
-_DUBBO_MAPPING_GROUP: Final = "mapping"
+
+@dataclasses.dataclass(frozen=True)
+class NacosSettings:
+    remote_addresses: Sequence[RemoteAddress]
+    remote_credentials_file: Path | None
+    remote_ca_file: Path | None
+    service_patterns: Sequence[tuple[str, str]] = ()
 
 
 async def compare_with_nacos(
-    api: ApiClient, settings: NacosSettings, local_names: Mapping[str, str], ignored_users: Collection[str]
+    api: ApiClient,
+    settings: NacosSettings,
+    local_names: Mapping[str, str],
+    *,
+    ignored_users: Collection[str],
+    login: str,
+    gray_tags: Collection[str],
 ) -> Report:
     """Return the findings. ``local_names`` maps Nacos namespaces to Rollbook namespaces with other IDs."""
-    report = Report()
+    report, nodes = Report(), []
     async with contextlib.AsyncExitStack() as stack:
-        nacos = await stack.enter_async_context(NacosReader(settings))
-        addresses = [await stack.enter_async_context(each) for each in NacosReader.for_each_address(settings)]
-        comparison = _Comparison(api, nacos, report)
+        nacos = await stack.enter_async_context(RemoteServer(settings))
+        for address in settings.remote_addresses:
+            node = RemoteServer(dataclasses.replace(settings, remote_addresses=[address]))
+            nodes.append(NacosNode((await stack.enter_async_context(node)).api, address.url))
         with report.checking("", "everything"):
-            await comparison.run(addresses, local_names)
+            await _Comparison(api, nacos, report).run(nodes, local_names, gray_tags)
             with report.checking("", "users"):
-                await comparison.compare_users(ignored_users)
+                accounts = await read_accounts(nacos.api)
+                await AccountComparison(api, accounts, report, local_names).run(ignored_users, login)
     return report
 
 
 class _Comparison:
-    def __init__(self, api: ApiClient, nacos: NacosReader, report: Report) -> None:
+    def __init__(self, api: ApiClient, nacos: RemoteServer, report: Report) -> None:
         self._api, self._nacos, self._report = api, nacos, report
         self._clients = NacosClients(report)
         self._present: dict[str, Record] = {}
 
-    async def run(self, addresses: list[NacosReader], local_names: Mapping[str, str]) -> None:
+    async def run(
+        self, nodes: list[NacosNode], local_names: Mapping[str, str], tags: Collection[str]
+    ) -> None:
         report, clients = self._report, self._clients
-        declared = await self._nacos.read_namespaces()
+        declared = await self._nacos.list_namespaces()
         for kind in (Namespace, ServicePolicy, ExternalInstance):
             self._present |= {record_id(r.record): r.record for r in await fetch_records(self._api, kind)}
-        await clients.read(self._nacos, addresses)
+        await clients.read(NacosNode(self._nacos.api, nodes[0].url), nodes)
         # Clients can use a namespace that has never been created.
+        configs = await self._search_configs()
         used = {
             DEFAULT_NAMESPACE,
             *declared,
-            *(key.namespace for key in clients.registered | clients.subscribers),
+            *await self._search_service_namespaces(),
+            *(key.namespace for key in (*configs, *clients.registered, *clients.subscribers)),
         }
-        used |= {name for name in local_names.keys() - used if await self._nacos.list_configs(name)}
         for name in local_names.keys() - used:
             detail = f"Nacos has no namespace with this ID; --namespaces accepts {', '.join(sorted(used))}"
             report.add(name, "namespace", name, UNCHECKED, detail=detail)
         for key, subscribers in clients.subscribers.items():
             report.add(key.namespace, "service", _name(key), "subscribers", addresses=subscribers)
         for name in sorted(used):
-            local = report.namespaces[name] = local_names.get(name, name)
-            record = Namespace(name=local)
-            if name in declared and local != DEFAULT_NAMESPACE and record_id(record) not in self._present:
-                record = Namespace(
-                    name=local, title=declared[name].title, description=declared[name].description
-                )
-                self._compare_record(record, name, "namespace", local)
+            report.namespaces[name] = local_names.get(name, name)
+            if name in declared:
+                self._compare_namespace(name, declared[name])
             with report.checking(name, "services"):
                 # The listing comes from one node, which may lag behind the node that a client uses.
                 registered = (key for key in clients.registered if key.namespace == name)
-                services = {*await self._nacos.list_services(name), *registered}
+                services = {*await self._nacos.list_services(name, allow_partial=False), *registered}
                 await map_in_parallel(self._compare_service, [*services], label="Comparing services")
             with report.checking(name, "configs"):
-                md5s = {
-                    (c.group, c.data_id): c.md5 for c in await self._api.list_configs({"namespace": local})
-                }
-                keys = [*await self._nacos.list_configs(name)]
-                await map_in_parallel(
-                    functools.partial(self._compare_config, md5s), keys, label="Comparing configurations"
-                )
+                comparison = ConfigComparison(self._api, self._nacos, clients, report, tags)
+                await comparison.run(name, [key for key in configs if key.namespace == name])
 
-    async def compare_users(self, ignored: Collection[str]) -> None:
-        missing = {*await self._nacos.read_users()}.difference(ignored)
-        detail = "create it with `rollbook user set`, or name it in --ignore-users"
-        try:
-            if missing:
-                missing -= {
-                    u.username for u in (await self._api.fetch_json("/users", UserList, scoped=False)).users
-                }
-        except RefusedError as error:
-            if error.code != "conflict":
-                raise
-            detail = "logins are disabled in Rollbook; enable them, or name the user in --ignore-users"
-        for name in missing:
-            self._report.add("", "user", name, "missing", detail=detail)
+    async def _search_configs(self) -> set[ConfigKey]:
+        configs: set[ConfigKey] = set()
+        with self._report.checking("", "configs"):
+            configs, literal = await self._nacos.search_all_configs()
+            for key in literal:
+                detail = (
+                    'a client has published it under the literal tenant "public", which the console and the '
+                    "bridge do not read; publish it in Rollbook, and delete it in Nacos with that client"
+                )
+                self._report.add(key.namespace, "config", name_of(key), UNCHECKED, detail=detail)
+        return configs
+
+    async def _search_service_namespaces(self) -> set[str]:
+        with self._report.checking("", "services"):
+            if (found := await find_service_namespaces(self._nacos.api)) is not None:
+                return found
+            self._report.not_checked.append("Services without instances in namespaces that nobody created.")
+        return set()
+
+    def _compare_namespace(self, name: str, remote: RemoteNamespace) -> None:
+        local = self._report.namespaces[name]
+        record = Namespace(name=local, title=remote.title, description=remote.description)
+        if local == DEFAULT_NAMESPACE:
+            return
+        if (present := self._present.get(record_id(record))) is None:
+            self._compare_record(record, name, "namespace", local)
+        elif fields := _find_differences(make_spec(record), make_spec(present)):
+            self._report.note(name, "namespace", local, f"differs in {', '.join(fields)}")
 
     async def _compare_service(self, key: ServiceKey) -> None:
         report, name = self._report, _name(key)
         place = {"namespace": report.namespaces[key.namespace], "group": key.group, "service": key.name}
         with report.checking(key.namespace, "service", name):
-            service = await self._nacos.read_service(key)
+            # Nacos 2 updates a service's list of clusters only when it reads the instances.
+            instances = await list_all_instances(self._nacos.api, key)
+            service = await read_service(self._nacos.api, key)
             native, persistent = {*self._clients.registered.get(key, ())}, set()
-            for cluster_name, cluster in service.clusters.items():
-                for instance in await self._nacos.read_instances(key, cluster_name):
-                    address = instance.ip, instance.port
-                    if not instance.ephemeral:
-                        persistent.add(address)
-                        record = _make_instance(place, instance, cluster)
-                        self._compare_record(record, key.namespace, "persistent-instance", name)
-                    elif not _is_bridge_copy(instance):
-                        native.add(address)
+            for instance in instances:
+                address = instance.ip, instance.port
+                if not instance.ephemeral:
+                    persistent.add(address)
+                    cluster = service.clusters.get(instance.cluster_name, NacosCluster())
+                    record = _make_instance(place, instance, cluster)
+                    self._compare_record(record, key.namespace, "persistent-instance", name)
+                elif not _is_bridge_copy(instance):
+                    native.add(address)
             if addresses := [_format_address(*address) for address in native - persistent]:
                 report.add(key.namespace, "service", name, "instances", addresses=addresses)
             self._compare_settings(key, place, service)
@@ -183,44 +216,20 @@ class _Comparison:
                 return
             record = msgspec.convert(merged, type(record))
         try:
-            check_record(record)
+            self._report.add_record(record)
         except Problem as problem:
             add("unsupported", detail=problem.detail)
         else:
             add("missing")
-            self._report.records.setdefault(record_id(record), record)
-
-    async def _compare_config(self, md5s: Mapping[tuple[str, str], str], key: ConfigKey) -> None:
-        name = f"{key.group}/{key.data_id}"
-        add = functools.partial(self._report.add, key.namespace, "config", name)
-        if listeners := await self._clients.read_listeners(key):
-            add("listeners", addresses=listeners)
-        if (md5 := md5s.get((key.group, key.data_id))) is None:
-            add("missing")
-            return
-        with self._report.checking(key.namespace, "config", name):
-            config = await self._nacos.read_config(key)
-            if config.encrypted_data_key or key.data_id.startswith(_ENCRYPTED_PREFIX):
-                detail = (
-                    "cannot compare encrypted content; verify it in Rollbook, remove the bridge, "
-                    "and then delete the configuration in Nacos"
-                )
-                add(UNCHECKED, detail=detail)
-            elif config.md5 != md5 and not await self._is_merged_mapping(key, config.content):
-                add("different")
-
-    async def _is_merged_mapping(self, key: ConfigKey, content: str) -> bool:
-        """Return whether Rollbook has every application of a Dubbo mapping, in whatever order."""
-        if key.group != _DUBBO_MAPPING_GROUP:
-            return False
-        scope = {"namespace": self._report.namespaces[key.namespace], "group": key.group}
-        local = (await fetch_formal_text(self._api, key.data_id, **scope)).text.decode(errors="replace")
-        return {*map(str.strip, content.split(","))} <= {*map(str.strip, local.split(","))}
 
 
 def _is_bridge_copy(instance: NacosInstance) -> bool:
-    marks = select_fields(instance, "ip", "port", "instance_id", "metadata")
+    marks = select_fields(instance, "ip", "port", "instance_id") | {"metadata": _get_metadata(instance)}
     return find_bridge_origin(Instance(key=InstanceKey(""), **marks)) is not None
+
+
+def _get_metadata(instance: NacosInstance) -> dict[str, str]:
+    return {name: value for name, value in (instance.metadata or {}).items() if value is not None}
 
 
 def _make_instance(place: dict[str, Any], instance: NacosInstance, cluster: NacosCluster) -> ExternalInstance:
@@ -234,7 +243,7 @@ def _make_instance(place: dict[str, Any], instance: NacosInstance, cluster: Naco
         enabled=instance.enabled,
         alive=False if is_set_by_hand and not instance.healthy else None,
         # The bridge would take an instance with these keys for a copy.
-        metadata={name: value for name, value in instance.metadata.items() if name not in MARK_KEYS},
+        metadata={name: value for name, value in _get_metadata(instance).items() if name not in MARK_KEYS},
     )
 
 

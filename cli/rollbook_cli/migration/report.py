@@ -9,6 +9,8 @@ import click
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook_cli.manifests.schema import record_id
+from rollbook_cli.manifests.validation import check_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -16,6 +18,16 @@ if TYPE_CHECKING:
     from rollbook_cli.manifests.schema import Record
 
 UNCHECKED: Final = "unchecked"
+
+NOT_CHECKED: Final = (
+    "Clients that are not running, or that only send occasional HTTP requests, such as scripts.",
+    "Prometheus, Istio, and Nacos 1.x clients that wait for a configuration that neither side has.",
+    "Tag releases that are older than the history or predate Nacos 2.5, unless --gray-tags names them.",
+    "Gray releases of configurations that have no regular content, and the history of configurations.",
+    "Passwords, LDAP users, anonymous access, and permissions that only Rollbook grants.",
+    "Server settings (quotas, rate limits, switches, plugins), and instance clusters without instances.",
+)
+"""What Nacos stores or serves, but either does not reveal or has no counterpart for in Rollbook."""
 
 
 class Finding(msgspec.Struct, frozen=True, order=True):
@@ -36,6 +48,9 @@ class Report:
         self.namespaces: dict[str, str] = {}
         """The Rollbook namespace that each Nacos namespace was compared with."""
         self.findings: set[Finding] = set()
+        self.notes: set[Finding] = set()
+        """Differences that users should know about, but that are no reason to keep Nacos."""
+        self.not_checked = [*NOT_CHECKED]
         self.records: dict[str, Record] = {}
         """The missing records by ID, because two Nacos namespaces can map to one Rollbook namespace."""
 
@@ -54,6 +69,14 @@ class Report:
         detail: str = "",
     ) -> None:
         self.findings.add(Finding(namespace, kind, name, state, tuple(sorted({*addresses})), detail))
+
+    def note(self, namespace: str, kind: str, name: str, detail: str) -> None:
+        self.notes.add(Finding(namespace, kind, name, "note", detail=detail))
+
+    def add_record(self, record: Record) -> None:
+        """Keep a record for ``--manifests``, or raise a ``Problem`` if Rollbook would reject it."""
+        check_record(record)
+        self.records.setdefault(record_id(record), record)
 
     @contextlib.contextmanager
     def checking(self, namespace: str, kind: str, name: str = "") -> Iterator[None]:

@@ -5,11 +5,15 @@ because the gRPC API can list only the services of a known group, and opens a co
 (:mod:`.grpc_requests`) for everything else. A connection sends its requests through a :mod:`.grpc_channel`,
 which connects :mod:`.grpc_framing` to asyncio.
 
+``rollbook migration status`` uses the same listings and the same :mod:`.instance_catalog` as the bridge. It
+also reads :mod:`.gray_releases`, :mod:`.accounts` and :mod:`.node_state`, which the bridge does not copy.
+
 Every failure is a :class:`~rollbook.errors.Problem` with one of these codes:
 
 - ``registry_unreachable``: the request may succeed on a new connection.
 - ``unauthenticated``, ``forbidden``: the login failed, or the user lacks a permission.
 - ``bad_value``, ``precondition_failed``: the server rejected this particular request.
+- ``not_found``: the server does not support the endpoint.
 - ``limit_reached``, ``internal``: the request may succeed later, and the connection remains usable.
 
 The servers differ in ways that affect the copies:

@@ -46,6 +46,7 @@ class HttpResponse(NamedTuple):
     url: str
     status: int
     body: bytes
+    headers: Mapping[str, str]
 
 
 class _Login(msgspec.Struct, rename="camel"):
@@ -55,6 +56,8 @@ class _Login(msgspec.Struct, rename="camel"):
 
 class RemoteHttpApi:
     def __init__(self, settings: RemoteSettings) -> None:
+        self.working_paths: set[str] = set()
+        """The paths that the server is known to support, so that their alternatives need not be tried."""
         # Start at a random address, so that the bridge's replicas tend to use different servers.
         self._addresses = random.sample(settings.remote_addresses, len(settings.remote_addresses))
         self._credentials_file = settings.remote_credentials_file
@@ -114,7 +117,7 @@ class RemoteHttpApi:
             try:
                 # Following a redirect would send the credentials to a server that is not in --remote.
                 async with session.request(method, url, ssl=tls, allow_redirects=False, **options) as sent:
-                    response = HttpResponse(url, sent.status, await sent.read())
+                    response = HttpResponse(url, sent.status, await sent.read(), sent.headers)
             except (aiohttp.ClientError, OSError) as error:
                 raise explain_connection_error(address.url, error, "--remote") from None
             # Some versions of Nacos respond to a login for an unknown user with status 500.

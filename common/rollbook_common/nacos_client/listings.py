@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import itertools
 import ssl
 import weakref
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
@@ -29,6 +28,7 @@ from rollbook_common.nacos_client.http_and_login import (
     explain_connection_error,
     to_tenant,
 )
+from rollbook_common.nacos_client.json_endpoints import Response, read, read_pages
 from rollbook_common.net.lag_tolerant_timeout import lag_tolerant_timeout
 from rollbook_common.net.tls import make_tls_context_factory
 
@@ -40,11 +40,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.bridge")
 
-PAGE_SIZE: Final = 100_000
-"""Large enough for a single page, which is the only way to get a consistent list in one pass."""
-
-MAX_LIST_ATTEMPTS: Final = 4
-
 _GRPC_FLAGS: Final = "--remote and --remote-grpc-port"
 
 
@@ -55,6 +50,8 @@ class _Endpoint(NamedTuple):
 
 class _Item(msgspec.Struct, rename="camel", gc=False, frozen=True):
     name: str | None = None
+    tenant: str | None = None
+    namespace_id: str | None = None
     data_id: str | None = None
     group: str | None = None
     group_name: str | None = None
@@ -73,13 +70,14 @@ class _Details(_Item, frozen=True):
     effect: str | None = None
     schema: str | None = None
     content: str | None = None
+    encrypted_data_key: str | None = None
     create_user: str | None = None
     """The author of the latest change, despite its name."""
     data: _Details | None = None
 
 
-_Items = dict[tuple[str, str], _Item]
-"""Services or configurations, by group and name."""
+_Items = dict[tuple[str, str, str], _Item]
+"""Services or configurations, by the stored tenant (if the list includes it), group and name."""
 
 
 class _Page(msgspec.Struct, rename="camel"):
@@ -92,13 +90,14 @@ class _Page(msgspec.Struct, rename="camel"):
     data: _Page | None = None
 
 
-class _Namespace(msgspec.Struct, rename="camel"):
-    namespace: str | None = None
-    namespace_show_name: str | None = None
+class RemoteNamespace(Response, frozen=True):
+    namespace: str = ""
+    title: str = msgspec.field(name="namespaceShowName", default="")
+    description: str = msgspec.field(name="namespaceDesc", default="")
 
 
-class _Namespaces(msgspec.Struct):
-    data: list[_Namespace]
+class _NotAListError(Exception):
+    """The server does not support an endpoint."""
 
 
 class RemoteServer:
@@ -176,16 +175,31 @@ class RemoteServer:
             self._api.demote_address(self._last_connected.pop(module))  # it failed or is shutting down
         return await self._api.try_addresses(attempt)
 
-    async def list_namespaces(self) -> dict[str, str]:
-        """Return the display name of each namespace, by ID."""
-        for path in ("/v1/console/namespaces", "/v3/admin/core/namespace/list"):
-            response = await self._api.get(path, {})
-            with contextlib.suppress(msgspec.DecodeError, UnicodeError):
-                items = msgspec.json.decode(response.body, type=_Namespaces).data
-                return {i.namespace or DEFAULT_NAMESPACE: i.namespace_show_name or "" for i in items}
-        raise Problem("not_found", f"{response.url} did not return a list of namespaces")
+    async def list_namespaces(self) -> dict[str, RemoteNamespace]:
+        """Return the namespaces that have been created, by ID."""
+        paths = "/v1/console/namespaces", "/v3/admin/core/namespace/list"
+        found = await read(self._api, list[RemoteNamespace], {path: {} for path in paths})
+        return {each.namespace or DEFAULT_NAMESPACE: each for each in found}
 
-    async def list_services(self, namespace: str) -> list[ServiceKey]:
+    async def search_all_configs(self) -> tuple[set[ConfigKey], set[ConfigKey]]:
+        """List the configurations in all namespaces, including those that nobody has created.
+
+        The second result contains the configurations that Nacos 2 stores under the literal tenant ``public``,
+        apart from its default namespace. No other method can read them.
+        """
+        search = {"search": "blur", "dataId": ""}
+        endpoints = [
+            _Endpoint("/v3/admin/cs/config/list", {**search, "namespaceId": WILDCARD, "groupName": ""}),
+            _Endpoint("/v1/cs/configs", {**search, "tenant": WILDCARD, "group": ""}),
+        ]
+        regular: set[ConfigKey] = set()
+        literal: set[ConfigKey] = set()
+        for (tenant, *names), item in (await self._list_items(endpoints, "configurations")).items():
+            keys = literal if item.tenant == DEFAULT_NAMESPACE else regular
+            keys.add(ConfigKey(tenant or DEFAULT_NAMESPACE, *names))
+        return regular, literal
+
+    async def list_services(self, namespace: str, *, allow_partial: bool = True) -> list[ServiceKey]:
         """List the services in all groups. Falling back to only the known groups adds to ``warnings``."""
         subject, query = f"services in {namespace}", {"namespaceId": namespace, "withInstances": "false"}
         endpoints = [
@@ -196,7 +210,7 @@ class RemoteServer:
             names = await self._list_items(endpoints, subject)
         except Problem as problem:
             # By default, Nacos 3 requires a login for its admin API, but not for gRPC.
-            if problem.code != "forbidden" or problem.subject != endpoints[1].path:
+            if problem.code != "forbidden" or problem.subject != endpoints[1].path or not allow_partial:
                 raise
             services = await self._list_known_groups(namespace)
             if subject not in self.warnings:
@@ -209,8 +223,8 @@ class RemoteServer:
             return services
         self.warnings.pop(subject, None)
         # Remember the groups, so that a later denial does not make their services disappear.
-        self._groups.update(group for group, _ in names)
-        return [ServiceKey(namespace, group, name) for group, name in names]
+        self._groups.update(group for _, group, _ in names)
+        return [ServiceKey(namespace, group, name) for _, group, name in names]
 
     async def list_configs(self, namespace: str, *, group: str = "") -> dict[ConfigKey, Hashable]:
         """List configurations, each with a value that changes when its listed attributes do."""
@@ -220,13 +234,14 @@ class RemoteServer:
             _Endpoint("/v1/cs/configs", {**search, "tenant": tenant, "group": group}),
             _Endpoint("/v3/admin/cs/config/list", {**search, "namespaceId": namespace, "groupName": group}),
         ]
-        if not group:
+        # The history endpoint takes "null" and any spelling of "public" for the default namespace.
+        if not group and tenant.lower() not in {"null", DEFAULT_NAMESPACE}:
             # Unlike the v1 search, which is all that r-nacos offers, this list does not include the content.
             endpoints.insert(0, _Endpoint("/v1/cs/history/configs", {"tenant": tenant}))
         items = await self._list_items(endpoints, f"configurations in {namespace}")
         return {
             ConfigKey(namespace, *names): hash(item)
-            for names, item in items.items()
+            for (_, *names), item in items.items()
             if group in {"", names[0]}
         }
 
@@ -257,8 +272,8 @@ class RemoteServer:
     async def _list_items(self, endpoints: list[_Endpoint], subject: str) -> _Items:
         """Return the complete list from the first endpoint that the server supports."""
         for endpoint in sorted(endpoints, key=lambda endpoint: endpoint.path in self._missing_paths):
-            items = await self._read_pages(endpoint, subject)
-            if items is not None:
+            with contextlib.suppress(_NotAListError):
+                items = await read_pages(functools.partial(self._read_page, endpoint), f"the {subject}")
                 self._missing_paths.discard(endpoint.path)
                 return items
             self._missing_paths.add(endpoint.path)
@@ -266,28 +281,11 @@ class RemoteServer:
         detail = f"cannot list the {subject}: the server returned no list for {paths}"
         raise Problem("registry_unreachable", f"{detail}; check the port and path in --remote")
 
-    async def _read_pages(self, endpoint: _Endpoint, subject: str) -> _Items | None:
-        previous = None
-        for _ in range(MAX_LIST_ATTEMPTS):
-            names: _Items = {}
-            for number in itertools.count(1):
-                response = await self._api.get(
-                    endpoint.path, {**endpoint.query, "pageNo": number, "pageSize": PAGE_SIZE}
-                )
-                page = None if response.status in UNSUPPORTED_STATUSES else _parse_page(response.body)
-                if page is None:
-                    return None
-                (total, items), size = page, len(names)
-                names.update(items)
-                if len(names) >= total or len(names) == size:
-                    break
-            # A change between two pages can hide an item without changing the total, so a list of several
-            # pages is accepted only after it has been read twice.
-            if len(names) >= total and (number == 1 or names.keys() == previous):
-                return names
-            previous = set(names)
-        detail = f"cannot list the {subject}: {response.url} keeps returning incomplete or inconsistent pages"
-        raise Problem("registry_unreachable", detail)
+    async def _read_page(self, endpoint: _Endpoint, paging: dict[str, int]) -> tuple[int, _Items]:
+        response = await self._api.get(endpoint.path, {**endpoint.query, **paging})
+        if response.status in UNSUPPORTED_STATUSES or (page := _parse_page(response.body)) is None:
+            raise _NotAListError
+        return page
 
 
 def _parse_page(body: bytes) -> tuple[int, _Items] | None:
@@ -301,5 +299,12 @@ def _parse_page(body: bytes) -> tuple[int, _Items] | None:
     page = page.data or page
     total = page.total_count if page.count is None else page.count
     items = page.service_list or page.page_items or ()
-    names = {(i.group_name or i.group or DEFAULT_GROUP, i.data_id or i.name or ""): i for i in items}
+    names = {
+        (
+            i.tenant or i.namespace_id or "",
+            i.group_name or i.group or DEFAULT_GROUP,
+            i.data_id or i.name or "",
+        ): i
+        for i in items
+    }
     return None if total is None else (total, names)

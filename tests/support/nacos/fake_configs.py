@@ -5,9 +5,11 @@ from __future__ import annotations
 import base64
 import fnmatch
 import hashlib
+import json
 import secrets
 import time
 
+from aiohttp import web
 from tests.support.nacos.fake_routes import RejectedError, route, rpc
 
 from rollbook.model.configs import ConfigKey
@@ -20,6 +22,8 @@ class FakeConfigs:
         configs: The content of each configuration.
         details: The ``additionMap`` of each configuration's last write.
         history: The author of each write to a configuration, oldest first.
+        releases: The content, rule and data key of each gray release, by configuration and gray name.
+        release_history: The operation and gray name of each change to a configuration's gray releases.
         encrypts: Whether the server has an encryption plugin for data IDs that start with ``cipher-``.
         alter: Turns the content of a publish request into what is stored, or into ``None`` to ignore it.
     """
@@ -27,6 +31,7 @@ class FakeConfigs:
     def __init__(self):
         super().__init__()
         self.configs, self.details, self.history = {}, {}, {}
+        self.releases, self.release_history = {}, {}
         self.encrypts, self.alter = False, lambda content: content
 
     def publish(self, key, content, **details):
@@ -43,8 +48,15 @@ class FakeConfigs:
             if key in connection.subscriptions:
                 connection.push("ConfigChangeNotifyRequest", dataId=key.data_id, group=key.group, **tenant)
 
+    def publish_release(self, key, name, content, rule="", data_key=""):
+        """Write a gray release such as ``beta`` or ``tag_blue``, or stop it if ``content`` is ``None``."""
+        self.release_history.setdefault(key, []).append(("D" if content is None else "I", name))
+        self.releases[key, name] = content, rule, data_key
+        if content is None:
+            del self.releases[key, name]
+
     def _md5(self, key):
-        return hashlib.md5(self.configs[key].encode()).hexdigest() if key in self.configs else ""
+        return _hash(self.configs[key]) if key in self.configs else ""
 
     def _is_encrypted(self, key):
         return self.encrypts and key.data_id.startswith("cipher-")
@@ -89,7 +101,10 @@ class FakeConfigs:
         if self._is_encrypted(key) and not details.get("encryptedDataKey"):
             details["encryptedDataKey"] = secrets.token_hex(4)
             content = f"{details['encryptedDataKey']}:{base64.b64encode(content.encode()).decode()}"
-        if content is not None:
+        if details.get("betaIps") or details.get("tag"):
+            name = "beta" if details.get("betaIps") else f"tag_{details['tag']}"
+            self.publish_release(key, name, content, details.get("betaIps"), details.get("encryptedDataKey"))
+        elif content is not None:
             self.publish(key, content, **details)
         return {}
 
@@ -112,16 +127,67 @@ class FakeConfigs:
     def _search_configs(self, query):
         if "show" in query:
             return self._show_config(query)
+        if "beta" in query:
+            return {"code": 200, "message": "query beta ok", "data": self._show_beta(query)}
+        if "tag" in query:
+            return self._read_tag_release(query)
         return self.paginate(self._find_configs(query), query)
 
     @route("GET /v3/admin/cs/config")
     def _show_config(self, query):
         return next(iter(self._find_configs(query)), None)
 
-    @route("GET /v1/cs/history", "GET /v3/admin/cs/history/list")
+    @route("GET /v3/admin/cs/config/beta")
+    def _show_beta(self, query):
+        key = read_config_key(query)
+        if (key, "beta") not in self.releases:
+            if self.version > 2:
+                raise RejectedError(404, '{"code":20004,"message":"resource not found"}')
+            return None
+        content, ips, data_key = self.releases[key, "beta"]
+        rule = (
+            {"grayRule": json.dumps({"type": "beta", "expr": ips})} if self.version > 2 else {"betaIps": ips}
+        )
+        shown = self._decrypt(key, content, data_key)
+        return {"content": shown, "md5": _hash(content), "encryptedDataKey": data_key, **rule}
+
+    def _read_tag_release(self, query):
+        key = read_config_key(query)
+        beta = self.releases.get((key, "beta"))
+        is_beta = beta is not None and "127.0.0.1" in beta[1].split(",")
+        found = beta if is_beta else self.releases.get((key, f"tag_{query['tag']}"))
+        if found is None:
+            raise RejectedError(404, "config data not exist\n")
+        content, _, data_key = found
+        headers = {
+            "Content-MD5": _hash(content),
+            **({"isBeta": "true"} if is_beta else {"tag": query["tag"]}),
+        }
+        headers |= {"Encrypted-Data-Key": data_key} if data_key else {}
+        return web.Response(text=self._decrypt(key, content, data_key), headers=headers)
+
+    @route("GET /v1/cs/history", "GET /v3/admin/cs/history/list", "GET /v3/admin/cs/history")
     def _list_history(self, query):
-        authors = reversed(self.history.get(read_config_key(query), ()))
-        return self.paginate([{"srcUser": author} for author in authors], query)
+        key = read_config_key(query)
+        changes = [
+            {"srcUser": author, "opType": "U", "publishType": "formal"}
+            for author in self.history.get(key, ())
+        ]
+        changes += [
+            {"opType": operation.ljust(10), "publishType": "gray", "grayName": name}
+            for operation, name in self.release_history.get(key, ())
+        ]
+        changes = [change | {"id": str(n)} for n, change in enumerate(changes)]
+        if "nid" in query:
+            return changes[int(query["nid"])]
+        if self.version > 2:
+            changes = [{k: v for k, v in change.items() if k != "grayName"} for change in changes]
+        return self.paginate(changes[::-1], query | {"pageSize": min(500, int(query["pageSize"]))})
+
+    def _decrypt(self, key, content, data_key):
+        if not self._is_encrypted(key):
+            return content
+        return base64.b64decode(content.removeprefix(f"{data_key}:")).decode()
 
     def _find_configs(self, query):
         wanted = read_config_key(query)
@@ -134,13 +200,14 @@ class FakeConfigs:
 
     def _describe_config(self, key):
         details = self.details.get(key, {})
-        content = self.configs[key]
-        if self._is_encrypted(key):
-            content = base64.b64decode(content.removeprefix(details["encryptedDataKey"] + ":")).decode()
+        content = self._decrypt(key, self.configs[key], details.get("encryptedDataKey"))
+        tenant = "" if key.namespace == "public" else key.namespace
         extras = ("use", "effect", "schema") if self.version == 2 else ()
         return {
             **{name: details.get(name) for name in ("modifyTime", *extras)},
             "createUser": details.get("src_user"),
+            **({"namespaceId": key.namespace} if self.version > 2 else {"tenant": tenant}),
+            "encryptedDataKey": details.get("encryptedDataKey", ""),
             "dataId": key.data_id,
             "groupName" if self.version > 2 else "group": key.group,
             "content": content,
@@ -150,6 +217,10 @@ class FakeConfigs:
             "desc": details.get("desc"),
             "configTags": details.get("config_tags"),
         }
+
+
+def _hash(content):
+    return hashlib.md5(content.encode()).hexdigest()
 
 
 def read_config_key(fields):

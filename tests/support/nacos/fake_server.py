@@ -38,6 +38,7 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
         throttled: The number of upcoming gRPC requests that exceed the rate limit.
         is_failing: Whether HTTP requests fail with status 500.
         is_silent: Whether gRPC messages are ignored.
+        serves_v1_clients: Whether Nacos 3 still serves tag releases through the v1 API, as 3.0 does.
         max_page_size: The largest page that an HTTP listing returns.
         requests: Counts gRPC messages by type, and HTTP requests by path.
     """
@@ -47,6 +48,7 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
         self.version, self.password = version, password
         self.namespaces, self.denied = {}, set()
         self.throttled, self.is_silent, self.is_failing = 0, False, False
+        self.serves_v1_clients = True
         self.token_ttl, self.max_page_size = 18_000, 1_000_000
         self.requests = collections.Counter()
         self.connections = []
@@ -106,7 +108,8 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
                 raise web.HTTPForbidden(text="user not found!")
             self.tokens.add(token := secrets.token_hex())
             return web.json_response({"accessToken": token, "tokenTtl": self.token_ttl})
-        if path.startswith("/v3") != (self.version > 2):
+        is_client_read = path == "/v1/cs/configs" and "tag" in query and self.serves_v1_clients
+        if path.startswith("/v3") != (self.version > 2) and not is_client_read:
             raise web.HTTPGone if self.version > 2 else web.HTTPNotFound
         if (handle := ROUTES.get(f"{request.method} {path}")) is None:
             raise web.HTTPNotFound
@@ -118,6 +121,9 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
             result = handle(self, query)
         except RejectedError as error:
             return web.Response(status=error.args[0], text=error.args[1])
+        return result if isinstance(result, web.Response) else self._encode(result)
+
+    def _encode(self, result):
         if self.version > 2:
             return web.json_response({"code": 0, "message": "success", "data": result})
         return web.Response(text=result) if isinstance(result, str) else web.json_response(result)

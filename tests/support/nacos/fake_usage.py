@@ -18,6 +18,8 @@ class FakeUsage:
 
     Attributes:
         users: The names of the users.
+        roles: Pairs of a role and a user.
+        permissions: Triples of a role, a resource and an action.
         other_nodes: The addresses of the cluster's other nodes.
         clusters: The settings of instance clusters, by service and name, as Nacos 3 returns them.
     """
@@ -25,6 +27,7 @@ class FakeUsage:
     def __init__(self):
         super().__init__()
         self.users, self.other_nodes, self.clusters = [], [], {}
+        self.roles, self.permissions = [], []
 
     def _wrap(self, data):
         return data if self.version > 2 else {"code": 0, "data": data}
@@ -32,6 +35,22 @@ class FakeUsage:
     @route("GET /v1/auth/users", "GET /v3/auth/user/list")
     def _list_users(self, query):
         return self.paginate([{"username": name} for name in self.users], query)
+
+    @route("GET /v1/auth/roles", "GET /v3/auth/role/list")
+    def _list_roles(self, query):
+        return self.paginate([{"role": role, "username": user} for role, user in self.roles], query)
+
+    @route("GET /v1/auth/permissions", "GET /v3/auth/permission/list")
+    def _list_permissions(self, query):
+        fields = "role", "resource", "action"
+        return self.paginate([dict(zip(fields, each, strict=True)) for each in self.permissions], query)
+
+    @route("GET /v1/ns/service/names")
+    def _list_service_names(self, _):
+        found = {}
+        for key in self.batches:
+            found.setdefault(key.namespace, []).append(f"{key.group}@@{key.name}")
+        return {"META-INF/services": found, "count": len(self.batches)}
 
     @route("GET /v1/core/cluster/nodes", "GET /v3/admin/core/cluster/node/list")
     def _list_nodes(self, _):

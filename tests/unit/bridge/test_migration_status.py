@@ -2,61 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
 
 import pytest
 import yaml
 from click.testing import CliRunner
-from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.driver import NacosDriver
 from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
-from tests.support.nacos.http_client import Nacos
+from tests.support.nacos.migration_cli import Cli
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
+from rollbook_cli.migration.report import NOT_CHECKED
 from rollbook_common.nacos.messages import GrpcInstance
 
 pytestmark = pytest.mark.slow
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 SETTINGS = ConfigKey("public", "DEFAULT_GROUP", "orders.yaml")
-
-
-class Cli:
-    def __init__(self, registry):
-        self.registry = registry
-
-    async def run(self, *words, **options):
-        words = ("--at", self.registry.url, *words)
-        return await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False, **options)
-
-    async def status(self, remote, *flags):
-        return await self.run("migration", "status", "--remote", remote, *flags)
-
-    async def findings(self, remote, *flags, namespace=None):
-        """Return the exit status and the findings as (kind, name, state, addresses...)."""
-        result = await self.status(remote, *flags, "-o", "json")
-        report = json.loads(result.stdout)
-        assert report["can_switch_off"] == (result.exit_code == 0)
-        found = [each for each in report["findings"] if namespace in {None, each["namespace"]}]
-        return result.exit_code, {(f["kind"], f["name"], f["state"], *f["addresses"]) for f in found}
-
-    async def wait_for(self, nacos, expected, *flags):
-        async def read_findings():
-            return (await self.findings(nacos.address, *flags, namespace=nacos.namespace))[1]
-
-        await until(read_findings, lambda seen: seen == expected, f"the findings are {expected}")
-
-    async def publish(self, key, content):
-        form = {"tenant": key.namespace, "group": key.group, "dataId": key.data_id, "content": content}
-        await Nacos(self.registry).ok("POST", "/cs/configs", form=form)
 
 
 @pytest.fixture
@@ -217,7 +186,9 @@ async def test_manifests_with_unusual_text_and_a_shared_namespace_can_be_applied
             await driver.create_service(service, 0.5, metadata=metadata)
             await driver.register_persistent(service, "127.0.0.1", free_port(), metadata=metadata)
     printed = await cli.status(fake_nacos.address, "--namespaces=shop=007", "--manifests")
-    assert (printed.exit_code, printed.stderr) == (1, "Nacos is still needed.\n")
+    assert printed.exit_code == 1
+    assert "Nacos is still needed.\n" in printed.stderr
+    assert "unsupported" not in printed.stderr
     applied = await cli.run("apply", "-f", "-", input=printed.stdout_bytes)
     assert applied.exit_code == 0, applied.output
     assert await cli.findings(fake_nacos.address, "--namespaces=shop=007") == (0, set())
@@ -231,23 +202,29 @@ async def test_users_must_exist_in_rollbook_or_be_ignored(cli, fake_nacos, login
     )
     assert await cli.findings(fake_nacos.address, login, "--ignore-users=bridge,alice") == (0, set())
     fake_nacos.max_page_size = 1
+    assert await cli.findings(fake_nacos.address, login, "--ignore-users=alice") == (
+        1,
+        {("user", "bridge", "missing")},
+    )
+    fake_nacos.max_page_size = 0
     assert await cli.findings(fake_nacos.address, login) == (2, {("users", "", "unchecked")})
 
 
-async def test_encrypted_configurations_and_unknown_namespaces_are_unchecked(cli, fake_nacos):
-    secret = SETTINGS._replace(data_id="cipher-aes-db")
-    fake_nacos.publish(secret, "a")
-    await cli.publish(secret, "a")
-    assert await cli.findings(fake_nacos.address, "--namespaces=shop=Shop") == (
-        2,
-        {("config", "DEFAULT_GROUP/cipher-aes-db", "unchecked"), ("namespace", "Shop", "unchecked")},
-    )
+async def test_an_unknown_namespace_is_unchecked(cli, fake_nacos):
+    found = await cli.findings(fake_nacos.address, "--namespaces=shop=Shop")
+    assert found == (2, {("namespace", "Shop", "unchecked")})
 
 
-async def test_a_namespace_that_was_never_created_is_compared_if_it_is_named(cli, fake_nacos):
-    fake_nacos.publish(SETTINGS._replace(namespace="undeclared"), "a")
-    missing = ("config", "DEFAULT_GROUP/orders.yaml", "missing")
-    assert await cli.findings(fake_nacos.address, "--namespaces=undeclared") == (1, {missing})
+async def test_what_cannot_be_checked_is_printed_beside_the_verdict(cli, fake_nacos, login):
+    fake_nacos.users = ["nacos", "bridge"]
+    flags = fake_nacos.address, login, "--ignore-users=bridge"
+    report = json.loads((await cli.status(*flags, "-o", "json")).stdout)
+    assert (report["can_switch_off"], report["complete"], report["findings"]) == (True, True, [])
+    assert [(note["kind"], note["name"]) for note in report["notes"]] == [("user", "nacos")]
+    assert report["not_checked"] == [*NOT_CHECKED, "The users in --ignore-users: bridge."]
+    for text in (await cli.status(*flags)).stdout, (await cli.status(*flags, "--manifests")).stderr:
+        assert "create it if applications use it" in text
+        assert all(item in text.partition("Nacos can be switched off.")[2] for item in report["not_checked"])
 
 
 @pytest.mark.parametrize(
@@ -268,8 +245,6 @@ def test_invalid_flags_are_rejected(flag, message):
 async def test_the_command_needs_no_extra(cli, fake_nacos):
     code = "import sys; sys.modules.update(h2=None, google=None); import rollbook_cli.__main__"
     words = ("--at", cli.registry.url, "migration", "status", "--remote", fake_nacos.address)
-    assert await run_to_completion(sys.executable, "-c", code, *words) == (
-        0,
-        "Nacos can be switched off. Checked namespaces: public.\n",
-        "",
-    )
+    status, output, errors = await run_to_completion(sys.executable, "-c", code, *words)
+    assert (status, errors) == (0, "")
+    assert output.startswith("Nacos can be switched off. Checked namespaces: public.\nNot checked:\n")

@@ -77,6 +77,13 @@ async def test_an_id_that_was_never_created_is_accepted_if_applications_use_it(n
     assert f"did you mean a={id_}?" in await check(nacos.address, f"a={first}")
 
 
+async def test_a_display_name_is_accepted_if_applications_keep_configurations_under_it(nacos):
+    name = f"shop-{nacos.namespace}"
+    await nacos.create_namespace(name)
+    await nacos.publish(nacos.config()._replace(namespace=name), "a: 1")
+    assert await check(nacos.address, name) == ""
+
+
 async def test_an_id_takes_precedence_over_a_display_name(nacos):
     await nacos.create_namespace(nacos.namespace)
     assert await check(nacos.address, nacos.namespace) == ""

@@ -2,7 +2,8 @@
 
 Nacos stores two kinds of bindings: users to roles, and roles to permissions. A permission consists of an
 action and a resource, such as ``shop:*:config/orders-*``. Rollbook keeps both kinds in a single role record,
-which can also contain subjects that have no Nacos equivalent.
+which can also contain subjects that have no Nacos equivalent. ``ROLE_ADMIN`` has no record of its own. Its
+members are the users who have the administrator flag.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD, compile_wildcards
+from rollbook_common.nacos.permission_resources import ADMINISTRATOR_ROLE, NAMING, parse_resource
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems
@@ -43,9 +44,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _Permission = Grant | ServiceGrant
 
-ADMINISTRATOR_ROLE: Final = "ROLE_ADMIN"
-"""A virtual role with no record of its own. Its members are the users who have the administrator flag."""
-
 ACCEPTED_RESOURCE: Final = (
     "of the form NAMESPACE:GROUP:config/DATAID, NAMESPACE:GROUP:naming/SERVICE, or NAMESPACE:GROUP:*, "
     "such as shop:*:config/orders-*"
@@ -55,7 +53,6 @@ _ACCESS_BY_ACTION: Final = {"r": READ, "w": WRITE_ONLY, "rw": WRITE}
 _ACTIONS: Final = {access: action for action, access in _ACCESS_BY_ACTION.items()}
 _CONFIG_TYPE: Final = ":config/"
 _SERVICE_TYPE: Final = ":naming/"
-_ALL_TYPES: Final = ":*"
 
 
 class RoleHandlers:
@@ -216,19 +213,14 @@ def _read_permission(request: RequestContext) -> tuple[str, _Permission]:
 
 
 def _parse_resource(resource: str, access: str) -> _Permission:
-    namespace, _, rest = resource.partition(":")
-    fields: dict[str, Any] = {"access": access, "namespace": namespace or DEFAULT_NAMESPACE}
-    grant: _Permission
-    if _CONFIG_TYPE in rest:
-        group, _, name = rest.partition(_CONFIG_TYPE)
-        grant = Grant(group=group, data_id=name, **fields)
-    elif _SERVICE_TYPE in rest:
-        group, _, name = rest.partition(_SERVICE_TYPE)
-        grant = ServiceGrant(group=group, service=name, **fields)
-    elif rest == WILDCARD or rest.endswith(_ALL_TYPES):
-        grant = Grant(group=rest.removesuffix(_ALL_TYPES), services=True, **fields)
-    else:
+    if (parsed := parse_resource(resource)) is None:
         raise _refuse(f"invalid resource {resource!r}: must be {ACCEPTED_RESOURCE}")
+    fields: dict[str, Any] = {"access": access, "namespace": parsed.namespace, "group": parsed.group}
+    grant: _Permission
+    if parsed.type == NAMING:
+        grant = ServiceGrant(service=parsed.name, **fields)
+    else:
+        grant = Grant(data_id=parsed.name, services=parsed.type == WILDCARD, **fields)
     try:
         check_grant(grant)
     except Problem as problem:
