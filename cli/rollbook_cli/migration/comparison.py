@@ -103,7 +103,7 @@ class _Comparison:
             DEFAULT_NAMESPACE,
             *declared,
             *await self._search_service_namespaces(),
-            *(key.namespace for key in (*configs, *clients.registered, *clients.subscribers)),
+            *(namespace for namespace, _, _ in (*configs, *clients.registered, *clients.subscribers)),
         }
         for name in local_names.keys() - used:
             detail = f"Nacos has no namespace with this ID; --namespaces accepts {', '.join(sorted(used))}"

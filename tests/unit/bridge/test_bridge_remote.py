@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from tests.support.kubernetes.rollbook_processes import until as poll
+from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.network.ports import free_port
 from tests.support.registry.fixtures import start, tls  # noqa: F401
@@ -26,6 +27,7 @@ from rollbook_common.nacos.messages import GrpcInstance
 from rollbook_common.nacos_client import grpc_channel as channel
 from rollbook_common.nacos_client import grpc_requests as connection
 from rollbook_common.nacos_client import http_and_login as http_api
+from rollbook_common.nacos_client.instance_catalog import list_all_instances
 from rollbook_common.nacos_client.listings import RemoteServer
 from rollbook_registry.api.nacos.grpc import server as grpc_server
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
@@ -461,6 +463,17 @@ async def test_a_change_between_pages_does_not_hide_an_item(fake_nacos, remote, 
 
     monkeypatch.setattr(fake_nacos, "paginate", respond_and_change)
     assert list(await remote.list_configs("public", group="SHOP")) == configs[1:]
+
+
+@pytest.mark.parametrize("version", [2.2, 2.5, 3])
+async def test_every_version_lists_all_instances(fake_nacos, open_remote, monkeypatch, version):
+    fake_nacos.version = int(version)
+    if version == 2.2:
+        monkeypatch.delitem(ROUTES, "GET /v2/ns/catalog/instances")
+    hosts = [GrpcInstance(ip="127.0.0.2", port=80, cluster_name=name, enabled=False) for name in "ab"]
+    fake_nacos.register(ORDERS, hosts)
+    remote = await open_remote(fake_nacos.address, credentials="nacos:any")
+    assert sorted(i.cluster_name for i in await list_all_instances(remote.api, ORDERS)) == ["a", "b"]
 
 
 async def test_a_truncated_listing_is_an_error(fake_nacos, remote):

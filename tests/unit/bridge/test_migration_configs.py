@@ -76,6 +76,14 @@ async def test_gray_releases_on_both_sides_must_be_identical(cli, fake):
     assert await cli.findings(*fake.remote) == (0, set())
 
 
+async def test_a_release_can_be_recreated_before_its_configuration_is_copied(cli, fake):
+    new = KEY._replace(data_id="new")
+    fake.publish(new, "a")
+    fake.publish_release(new, "tag_blue", "b")
+    await cli.apply_manifests(*fake.remote)
+    assert await cli.findings(*fake.remote) == (1, {("config", "SHOP/new", "missing")})
+
+
 async def test_a_tag_is_found_on_any_page_of_the_history_or_in_the_flag(cli, fake):
     fake.publish_release(KEY, "tag_blue", "c")
     for content in ("1", "2", None):

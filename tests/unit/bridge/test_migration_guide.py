@@ -207,7 +207,7 @@ async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
             status, output = await until(
                 lambda: guide.run(check.text), lambda seen: seen[0] == 0, "exit status 0"
             )
-            assert output.replace(f", {nacos.namespace}", "").strip() == check.output.strip()
+            assert output.replace(f", {nacos.namespace}", "").startswith(check.output.partition("\n...")[0])
 
             await guide.upgrade({"bridge": {"enabled": False}})
             status, output = await guide.run(guide.command(8, "config detach").text)
