@@ -180,7 +180,8 @@ class EditExpiry:
         service = key._replace(namespace=self._settings.namespace_map[key.namespace])
         # If another instance has the address, even an offline one, the edit now belongs to that instance.
         for i in map(decode_instance, await list_all_instances(self._server.api, service)):
-            if not is_marked_export(i) and due.pop(i.key, None):
+            if not is_marked_export(i) and i.key in due:
+                del due[i.key]
                 self._services[key].disown(i.key)
         for copy in list(due.values()):
             if self._connection is None:
