@@ -515,6 +515,7 @@ def test_production_values_combine_with_other_files_in_any_order(objects, more, 
         ("--set=registry.nacos.auth=false", "Set registry.nacos.auth=true"),
         ("--set=registry.serviceRoles=false", "Set registry.serviceRoles=true"),
         ("--set-json=kubernetesNamespaces=[]", "to kubernetesNamespaces"),
+        ('--set-json=kubernetesNamespaces=["*=./*","*=*/*"]', "from kubernetesNamespaces"),
         ("--set=registry.persistence.enabled=false,configs.enabled=false", "Set registry.persistence"),
         (f"--values={CHART / 'values-nacos.yaml'}", "Set configs.anonymousAccess=none"),
     ],
@@ -539,7 +540,9 @@ def test_trusted_proxies_are_passed_to_the_registry_only_if_set(objects):
     assert flags_of(found, "StatefulSet/rollbook-registry")["--trusted-proxies"] == ",".join(proxies)
 
 
-@pytest.mark.parametrize("proxy", ["ingress.example", "10.0.0.0/33", "10.0.0.256", "10.0.0.1,10.0.0.2", ""])
+@pytest.mark.parametrize(
+    "proxy", ["ingress.example", "10.0.0.0/33", "10.0.0.256", "10.0.0.1,10.0.0.2", "", "0.0.0.0/0", "::/0"]
+)
 def test_a_trusted_proxy_must_be_an_address_or_a_network(render, proxy):
     done = render({"registry": {"trustedProxies": [proxy]}})
     assert done.returncode != 0

@@ -35,6 +35,8 @@ tls.required=false, which a running installation needs while its sidecars move t
 {{- end -}}
 {{- if not .Values.kubernetesNamespaces -}}
 {{- $problems = append $problems "Every pod could join any service. Add a rule such as \"*=./*\" to kubernetesNamespaces." -}}
+{{- else if has "*=*/*" .Values.kubernetesNamespaces -}}
+{{- $problems = append $problems "Every pod could join any service. Remove the rule \"*=*/*\" from kubernetesNamespaces." -}}
 {{- end -}}
 {{- if not (or $registry.persistence.enabled (include "rollbook.etcdEndpoints" . | fromJsonArray)) -}}
 {{- $problems = append $problems "Users and roles would be lost with the registry's pod. Set registry.persistence.enabled=true or etcd.enabled=true." -}}
