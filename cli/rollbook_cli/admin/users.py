@@ -100,7 +100,7 @@ async def log_out_user(api: ApiClient, name: str, *, force: bool) -> None:
     elif ended.sessions:
         click.echo(f"Ended {ended.sessions} single sign-on session{'s' * (ended.sessions > 1)} of {name}")
     else:
-        click.echo(f"No active sessions of {name} were recorded. Any others with this exact name have ended.")
+        click.echo(f"No active sessions of {name} were recorded. Any unrecorded sessions have ended.")
     for other in ended.still_logged_in:
         click.echo(f"Warning: {other} is a different identity and is still logged in", err=True)
 

@@ -227,7 +227,7 @@ class LoginService:
             user = self._records.users.get(identity.name)
             if user is None or user.series != series:
                 raise make_invalid_token_error(
-                    "the user was deleted or the password has changed; log in again"
+                    "the user was deleted or logged out, or the password has changed; log in again"
                 )
             if identity.role is Role.ADMINISTRATOR and not user.admin:
                 raise make_invalid_token_error("the user is no longer an administrator; connect again")

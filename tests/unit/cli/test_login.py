@@ -66,7 +66,9 @@ async def test_user_logout_revokes_tokens_but_keeps_the_password(cli, secured):
     await log_in(cli, secured.url, "-u", "root")
     assert "Similar names: root" in (await cli("user", "logout", "rooot", status=1)).stderr
     assert "Ended all sessions and tokens" in (await cli("user", "logout", "root")).stdout
-    assert "renew it with `rollbook login`" in (await cli("user", "get", status=1)).stderr
+    error = (await cli("user", "get", status=1)).stderr
+    assert "logged out" in error
+    assert "renew it with `rollbook login`" in error
     await log_in(cli)
     await cli("user", "get")
 
