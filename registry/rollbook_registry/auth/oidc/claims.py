@@ -9,6 +9,7 @@ from urllib.parse import unquote
 import jwt
 
 from rollbook.errors import Problem
+from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import MAX_EXTERNAL_NAME_LENGTH as MAX_NAME_LENGTH
 
 if TYPE_CHECKING:
@@ -191,7 +192,4 @@ def describe_groups(claims: Claims, groups_claim: str) -> dict[str, object]:
 
 
 def _list_for_log(names: set[str]) -> list[str]:
-    return [
-        "".join(c if c.isprintable() else ascii(c)[1:-1] for c in name[:MAX_NAME_LENGTH])[:MAX_NAME_LENGTH]
-        for name in sorted(names)[:MAX_LOGGED_NAMES]
-    ]
+    return [clean_text(name) for name in sorted(names)[:MAX_LOGGED_NAMES]]
