@@ -110,7 +110,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._idle_timer: asyncio.TimerHandle | None = None
         self._last_response_at = 0.0
         self._is_idle = False
-        self._is_borrowed = False  # whether a proxy's client counts the connection until its request ends
+        self._is_borrowed = False  # whether the connection counts toward a forwarded client's limit
         self._head_expected = True
         self._input_ignored = False
         self._linger_timer: asyncio.TimerHandle | None = None
