@@ -8,7 +8,6 @@ instead.
 from __future__ import annotations
 
 import asyncio
-import difflib
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -162,6 +161,8 @@ class SessionService:
         return Problem("not_found", detail, field="name", accepted=ACCEPTED_NAMES)
 
     def _find_similar_names(self, name: str) -> list[str]:
+        import difflib  # noqa: PLC0415  # rarely needed, so a lazy import saves memory
+
         def simplify(name: str) -> str:
             return name.removeprefix(EXTERNAL_PREFIX).partition("@")[0].casefold()[:32]
 
