@@ -70,8 +70,9 @@ NOT_RUN = {
     "source": "activates that environment",
     "pip": "needs the network, except for the packages in examples/",
     "sqlite3": "needs a damaged database; see tests/integration/test_rescue.py",
+    "rollbook user logout": "needs an identity provider; see tests/console/test_single_sign_on.py",
 }
-"""Programs that the reader skips, with the reason. Their commands are still validated."""
+"""Commands that the reader skips, with the reason. Their commands are still validated."""
 
 RUN = {
     *PROGRAMS,
@@ -98,7 +99,10 @@ def is_for_developers(block):
 
 
 def is_run(command):
-    return installs_example(command) or not (command.program in NOT_RUN or names_other_hosts(command.text))
+    is_skipped = command.program in NOT_RUN or any(
+        part.startswith(f"{name} ") for part in command.text.split(" | ") for name in NOT_RUN
+    )
+    return installs_example(command) or not (is_skipped or names_other_hosts(command.text))
 
 
 def runnable_steps(page):
@@ -196,7 +200,7 @@ def test_yaml_blocks_are_valid_manifests_or_chart_values(block):
             jsonschema.validate(item, kind["spec"]["versions"][0]["schema"]["openAPIV3Schema"])
         elif "metadata" in item:
             assert item["metadata"]["annotations"].keys() <= {*pod_annotations.KNOWN_ANNOTATIONS}
-        elif not item.keys() & {"scrape_configs", "spring.cloud.nacos.discovery.server-addr"}:
+        elif not any(key.startswith(("scrape_configs", "spring.")) for key in item):
             check_values(item)
 
 

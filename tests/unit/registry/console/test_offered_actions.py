@@ -73,7 +73,9 @@ async def use_everything(person):
             if URL(target).path not in sources and not target.startswith(SKIPPED):
                 sources[URL(target).path] = address
                 queue.append(target)
-    for path, page in sorted(forms, key=lambda form: form[0].endswith(("/delete", "/remove"))):
+    # Deletions make other forms obsolete, and nothing can be submitted after the viewer's own logout.
+    forms.sort(key=lambda form: (form[0].endswith("/root/logout"), form[0].endswith(("/delete", "/remove"))))
+    for path, page in forms:
         person.path, person.text = path, page
         await person.submit()
         if person.status in {401, 403, 500}:
