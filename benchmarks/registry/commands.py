@@ -26,7 +26,7 @@ from rollbook.model import EntryRef
 from rollbook.model.identifiers import ServiceKey, parse_instance_key
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.program.logs import configure_logging
-from rollbook_registry.api.http.instances import InstanceBody
+from rollbook_registry.api.http.services.instances import InstanceBody
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import permissions

@@ -9,6 +9,7 @@ import click
 from rollbook import __version__
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_cli.admin.cluster import show_cluster
+from rollbook_cli.admin.login import context_commands, log_in, log_out, show_identity
 from rollbook_cli.admin.namespaces import namespace_commands
 from rollbook_cli.admin.roles import role_commands
 from rollbook_cli.admin.users import user_commands
@@ -29,7 +30,7 @@ from rollbook_cli.dev.command import run_dev
 from rollbook_cli.diagnose.diff_and_drift import compare_with_kubernetes, list_drift
 from rollbook_cli.diagnose.doctor import run_doctor
 from rollbook_cli.diagnose.top import show_top
-from rollbook_cli.login import context_commands, log_in, log_out, show_identity
+from rollbook_cli.diagnose.version import show_version
 from rollbook_cli.manifests.apply import apply_manifests
 from rollbook_cli.manifests.delete import delete_manifests
 from rollbook_cli.manifests.export import export_manifests
@@ -49,7 +50,6 @@ from rollbook_cli.services.split import split_traffic
 from rollbook_cli.services.wait import wait_for_instances
 from rollbook_cli.services.watch import watch_instances
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
-from rollbook_cli.version import show_version
 
 
 @click.group(

@@ -28,10 +28,10 @@ from rollbook.model import ServiceList, ServicePage
 from rollbook.model.config_responses import ConfigPage
 from rollbook.net.http_client import MAX_PAGE_SIZE, service_url_path
 from rollbook.patterns import WILDCARD
-from rollbook_cli.api_client import ApiClient, open_http
-from rollbook_cli.context_file import read_contexts
-from rollbook_cli.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace
-from rollbook_cli.server_choice import choose_server, load_client_settings
+from rollbook_cli.connection.api_client import ApiClient, open_http
+from rollbook_cli.connection.context_file import read_contexts
+from rollbook_cli.connection.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace
+from rollbook_cli.connection.server_choice import choose_server, load_client_settings
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

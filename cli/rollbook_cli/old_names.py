@@ -16,7 +16,7 @@ from rollbook_cli.services.overrides import print_overrides
 from rollbook_cli.subcommand_base import api_command
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("services")

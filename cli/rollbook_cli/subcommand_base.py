@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.core import ParameterSource
 
-from rollbook_cli import exit_codes, server_choice
-from rollbook_cli.api_client import ApiClient, RefusedError, UnreachableError, open_http
-from rollbook_cli.namespace_titles import resolve_namespace, warn_of_unknown_namespace
-from rollbook_cli.server_choice import choose_server, load_client_settings
+from rollbook_cli.connection import server_choice
+from rollbook_cli.connection.api_client import ApiClient, RefusedError, UnreachableError, open_http
+from rollbook_cli.connection.namespace_titles import resolve_namespace, warn_of_unknown_namespace
+from rollbook_cli.connection.server_choice import choose_server, load_client_settings
+from rollbook_cli.output import exit_codes
 from rollbook_common.program.terminal_output import sanitize_output
 from rollbook_common.settings.command_group import CommandGroup
 

@@ -24,7 +24,7 @@ from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.console.single_sign_on import ATTEMPT_COOKIE_PREFIX, MAX_ATTEMPTS
+from rollbook_registry.console.accounts.single_sign_on import ATTEMPT_COOKIE_PREFIX, MAX_ATTEMPTS
 
 GROUPS = {
     "ann": ["cn=shop,dc=example", "other"],

@@ -1,1 +1,1 @@
-"""Commands that administer replicas, namespaces, roles and users."""
+"""Commands that log in, and that administer replicas, namespaces, roles and users."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rollbook_cli.api_client import REPLICA_TIMEOUT, ApiClient
+from rollbook_cli.connection.api_client import REPLICA_TIMEOUT, ApiClient
 from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView

@@ -10,17 +10,22 @@ import msgspec
 
 from rollbook.model.records import Namespace
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_cli import exit_codes
 from rollbook_cli.completion import NAMESPACE_NAME
-from rollbook_cli.conditional_writes import require_unchanged, retry_if_changed
-from rollbook_cli.namespace_titles import TITLE_PREFIX, fetch_titles, resolve_namespace, suggest_namespaces
+from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
+from rollbook_cli.connection.namespace_titles import (
+    TITLE_PREFIX,
+    fetch_titles,
+    resolve_namespace,
+    suggest_namespaces,
+)
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.api.responses import Namespaces, NamespaceShown
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 async def fetch_namespaces(api: ApiClient) -> list[NamespaceShown]:

@@ -16,9 +16,9 @@ import msgspec
 
 from rollbook.model.identifiers import make_service_key
 from rollbook.patterns import matches_wildcards
-from rollbook_cli import exit_codes
-from rollbook_cli.api_client import RefusedError
-from rollbook_cli.conditional_writes import require_unchanged, retry_if_changed
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
 from rollbook_common.program.tables import format_table
@@ -26,7 +26,7 @@ from rollbook_common.program.tables import format_table
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 READ: Final = "read"
 WRITE: Final = "write"

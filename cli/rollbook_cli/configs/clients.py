@@ -8,8 +8,8 @@ import click
 
 from rollbook.model.config_responses import ConfigClients
 from rollbook.net.http_client import config_url_path
-from rollbook_cli import exit_codes
 from rollbook_cli.configs.content import data_id_argument
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api import config_delivery
@@ -17,7 +17,7 @@ from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("clients")

@@ -22,9 +22,9 @@ from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, GRAY_HEADER, compu
 from rollbook.model.identifiers import check_data_id
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
-from rollbook_cli import exit_codes
-from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
+from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import handle_interrupts
 from rollbook_common.files.text_encoding import UTF_8, convert_to_utf8, detect_content_encoding
 from rollbook_common.program.progress import track_progress
@@ -33,7 +33,7 @@ from rollbook_common.program.wording import format_count
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 CommandT = TypeVar("CommandT", bound="Callable[..., Any] | click.Command")
 

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rollbook.patterns import matches_wildcards
-from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.completion import CONFIG_NAME
 from rollbook_cli.configs.clients import fetch_client_report
 from rollbook_cli.configs.content import PRINTED_FIELDS, fetch_config_pages
-from rollbook_cli.namespace_titles import describe_namespace, warn_of_unknown_namespace
+from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.namespace_titles import describe_namespace, warn_of_unknown_namespace
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("describe")

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook.net.http_client import config_url_path
-from rollbook_cli import exit_codes
 from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
+from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.text_diff import make_unified_diff
 from rollbook_common.program.terminal_output import style
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
 

@@ -17,7 +17,6 @@ from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import (
     guess_config_type,
 )
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import (
     PresentText,
     check_text,
@@ -30,12 +29,13 @@ from rollbook_cli.configs.content import (
     warn_of_syntax_error,
 )
 from rollbook_cli.configs.diff import format_text_diff, print_diff
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.subcommand_base import api_command, handle_interrupts
 
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 MAX_FILE_NAME_LENGTH: Final = 100
 _ANSWER: Final = click.Choice(["y", "n", "e"])

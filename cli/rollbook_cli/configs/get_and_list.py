@@ -12,9 +12,9 @@ from rollbook.model.configs import (
 )
 from rollbook.net.http_client import config_url_path
 from rollbook.patterns import WILDCARD
-from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.configs.content import PRINTED_FIELDS, data_id_pattern_argument, fetch_config_pages
-from rollbook_cli.namespace_titles import (
+from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.namespace_titles import (
     add_title_column,
     describe_namespace,
     fetch_titles,
@@ -26,7 +26,7 @@ from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
     from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("list")

@@ -14,7 +14,7 @@ from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("history")

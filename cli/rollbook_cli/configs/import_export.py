@@ -20,7 +20,6 @@ import click
 
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
-from rollbook_cli.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.configs.content import (
     change_after_question,
     check_text,
@@ -31,7 +30,8 @@ from rollbook_cli.configs.content import (
     write_config,
 )
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files
-from rollbook_cli.namespace_titles import describe_namespace
+from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.namespace_titles import describe_namespace
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.configs.archive import (
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 ALL_GROUPS: Final = "*"
 

@@ -8,16 +8,16 @@ import click
 
 from rollbook.model.configs import compute_md5
 from rollbook.net.http_client import config_url_path
-from rollbook_cli.api_client import LONG_POLL_SECONDS, RefusedError
 from rollbook_cli.configs.content import data_id_argument
-from rollbook_cli.long_poll import repeat_request
+from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, RefusedError
+from rollbook_cli.connection.long_poll import repeat_request
+from rollbook_cli.processes.watch_hook import check_command, command_argument, run_change_command
 from rollbook_cli.subcommand_base import api_command
-from rollbook_cli.watch_hook import check_command, command_argument, run_change_command
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("watch")

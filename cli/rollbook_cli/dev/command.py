@@ -11,11 +11,11 @@ import click
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT, check_service
+from rollbook_cli.connection.server_choice import is_on_command_line, load_client_settings
 from rollbook_cli.dev.supervisor import DevOptions, run_until_stopped
 from rollbook_cli.processes.children import is_port_free
-from rollbook_cli.server_choice import is_on_command_line, load_client_settings
+from rollbook_cli.processes.watch_hook import check_command
 from rollbook_cli.subcommand_base import LocalCommand
-from rollbook_cli.watch_hook import check_command
 from rollbook_common.program.extras import find_missing_modules, format_install_hint
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, option_type
 

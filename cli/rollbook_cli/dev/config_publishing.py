@@ -15,7 +15,7 @@ from rollbook_cli.configs.directories import list_config_files
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 CONFIG_CHECK_INTERVAL: Final = 0.5
 

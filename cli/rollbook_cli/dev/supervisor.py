@@ -17,8 +17,7 @@ from urllib.parse import urlsplit
 import click
 
 from rollbook.model.identifiers import is_loopback_host
-from rollbook_cli import exit_codes
-from rollbook_cli.api_client import ApiClient, open_http, parse_at_option
+from rollbook_cli.connection.api_client import ApiClient, open_http, parse_at_option
 from rollbook_cli.dev.config_publishing import publish_directory
 from rollbook_cli.dev.ports import (
     USUAL_APPLICATION_PORT,
@@ -26,6 +25,7 @@ from rollbook_cli.dev.ports import (
     choose_registry_ports,
     list_free_ports,
 )
+from rollbook_cli.output import exit_codes
 from rollbook_cli.processes.children import (
     ChildProcess,
     ProcessGuard,

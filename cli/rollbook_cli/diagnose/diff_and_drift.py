@@ -21,9 +21,8 @@ import msgspec
 from rollbook.model import ServiceList
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE, format_instance_key
 from rollbook.net.http_client import instance_url_path, service_url_path
-from rollbook_cli import exit_codes
 from rollbook_cli.admin.namespaces import fetch_namespaces
-from rollbook_cli.api_client import LONG_POLL_SECONDS, ApiClient
+from rollbook_cli.connection.api_client import LONG_POLL_SECONDS, ApiClient
 from rollbook_cli.diagnose.pod_comparison import (
     CatalogInstance,
     PodDrift,
@@ -34,6 +33,7 @@ from rollbook_cli.diagnose.pod_comparison import (
     summarize_pod,
 )
 from rollbook_cli.manifests.apply import files_option, print_differences
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.api.responses import DriftReport, ExplainedInstance

@@ -29,16 +29,22 @@ from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import MAX_PORT, format_url_host
-from rollbook_cli import exit_codes
-from rollbook_cli.api_client import ApiClient, RefusedError, UnreachableError, open_http, parse_at_option
-from rollbook_cli.connection_errors import explain_session_errors
+from rollbook_cli.connection.api_client import (
+    ApiClient,
+    RefusedError,
+    UnreachableError,
+    open_http,
+    parse_at_option,
+)
+from rollbook_cli.connection.connection_errors import explain_session_errors
+from rollbook_cli.connection.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
 from rollbook_cli.diagnose.doctor_findings import Level
 from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum, check_replicas, check_security
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, print_result
-from rollbook_cli.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.api.cluster_view import MemberView

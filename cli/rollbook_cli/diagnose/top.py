@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rollbook_cli.api_client import RefusedError
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.namespace_titles import fetch_titles
 from rollbook_cli.diagnose.top_view import TopState, describe_replicas, parse_totals
-from rollbook_cli.namespace_titles import fetch_titles
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.output.terminal import FullScreen, has_full_screen
 from rollbook_cli.services.fetching import fetch_selected_services
@@ -26,7 +26,7 @@ from rollbook_common.program.tables import shows_headers, use_colors
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("top")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_cli.namespace_titles import add_title_column
+from rollbook_cli.connection.namespace_titles import add_title_column
 from rollbook_cli.services.tables_and_states import format_service_state
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.terminal_output import style

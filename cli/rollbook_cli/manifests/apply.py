@@ -30,7 +30,7 @@ from rollbook_common.program.wording import format_count
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 files_option = click.option(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 import msgspec
 
-from rollbook_cli.api_client import RefusedError
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.field_changes import describe_field_changes
 from rollbook_cli.manifests.registry_requests import (
     StoredRecord,
@@ -36,7 +36,7 @@ from rollbook_common.program.progress import track_progress
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 _PLANNED_FIELDS: Final = ("service", "namespace", "group", "ip", "port", "cluster", "metadata")
 """The instance fields that the quota check needs."""

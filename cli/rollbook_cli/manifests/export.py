@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import check_namespace
 from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook.patterns import WILDCARD
-from rollbook_cli.api_client import RefusedError, is_unknown_parameter
+from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
 from rollbook_cli.manifests.prune_inventory import is_inventory
 from rollbook_cli.manifests.registry_requests import (
     can_read_all_configs,
@@ -44,7 +44,7 @@ from rollbook_common.program.progress import track_progress
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("export")

@@ -16,7 +16,7 @@ from rollbook_cli.manifests.changes import Change, plan_changes, write_change, w
 from rollbook_cli.manifests.prune_inventory import SET_NAME, PruneSet
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 def check_prune_options(name: str, *, namespace: str, group: str) -> None:

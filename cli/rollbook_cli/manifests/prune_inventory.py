@@ -32,15 +32,15 @@ from rollbook.model.configs import compute_md5, make_precondition
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.net.http_client import config_url_path
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.configs.content import fetch_formal_text, publish_text
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.registry_requests import can_read_all_configs
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 INVENTORY_GROUP: Final = "rollbook-apply"
 """The configuration group in which ``apply --prune`` stores its inventories."""

@@ -23,9 +23,9 @@ from rollbook.net.http_client import config_url_path, instance_url_path, service
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.namespaces import fetch_namespaces, namespace_url_path
 from rollbook_cli.admin.roles import BUILT_IN_ROLES, Permissions, fetch_roles, role_url_path
-from rollbook_cli.api_client import RefusedError
-from rollbook_cli.conditional_writes import require_unchanged
 from rollbook_cli.configs.content import fetch_formal_text, write_config
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.manifests.schema import (
     BalancingSpec,
     CheckSpec,
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
     from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 T = TypeVar("T")
 R = TypeVar("R")

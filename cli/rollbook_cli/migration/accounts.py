@@ -15,7 +15,7 @@ import msgspec
 
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.admin.roles import BUILT_IN_ROLES, READ, WRITE, WRITE_ONLY, Permissions
-from rollbook_cli.api_client import RefusedError
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrantSpec, Role, ServiceGrantSpec, record_id
 from rollbook_common.api.responses import UserList
@@ -24,7 +24,7 @@ from rollbook_common.nacos.permission_resources import ADMINISTRATOR_ROLE, CONFI
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
     from rollbook_cli.migration.report import Report
     from rollbook_common.nacos.permission_resources import Resource
     from rollbook_common.nacos_client.accounts import Accounts, Permission

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook.errors import Problem
-from rollbook_cli import exit_codes
 from rollbook_cli.manifests.export import print_manifests
 from rollbook_cli.manifests.schema import KINDS
 from rollbook_cli.migration.report import UNCHECKED
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, WIDE, YAML, no_headers_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
     from rollbook_cli.migration.report import Finding, Report
 
 _SHOWN_ADDRESSES: Final = 5

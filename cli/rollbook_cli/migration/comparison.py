@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
     from rollbook_cli.manifests.schema import Record
     from rollbook_common.nacos_client.instance_catalog import NacosInstance, NacosService
     from rollbook_common.nacos_client.listings import RemoteNamespace

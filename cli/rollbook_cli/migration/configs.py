@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from rollbook.model.config_responses import ConfigInfo
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
     from rollbook_cli.migration.clients import NacosClients
     from rollbook_cli.migration.report import Report
     from rollbook_common.nacos_client.gray_releases import NacosRelease

@@ -1,1 +1,1 @@
-"""Renders command results as tables, JSON, YAML or full-screen views."""
+"""Reports command results as tables, JSON, YAML, full-screen views and exit codes."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
-from rollbook_cli import exit_codes
+from rollbook_cli.output import exit_codes
 from rollbook_cli.processes import watchdog
 from rollbook_common.settings.declarations import VARIABLE_PREFIX
 

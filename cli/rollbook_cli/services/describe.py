@@ -14,10 +14,10 @@ from rollbook.model import ServiceCount, ServiceList
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import ServiceSettings
 from rollbook.net.http_client import instance_url_path, service_url_path
-from rollbook_cli import exit_codes
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.namespace_titles import describe_namespace
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.namespace_titles import describe_namespace
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import WIDE, output_option, print_result
 from rollbook_cli.output.yaml_output import format_yaml
 from rollbook_cli.services import resource_type_argument
@@ -34,7 +34,7 @@ from rollbook_common.api.responses import ExplainedInstance, ServiceEvents
 from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 MAX_DETAILS: Final = 10
 """The number of events to show, and the number of instances whose state is explained."""

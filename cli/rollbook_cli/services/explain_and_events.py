@@ -10,9 +10,9 @@ import click
 from rollbook.model import ServiceList
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path, service_url_path
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import INSTANCE_NAME, SERVICE_NAME
-from rollbook_cli.namespace_titles import (
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.namespace_titles import (
     add_title_column,
     fetch_titles,
     format_namespace,
@@ -29,7 +29,7 @@ from rollbook_common.settings.declarations import option_type
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("explain")

@@ -13,8 +13,8 @@ from rollbook.model import ServiceCount, ServiceList, ServicePage
 from rollbook.net.http_client import MAX_PAGE_SIZE, service_url_path
 from rollbook.net.registry_address import guess_http_urls
 from rollbook_cli.admin.namespaces import fetch_namespaces
-from rollbook_cli.api_client import REPLICA_TIMEOUT, ApiClient, RefusedError
-from rollbook_cli.server_choice import SidecarHealth
+from rollbook_cli.connection.api_client import REPLICA_TIMEOUT, ApiClient, RefusedError
+from rollbook_cli.connection.server_choice import SidecarHealth
 from rollbook_cli.subcommand_base import is_option_given
 from rollbook_common.api.outages import Outage, OutageReport
 

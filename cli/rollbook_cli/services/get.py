@@ -17,14 +17,14 @@ import msgspec
 from rollbook.model import ServiceCount, ServiceList
 from rollbook.net.http_client import service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_cli import exit_codes
-from rollbook_cli.long_poll import repeat_request
-from rollbook_cli.namespace_titles import (
+from rollbook_cli.connection.long_poll import repeat_request
+from rollbook_cli.connection.namespace_titles import (
     TITLE_COLUMN,
     describe_namespace,
     fetch_titles,
     warn_of_unknown_namespace,
 )
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import (
     JSON,
     NAME,
@@ -48,7 +48,7 @@ from rollbook_common.program.tables import format_table, make_visible, measure_t
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
     from rollbook_cli.services.fetching import Outages
 
 WATCH_INTERVAL: Final = 2.0

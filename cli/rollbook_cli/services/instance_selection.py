@@ -19,7 +19,7 @@ from rollbook_cli.completion import INSTANCE_NAME
 from rollbook_cli.services.missing_service_hints import add_hints
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 def _require_instance_argument(_: click.Context, __: click.Parameter, which: str) -> str:

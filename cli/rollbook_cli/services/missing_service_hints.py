@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook_cli.admin.namespaces import fetch_namespaces
-from rollbook_cli.api_client import RefusedError
-from rollbook_cli.namespace_titles import format_namespace
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.namespace_titles import format_namespace
 from rollbook_cli.services.fetching import (
     fetch_outages,
     fetch_service_pages,
@@ -22,7 +22,7 @@ from rollbook_cli.services.fetching import (
 from rollbook_cli.services.tables_and_states import describe_outage
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 TIMEOUT: Final = 5.0
 """Seconds to spend on hints, which must not hold up the command's result."""

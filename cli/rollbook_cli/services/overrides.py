@@ -16,8 +16,8 @@ import click
 from rollbook.model.records import Override
 from rollbook.net.http_client import instance_url_path
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.conditional_writes import fetch_for_update, retry_if_changed
-from rollbook_cli.namespace_titles import add_title_column, fetch_titles
+from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
+from rollbook_cli.connection.namespace_titles import add_title_column, fetch_titles
 from rollbook_cli.output.formats import output_option, print_result, select_fields
 from rollbook_cli.services.explain_and_events import format_override
 from rollbook_cli.services.instance_selection import (
@@ -33,7 +33,7 @@ from rollbook_common.api.responses import OverrideListed, Overrides, OverrideSho
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 absent_option = click.option(
     "--absent",

@@ -16,8 +16,9 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import DEFAULT_CLUSTER, MAX_PORT, parse_instance_key
 from rollbook.model.records import Check, validate_health_check
 from rollbook.net.http_client import instance_url_path, service_url_path
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.processes.watch_hook import check_command
 from rollbook_cli.services.instance_selection import (
     describe_missing_instance,
     find_present_keys,
@@ -30,12 +31,11 @@ from rollbook_cli.services.metadata_and_check_options import (
     metadata_option,
 )
 from rollbook_cli.subcommand_base import api_command
-from rollbook_cli.watch_hook import check_command
 from rollbook_common.api.responses import RegistrationResult
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 class Address(NamedTuple):

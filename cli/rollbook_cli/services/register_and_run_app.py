@@ -24,10 +24,10 @@ from rollbook.errors import Problem
 from rollbook.events import Event, Rejected
 from rollbook.model.identifiers import format_url_host
 from rollbook.timeouts import REFUSAL_RETRY_INTERVAL
-from rollbook_cli import exit_codes
-from rollbook_cli.connection_errors import LOG_IN, explain_session_errors
+from rollbook_cli.connection.connection_errors import LOG_IN, explain_session_errors
+from rollbook_cli.connection.server_choice import find_session_address, make_session_address
+from rollbook_cli.output import exit_codes
 from rollbook_cli.processes.children import ChildProcess, ProcessGuard, StopSignals, start_application
-from rollbook_cli.server_choice import find_session_address, make_session_address
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.application_health import HealthState, check_http_health, check_tcp_health
 from rollbook_common.net.local_address import find_address_facing_registry
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Entry
     from rollbook.model.records import Check
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 REGISTRATION_TIMEOUT: Final = 5.0
 """Seconds to wait for the registry before starting the command anyway. Registration keeps being retried."""

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook_cli.admin.roles import fetch_roles
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import CONFIG_NAME, NAMESPACE_NAME, SERVICE_NAME, RegistryName
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.fetching import fetch_selected_outages, fetch_selected_services, is_known_service
 from rollbook_common.api.responses import UserList
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 SERVICES: Final = "services"
 INSTANCES: Final = "instances"

@@ -15,10 +15,10 @@ from rollbook.model.balancing_settings import Balancing
 from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.records import AllSettings, ServiceSettings, SettingsListed
 from rollbook.net.http_client import service_url_path
-from rollbook_cli import exit_codes
-from rollbook_cli.api_client import RefusedError
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.conditional_writes import fetch_for_update, retry_if_changed
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.conditional_writes import fetch_for_update, retry_if_changed
+from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.metadata_and_check_options import (
     change_check,
@@ -37,7 +37,7 @@ from rollbook_common.settings.declarations import option_type
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 
 @api_command("get")

@@ -18,7 +18,7 @@ from rollbook.model import ServiceList
 from rollbook.model.balancing_settings import DEFAULT_BALANCING
 from rollbook.model.traffic_split import REMAINDER, divide_traffic
 from rollbook.net.http_client import service_url_path
-from rollbook_cli.api_client import RefusedError
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.api.split_callers import NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY, SplitCallers
@@ -28,7 +28,7 @@ from rollbook_common.program.wording import format_count
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection
 
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 CHECK_TIMEOUT: Final = 5
 """Time limit for each check in seconds, so that a check cannot hold up an urgent change for long."""

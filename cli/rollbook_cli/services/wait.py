@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.long_poll import poll_instances
+from rollbook_cli.connection.long_poll import poll_instances
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
     from rollbook.model import ServiceList
-    from rollbook_cli.api_client import ApiClient, UnreachableError
+    from rollbook_cli.connection.api_client import ApiClient, UnreachableError
 
 
 class Goal(NamedTuple):

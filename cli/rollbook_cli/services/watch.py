@@ -14,12 +14,12 @@ import click
 import msgspec
 
 from rollbook_cli.completion import SERVICE_NAME
-from rollbook_cli.long_poll import poll_instances
+from rollbook_cli.connection.long_poll import poll_instances
 from rollbook_cli.output.formats import JSON, TABLE, no_headers_option, print_json
+from rollbook_cli.processes.watch_hook import check_command, command_argument, run_change_command
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.tables_and_states import format_instance_state, format_instances
 from rollbook_cli.subcommand_base import api_command
-from rollbook_cli.watch_hook import check_command, command_argument, run_change_command
 from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance, ServiceList
     from rollbook.model.identifiers import InstanceKey
-    from rollbook_cli.api_client import ApiClient
+    from rollbook_cli.connection.api_client import ApiClient
 
 CHANGES: Final = "changes"
 

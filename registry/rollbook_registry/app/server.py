@@ -17,33 +17,33 @@ import structlog
 
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
-from rollbook_registry.api.http.aiohttp_routes import make_aiohttp_route
+from rollbook_registry.api.http.accounts.roles import RolesApi
+from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
+from rollbook_registry.api.http.accounts.users import UsersApi
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
-from rollbook_registry.api.http.diagnostics import DiagnosticsApi
-from rollbook_registry.api.http.fast_path import FastPath
+from rollbook_registry.api.http.declarations.old_names import add_old_paths
+from rollbook_registry.api.http.declarations.openapi import add_openapi_route
 from rollbook_registry.api.http.installation import InstallationApi
-from rollbook_registry.api.http.instances import InstancesApi
-from rollbook_registry.api.http.long_polls import LongPolls
 from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
-from rollbook_registry.api.http.middleware import ERROR_ENCODERS_KEY, Availability, make_application
-from rollbook_registry.api.http.namespace_instances import NamespaceInstancesApi
-from rollbook_registry.api.http.old_names import add_old_paths
-from rollbook_registry.api.http.openapi import add_openapi_route
-from rollbook_registry.api.http.outages import OutagesApi
-from rollbook_registry.api.http.prometheus_targets import PrometheusDiscoveryApi
-from rollbook_registry.api.http.quota_check import QuotaCheckApi
 from rollbook_registry.api.http.records.authorization import RecordAuthorizer
 from rollbook_registry.api.http.records.namespaces import NamespacesApi
 from rollbook_registry.api.http.records.overrides import OverridesApi
 from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
 from rollbook_registry.api.http.records.service_settings import ServiceSettingsApi
-from rollbook_registry.api.http.roles import RolesApi
-from rollbook_registry.api.http.service_access import protect_routes
-from rollbook_registry.api.http.user_sessions import UserSessionsApi
-from rollbook_registry.api.http.users import UsersApi
+from rollbook_registry.api.http.services.diagnostics import DiagnosticsApi
+from rollbook_registry.api.http.services.instances import InstancesApi
+from rollbook_registry.api.http.services.namespace_instances import NamespaceInstancesApi
+from rollbook_registry.api.http.services.outages import OutagesApi
+from rollbook_registry.api.http.services.prometheus_targets import PrometheusDiscoveryApi
+from rollbook_registry.api.http.services.quota_check import QuotaCheckApi
+from rollbook_registry.api.http.serving.aiohttp_routes import make_aiohttp_route
+from rollbook_registry.api.http.serving.fast_path import FastPath
+from rollbook_registry.api.http.serving.long_polls import LongPolls
+from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, Availability, make_application
+from rollbook_registry.api.http.serving.service_access import protect_routes
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
@@ -59,7 +59,7 @@ from rollbook_registry.auth.revocation import Revocations
 from rollbook_registry.auth.role_management import RoleService
 from rollbook_registry.auth.session_management import SessionService
 from rollbook_registry.configs.config_center import ConfigCenter
-from rollbook_registry.console.context import ConsoleContext
+from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
 from rollbook_registry.discovery.checks.checker import ActiveHealthChecker, UnverifiedInstanceChecker
 from rollbook_registry.discovery.checks.metrics import CheckMetrics
@@ -98,7 +98,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook_registry.api.http.route_types import Route
+    from rollbook_registry.api.http.declarations.route_types import Route
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.api_server_client import ApiServerClient
     from rollbook_registry.auth.authenticator import Authenticator

@@ -14,7 +14,7 @@ from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list
 from rollbook_registry.api.settings import ApiSettings
-from rollbook_registry.console.dashboard_links import parse_dashboard_links
+from rollbook_registry.console.services.dashboard_links import parse_dashboard_links
 from rollbook_registry.discovery.settings import DiscoverySettings
 from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook_registry.api.http.middleware import (
+from rollbook_registry.api.http.serving.middleware import (
     AUTHENTICATOR_KEY,
     authenticate_request,
     make_problem_response,
@@ -23,7 +23,7 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.console.audit_events import describe_form
 
 if TYPE_CHECKING:
-    from rollbook_registry.console.context import ConsoleContext
+    from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.routes import Console
 
 CONSOLE_PATH_SEGMENTS: Final = ("", "console")

@@ -17,7 +17,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import check_group, check_namespace, check_service, intern_service_key
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.console.page_types import Page
+from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.naming.event_history import ChangeNotice
 from rollbook_registry.naming.events import EntryEvent, ServiceChanged, ServiceRemoved
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.revocation import AccessEnd
-    from rollbook_registry.console.context import ConsoleContext
-    from rollbook_registry.console.page_types import PageRequest
+    from rollbook_registry.console.framework.context import ConsoleContext
+    from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 KEEPALIVE_SECONDS: Final = 15.0

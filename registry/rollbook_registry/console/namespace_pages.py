@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import check_namespace
-from rollbook_registry.api.http.service_access import prepare_filter
-from rollbook_registry.console.action_form import (
+from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.console.framework.action_form import (
     Action,
     check_name_is_free,
     compute_version,
     require_administrator,
 )
-from rollbook_registry.console.api_calls import ApiCall
-from rollbook_registry.console.forms import FormField, FormValues, drop_empty, format_number_field
-from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import format_namespace
-from rollbook_registry.console.translation import format_quantity, gettext
+from rollbook_registry.console.framework.api_calls import ApiCall
+from rollbook_registry.console.framework.forms import FormField, FormValues, drop_empty, format_number_field
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import format_namespace
+from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.naming.record_kinds import Namespace
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.console.action_form import ActionPages
-    from rollbook_registry.console.page_types import PageRequest
-    from rollbook_registry.console.rendering import Renderer
+    from rollbook_registry.console.framework.action_form import ActionPages
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
     from rollbook_registry.discovery.registry import Registry
 
 NAMESPACES_PATH: Final = "/console/namespaces"

@@ -14,49 +14,53 @@ from aiohttp import web
 
 from rollbook import __version__
 from rollbook.errors import Problem
-from rollbook_registry.api.http.middleware import AUTHENTICATOR_KEY, IDENTITY_KEY, authenticate_request
+from rollbook_registry.api.http.serving.middleware import (
+    AUTHENTICATOR_KEY,
+    IDENTITY_KEY,
+    authenticate_request,
+)
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
-from rollbook_registry.console.action_form import ActionPages
-from rollbook_registry.console.allowed_actions import Abilities
-from rollbook_registry.console.api_calls import ApiCaller
-from rollbook_registry.console.client_pages import ClientPages
+from rollbook_registry.console.accounts.login_pages import LoginPages, make_login_url
+from rollbook_registry.console.accounts.role_pages import RolePages
+from rollbook_registry.console.accounts.user_pages import UserPages
 from rollbook_registry.console.configs.actions import ConfigActions
 from rollbook_registry.console.configs.bulk_actions import ConfigSelection
 from rollbook_registry.console.configs.editor import ConfigEditor
 from rollbook_registry.console.configs.imports import ConfigImport
 from rollbook_registry.console.configs.pages import ConfigPages
-from rollbook_registry.console.dashboard_links import parse_dashboard_links
-from rollbook_registry.console.instance_actions import InstanceActions
-from rollbook_registry.console.live_updates import LiveUpdates
-from rollbook_registry.console.login_pages import LoginPages, make_login_url
-from rollbook_registry.console.namespace_pages import NamespacePages
-from rollbook_registry.console.namespace_switcher import build_switcher
-from rollbook_registry.console.outage_actions import make_outage_pages
-from rollbook_registry.console.page_types import Page, PageRequest
-from rollbook_registry.console.rendering import (
+from rollbook_registry.console.framework.action_form import ActionPages
+from rollbook_registry.console.framework.allowed_actions import Abilities
+from rollbook_registry.console.framework.api_calls import ApiCaller
+from rollbook_registry.console.framework.namespace_switcher import build_switcher
+from rollbook_registry.console.framework.page_types import Page, PageRequest
+from rollbook_registry.console.framework.rendering import (
     PAGE_NOTICE,
     REGISTRY_URL,
     SECURITY_HEADERS,
     SWITCHER,
     Renderer,
 )
-from rollbook_registry.console.role_pages import RolePages
-from rollbook_registry.console.service_pages import ServicePages, parse_service_path
-from rollbook_registry.console.service_settings import SettingsActions
-from rollbook_registry.console.sessions_and_csrf import (
+from rollbook_registry.console.framework.sessions_and_csrf import (
     COOKIE_PATH,
     BrowserSessions,
     get_local_path,
     get_scheme,
 )
-from rollbook_registry.console.translation import LANGUAGE, LANGUAGE_COOKIE, LANGUAGES, choose_language
-from rollbook_registry.console.user_pages import UserPages
+from rollbook_registry.console.live_updates import LiveUpdates
+from rollbook_registry.console.namespace_pages import NamespacePages
+from rollbook_registry.console.services.client_pages import ClientPages
+from rollbook_registry.console.services.dashboard_links import parse_dashboard_links
+from rollbook_registry.console.services.instance_actions import InstanceActions
+from rollbook_registry.console.services.outage_actions import make_outage_pages
+from rollbook_registry.console.services.service_pages import ServicePages, parse_service_path
+from rollbook_registry.console.services.service_settings import SettingsActions
+from rollbook_registry.console.text.translation import LANGUAGE, LANGUAGE_COOKIE, LANGUAGES, choose_language
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.console.context import ConsoleContext
+    from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.naming.service_filter import ServiceFilter
 
 
@@ -111,7 +115,7 @@ class Console:
             Page("GET", "/console/static/{name}", self._send_static_file, open_to_all=True),
         ]
         if sessions.login_kinds.single_sign_on:
-            from rollbook_registry.console.single_sign_on import SingleSignOnPages  # noqa: PLC0415  # optional
+            from rollbook_registry.console.accounts.single_sign_on import SingleSignOnPages  # noqa: PLC0415  # optional
 
             self._pages += SingleSignOnPages(context.settings, sessions, login_pages).make_pages()
 

@@ -10,7 +10,7 @@ from babel.messages.extract import DEFAULT_KEYWORDS, extract_from_dir
 from babel.messages.mofile import write_mo
 from babel.messages.pofile import read_po, write_po
 
-from rollbook_registry.console.translation import LOCALE_DIRECTORY
+from rollbook_registry.console.text.translation import LOCALE_DIRECTORY
 
 CATALOGS = sorted(LOCALE_DIRECTORY.glob("*/LC_MESSAGES/console.po"))
 

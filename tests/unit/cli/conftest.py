@@ -11,8 +11,8 @@ from tests.support.network.ports import free_port
 from tests.support.registry.fixtures import registry, start, tls
 
 from rollbook.net.registry_address import guess_http_urls
-from rollbook_cli import server_choice
 from rollbook_cli.commands import main
+from rollbook_cli.connection import server_choice
 from rollbook_cli.services import fetching as listing
 
 __all__ = ["registry", "start", "tls"]

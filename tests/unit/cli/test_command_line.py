@@ -17,8 +17,8 @@ from tests.support.programs.terminal import TerminalProcess
 from tests.support.registry.catalog import an_entry
 
 from rollbook.net.registry_address import guess_http_urls
-from rollbook_cli import api_client, server_choice
 from rollbook_cli.commands import main
+from rollbook_cli.connection import api_client, server_choice
 from rollbook_cli.services import fetching as listing
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings

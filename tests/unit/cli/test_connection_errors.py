@@ -16,8 +16,8 @@ from tests.support.network.ports import free_port
 from rollbook import __version__
 from rollbook.net import dns
 from rollbook.net.websocket import WebSocketError
-from rollbook_cli import version
-from rollbook_cli.connection_errors import LOG_IN, explain_connection_error, explain_session_errors
+from rollbook_cli.connection.connection_errors import LOG_IN, explain_connection_error, explain_session_errors
+from rollbook_cli.diagnose import version
 from rollbook_cli.services import register_and_run_app as running_instance
 
 

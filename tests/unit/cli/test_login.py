@@ -17,8 +17,8 @@ from tests.support.network.certificates import Authority
 from tests.support.programs.terminal import TerminalProcess
 from tests.support.registry.logins import CHEAP
 
-from rollbook_cli import context_file
-from rollbook_cli.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
+from rollbook_cli.connection import context_file
+from rollbook_cli.connection.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer
 
-from rollbook_cli.context_file import get_contexts_path
+from rollbook_cli.connection.context_file import get_contexts_path
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 pytestmark = pytest.mark.slow

@@ -15,15 +15,20 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey, parse_instance_key
 from rollbook.model.identifiers import format_instance_key as format_key
-from rollbook_registry.api.http.dry_run import DRY_RUN
-from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.api.http.declarations.dry_run import DRY_RUN
+from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.auth.audit import AuditedRequest
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.route_types import FastPathReply, ImmediateHandler, ParameterValues, Route
+    from rollbook_registry.api.http.declarations.route_types import (
+        FastPathReply,
+        ImmediateHandler,
+        ParameterValues,
+        Route,
+    )
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 _INSTANCE: Final = "/services/{service}/instances/{key}"

@@ -10,8 +10,8 @@ from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD
 from rollbook_common.api.installation import InstallationReport, SecurityCheck
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
-from rollbook_registry.api.http.middleware import make_json_response
-from rollbook_registry.api.http.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
 
 if TYPE_CHECKING:
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.storage.core.interface import RecordStore

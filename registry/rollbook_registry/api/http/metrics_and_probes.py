@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from rollbook_common.program.metrics_format import encode_metrics
-from rollbook_registry.api.http.route_types import TEXT, ResponseSpec, Route
+from rollbook_registry.api.http.declarations.route_types import TEXT, ResponseSpec, Route
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.api.http.middleware import Availability
-    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.api.http.serving.middleware import Availability
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.runtime.metrics import MetricsRegistry
 

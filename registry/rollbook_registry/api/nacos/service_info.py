@@ -16,7 +16,7 @@ from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_A
 from rollbook.model.identifiers import DEFAULT_CLUSTER
 from rollbook_common.nacos.split_weights import SplitWeights
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
-from rollbook_registry.api.http.list_cache import EncodedListCache, insert_instances, select_in_parts
+from rollbook_registry.api.http.services.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.instance_normalization import (
     ID_GENERATOR_KEY,

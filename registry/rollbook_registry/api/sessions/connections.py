@@ -25,7 +25,7 @@ from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY
 from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.api.http.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.sessions.config_read_queue import ConfigRequestQueue
 from rollbook_registry.api.sessions.core.config_subscriptions import ConfigFrames, ConfigServices
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.auth.revocation import CredentialWatch, Revocations

@@ -10,17 +10,17 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
-from rollbook_registry.console.action_form import Action
-from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
     CONFIGS_PATH,
     compare_versions,
     get_config_key,
 )
-from rollbook_registry.console.forms import FormField
-from rollbook_registry.console.rendering import format_config_key, make_config_url
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.framework.action_form import Action
+from rollbook_registry.console.framework.api_calls import make_config_call
+from rollbook_registry.console.framework.forms import FormField
+from rollbook_registry.console.framework.rendering import format_config_key, make_config_url
+from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.action_form import ActionPages
-    from rollbook_registry.console.api_calls import ApiCall
-    from rollbook_registry.console.forms import FormValues
-    from rollbook_registry.console.page_types import Page, PageRequest
+    from rollbook_registry.console.framework.action_form import ActionPages
+    from rollbook_registry.console.framework.api_calls import ApiCall
+    from rollbook_registry.console.framework.forms import FormValues
+    from rollbook_registry.console.framework.page_types import Page, PageRequest
     from rollbook_registry.console.views.config_text import DiffLine
 
 _MAX_VERSION_DIGITS = 15

@@ -28,16 +28,16 @@ from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKe
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
 from rollbook_registry.console.configs.search_and_activity import make_variant_url, name_author
-from rollbook_registry.console.forms import FormValues, read_form
-from rollbook_registry.console.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
-from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import SECURITY_HEADERS, make_config_url
-from rollbook_registry.console.secret_masking import MASK, guess_format
-from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
+from rollbook_registry.console.framework.forms import FormValues, read_form
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import SECURITY_HEADERS, make_config_url
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
+from rollbook_registry.console.text.secret_masking import MASK, guess_format
+from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import (
     can_be_typed,
     compare_texts,
@@ -53,10 +53,10 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page_types import PageRequest
-    from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.console.sessions_and_csrf import BrowserSessions
+    from rollbook_registry.console.framework.api_calls import ApiCaller
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
+    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
     from rollbook_registry.console.views.config_text import DiffLine
 
 MAX_INLINE_CONTENT_BYTES: Final = 32 * 1024

@@ -37,13 +37,13 @@ from rollbook_registry.configs.core.records import VersionKey
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.api_calls import ApiCall
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
-from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import format_namespace, make_query_url
-from rollbook_registry.console.secret_masking import guess_format
-from rollbook_registry.console.sessions_and_csrf import FORM_TOKEN_FIELD
-from rollbook_registry.console.translation import format_quantity, gettext
+from rollbook_registry.console.framework.api_calls import ApiCall
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import format_namespace, make_query_url
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
+from rollbook_registry.console.text.secret_masking import guess_format
+from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.console.views.config_text import compare_texts
 
 if TYPE_CHECKING:
@@ -52,10 +52,10 @@ if TYPE_CHECKING:
     from rollbook_common.configs.archive import ArchivedConfig, ConfigArchive
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
-    from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page_types import PageRequest
-    from rollbook_registry.console.rendering import Renderer
-    from rollbook_registry.console.sessions_and_csrf import BrowserSessions
+    from rollbook_registry.console.framework.api_calls import ApiCaller
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
+    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
     from rollbook_registry.console.views.config_text import DiffLine
 
 IMPORT_PATH: Final = "/console/import-configs"

@@ -28,12 +28,16 @@ from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gra
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.api_calls import make_config_call
 from rollbook_registry.console.configs.search_and_activity import name_author
-from rollbook_registry.console.page_types import Page
-from rollbook_registry.console.rendering import SECURITY_HEADERS, format_config_key, format_namespace
-from rollbook_registry.console.secret_masking import guess_format
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.framework.api_calls import make_config_call
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import (
+    SECURITY_HEADERS,
+    format_config_key,
+    format_namespace,
+)
+from rollbook_registry.console.text.secret_masking import guess_format
+from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import (
     DiffLine,
     Listing,
@@ -50,9 +54,9 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.api_calls import ApiCaller
-    from rollbook_registry.console.page_types import PageRequest
-    from rollbook_registry.console.rendering import Renderer
+    from rollbook_registry.console.framework.api_calls import ApiCaller
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
 
 CONFIGS_PATH: Final = "/console/configs"
 CONFIG_PATH: Final = f"{CONFIGS_PATH}/{{namespace}}/{{group}}/{{data_id}}"

@@ -12,9 +12,9 @@ from rollbook_registry.configs.core.records import FORMAL, VersionKey
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.rendering import make_config_url, make_query_url
-from rollbook_registry.console.secret_masking import guess_format, mask_secrets
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.framework.rendering import make_config_url, make_query_url
+from rollbook_registry.console.text.secret_masking import guess_format, mask_secrets
+from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey

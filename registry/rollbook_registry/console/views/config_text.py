@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from markupsafe import Markup, escape
 
 from rollbook_common.configs.text_diff import make_unified_diff, match_lines
-from rollbook_registry.console.highlighting import highlight_lines
-from rollbook_registry.console.secret_masking import find_secrets, mask_secrets, mask_spans
-from rollbook_registry.console.translation import format_quantity, gettext
+from rollbook_registry.console.text.highlighting import highlight_lines
+from rollbook_registry.console.text.secret_masking import find_secrets, mask_secrets, mask_spans
+from rollbook_registry.console.text.translation import format_quantity, gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

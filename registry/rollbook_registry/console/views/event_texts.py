@@ -9,8 +9,8 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_registry.console.api_phrases import translate_unless_name
-from rollbook_registry.console.translation import gettext, gettext_noop
+from rollbook_registry.console.text.api_phrases import translate_unless_name
+from rollbook_registry.console.text.translation import gettext, gettext_noop
 from rollbook_registry.naming.events import EventReason
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import format_url_host
-from rollbook_registry.console.api_phrases import translate_phrase, translate_unless_name
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.text.api_phrases import translate_phrase, translate_unless_name
+from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.naming.event_history import REMOVAL_REASONS

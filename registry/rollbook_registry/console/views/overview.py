@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_registry.console.translation import format_quantity, gettext, ngettext
+from rollbook_registry.console.text.translation import format_quantity, gettext, ngettext
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
 from rollbook_registry.naming.drift import find_drifting_pods

@@ -9,7 +9,7 @@ import ipaddress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.program.pausable_computations import sort_in_steps
-from rollbook_registry.console.translation import gettext
+from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.publishers import find_operator_entry
 from rollbook_registry.console.views.service_list import list_with_down, make_service_row
 from rollbook_registry.naming.service_filter import any_service

@@ -6,8 +6,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.program.pausable_computations import finish_steps
-from rollbook_registry.console.api_phrases import translate_phrase
-from rollbook_registry.console.translation import gettext, ngettext
+from rollbook_registry.console.text.api_phrases import translate_phrase
+from rollbook_registry.console.text.translation import gettext, ngettext
 from rollbook_registry.console.views.event_texts import describe_event, group_events
 from rollbook_registry.console.views.instance import put_decisive_reason_first
 from rollbook_registry.console.views.instance_search import InstanceSearch

@@ -9,7 +9,7 @@ from tests.support.configs.manifests import Cli, config, login, manifest
 from tests.support.registry.logins import start_with_users
 
 from rollbook.model.configs import make_config_key
-from rollbook_cli.api_client import ApiClient
+from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.manifests.schema import Configuration, make_resource_name
 from rollbook_cli.manifests.yaml_documents import parse_yaml
 from rollbook_cli.output.yaml_output import format_yaml

@@ -13,7 +13,7 @@ from tests.support.registry.catalog import an_entry
 from tests.support.registry.logins import SECRET, start_with_users
 
 from rollbook_cli.services.get import Listing, _print_changes
-from rollbook_registry.api.http.outages import OutagesApi
+from rollbook_registry.api.http.services.outages import OutagesApi
 
 
 @pytest.fixture

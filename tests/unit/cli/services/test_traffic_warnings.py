@@ -14,7 +14,7 @@ from tests.support.registry.servers import until
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
-from rollbook_registry.api.http import diagnostics
+from rollbook_registry.api.http.services import diagnostics
 from rollbook_registry.app import server
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 
 from rollbook.model import ServiceList
-from rollbook_cli.api_client import UnreachableError
+from rollbook_cli.connection.api_client import UnreachableError
 from rollbook_cli.services.wait import Goal, _wait_for_service
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from tests.support.console.html_client import visitor
 
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES, MAX_CONFIG_BYTES
-from rollbook_registry.console.api_calls import ApiCall, ApiCaller
+from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tests.support.console.html_client import visitor
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
 from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
-from rollbook_registry.console.secret_masking import MASK
+from rollbook_registry.console.text.secret_masking import MASK
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
 

@@ -23,7 +23,7 @@ from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook_cli.commands import main
 from rollbook_registry.configs.core.write_request import ConfigWrite
 from rollbook_registry.console.configs import pages
-from rollbook_registry.console.forms import MAX_CONTENT_FORM_BYTES, MAX_DETAIL_BYTES
+from rollbook_registry.console.framework.forms import MAX_CONTENT_FORM_BYTES, MAX_DETAIL_BYTES
 from rollbook_registry.console.views.config_text import MAX_DIFF_CHARACTERS, compare_texts
 
 CONFIGS = "/console/configs/public/DEFAULT_GROUP"

@@ -18,7 +18,7 @@ from rollbook.errors import Problem
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
-from rollbook_registry.console.sessions_and_csrf import get_local_path
+from rollbook_registry.console.framework.sessions_and_csrf import get_local_path
 
 pytestmark = pytest.mark.slow
 

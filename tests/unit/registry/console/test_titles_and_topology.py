@@ -10,7 +10,7 @@ from tests.support.console.html_client import visitor
 from tests.support.console.shop_data import connect_caller
 
 from rollbook.model.identifiers import make_service_key
-from rollbook_registry.console.namespace_switcher import REFRESH_HEADER
+from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.views.topology import build_topology
 
 pytestmark = pytest.mark.slow

@@ -18,9 +18,9 @@ from tests.support.console.html_client import visitor
 from tests.support.registry.logins import SECRET, start_with_users
 
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
-from rollbook_registry.console.api_phrases import PHRASES, translate_phrase
-from rollbook_registry.console.rendering import TEMPLATE_DIRECTORY
-from rollbook_registry.console.translation import LANGUAGE, choose_language
+from rollbook_registry.console.framework.rendering import TEMPLATE_DIRECTORY
+from rollbook_registry.console.text.api_phrases import PHRASES, translate_phrase
+from rollbook_registry.console.text.translation import LANGUAGE, choose_language
 from rollbook_registry.console.views.config_text import compare_texts
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.merge import MergeRule

@@ -18,7 +18,7 @@ from tests.support.registry.servers import until
 from tests.support.storage.fake_etcd import ScriptedEtcd
 
 from rollbook_cli.commands import main
-from rollbook_registry.api.http.diagnostics import DiagnosticsApi
+from rollbook_registry.api.http.services.diagnostics import DiagnosticsApi
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.tools.records.cli import main as records_main
 

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.model.config_responses import ConfigClients, ListeningClient, PodDeliveries, VersionClients
 from rollbook_common.api.config_delivery import DELIVERED
-from rollbook_registry.api.http import parameters
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     authorize_config_request,
     build_config_key,
 )
-from rollbook_registry.api.http.middleware import make_json_response
-from rollbook_registry.api.http.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.permissions import check_is_administrator
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook.model.configs import ConfigKey
-    from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import ListeningReport
     from rollbook_registry.replication.replicator import Replication

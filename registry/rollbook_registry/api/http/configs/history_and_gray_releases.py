@@ -27,7 +27,6 @@ from rollbook.model.identifiers import (
     check_data_id,
     check_namespace,
 )
-from rollbook_registry.api.http import schemas
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
     KEY_PARAMETERS,
@@ -45,9 +44,10 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     read_config_text,
     split_names,
 )
-from rollbook_registry.api.http.dry_run import allow_dry_run
-from rollbook_registry.api.http.middleware import make_json_response
-from rollbook_registry.api.http.route_types import TEXT, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.declarations import schemas
+from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
+from rollbook_registry.api.http.declarations.route_types import TEXT, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.configs.core.records import FORMAL, GrayRule, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_preconditions import require_md5
 from rollbook_registry.configs.core.write_request import ConfigDetails
@@ -55,8 +55,8 @@ from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_in_worker
 
 if TYPE_CHECKING:
-    from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

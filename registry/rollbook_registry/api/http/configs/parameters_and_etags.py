@@ -33,8 +33,14 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import CONTENT_LIMIT, MAX_CONFIG_BYTES
 from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
-from rollbook_registry.api.http import parameters, schemas
-from rollbook_registry.api.http.route_types import TEXT, HttpReply, RequestBody, ResponseSpec, RouteParameter
+from rollbook_registry.api.http.declarations import parameters, schemas
+from rollbook_registry.api.http.declarations.route_types import (
+    TEXT,
+    HttpReply,
+    RequestBody,
+    ResponseSpec,
+    RouteParameter,
+)
 from rollbook_registry.auth.audit import present_record
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import WRITE
@@ -46,8 +52,8 @@ from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, che
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook_registry.api.http.api_request import ApiRequest
-    from rollbook_registry.api.http.route_types import ParameterValues
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

@@ -33,8 +33,6 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_CONFIG_BYTES
 from rollbook.patterns import WILDCARD, check_name_pattern
 from rollbook_common.program.pacing import run_paced
-from rollbook_registry.api.http import parameters, schemas
-from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     DATA_ID,
     DETAIL_PARAMETERS,
@@ -59,10 +57,18 @@ from rollbook_registry.api.http.configs.parameters_and_etags import (
     read_config_text,
     split_names,
 )
-from rollbook_registry.api.http.dry_run import allow_dry_run
-from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.middleware import dump_json, make_json_response
-from rollbook_registry.api.http.route_types import HttpReply, RequestBody, ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.declarations import parameters, schemas
+from rollbook_registry.api.http.declarations.api_request import ApiRequest, decode_json_body
+from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
+from rollbook_registry.api.http.declarations.route_types import (
+    HttpReply,
+    RequestBody,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
+from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.http.serving.middleware import dump_json, make_json_response
 from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES, check_json_size
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -80,8 +86,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_common.net.http_fast_path import FastPathRequest
-    from rollbook_registry.api.http.long_polls import LongPolls
-    from rollbook_registry.api.http.route_types import ImmediateHandler, ParameterValues
+    from rollbook_registry.api.http.declarations.route_types import ImmediateHandler, ParameterValues
+    from rollbook_registry.api.http.serving.long_polls import LongPolls
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig

@@ -11,13 +11,13 @@ from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES, check_length
 from rollbook.model.records import check_override
 from rollbook_common.api.responses import OverrideListed, Overrides, OverrideShown
-from rollbook_registry.api.http import parameters, schemas
-from rollbook_registry.api.http.api_request import ApiRequest, decode_json_body, describe_limits
-from rollbook_registry.api.http.json_stream import make_list_response
-from rollbook_registry.api.http.middleware import make_json_response
+from rollbook_registry.api.http.declarations import parameters, schemas
+from rollbook_registry.api.http.declarations.api_request import ApiRequest, decode_json_body, describe_limits
+from rollbook_registry.api.http.declarations.route_types import RequestBody, Route
 from rollbook_registry.api.http.records.route_builders import Description, Metadata, read_route, write_route
-from rollbook_registry.api.http.route_types import RequestBody, Route
-from rollbook_registry.api.http.service_access import find_service_filter, read_precondition
+from rollbook_registry.api.http.serving.json_stream import make_list_response
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.http.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.naming.explanations import find_listed_instance
 from rollbook_registry.naming.record_creators import get_override_author
 from rollbook_registry.naming.record_kinds import Override
@@ -26,8 +26,8 @@ from rollbook_registry.storage.core.preconditions import compute_etag
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
-    from rollbook_registry.api.http.route_types import ParameterValues
     from rollbook_registry.discovery.record_writer import RecordWriter
     from rollbook_registry.storage.record_service import RecordService
 

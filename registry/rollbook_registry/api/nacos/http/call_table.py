@@ -13,7 +13,7 @@ from rollbook_registry.auth.audit import AuditedRequest
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-    from rollbook_registry.api.http.route_types import HttpReply
+    from rollbook_registry.api.http.declarations.route_types import HttpReply
     from rollbook_registry.api.nacos.http.clients import ClientHandlers
     from rollbook_registry.api.nacos.http.health_and_switches import ServerStateHandlers
     from rollbook_registry.api.nacos.http.instances import InstanceHandlers

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import format_url_host
-from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import TEXT, V1

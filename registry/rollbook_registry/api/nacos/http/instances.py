@@ -21,7 +21,7 @@ from rollbook.model.identifiers import (
     format_instance_key,
 )
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
-from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry

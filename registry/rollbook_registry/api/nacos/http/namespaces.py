@@ -14,7 +14,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model import identifiers, limits
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_registry.api.http.service_access import prepare_filter
+from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.auth.audit import get_audited_request

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook_registry.api.http.json_stream import encode_in_parts, make_large_response
-from rollbook_registry.api.http.route_types import JSON, HttpReply
+from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
+from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 
 if TYPE_CHECKING:

@@ -22,9 +22,13 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook.model.limits import METADATA_LIMIT, request_too_large
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
-from rollbook_registry.api.http.middleware import CONTEXT_KEY, read_request_body, record_http_rejection
-from rollbook_registry.api.http.multipart_forms import MULTIPART, read_multipart_form
-from rollbook_registry.api.http.route_types import JSON, HttpReply
+from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
+from rollbook_registry.api.http.serving.middleware import (
+    CONTEXT_KEY,
+    read_request_body,
+    record_http_rejection,
+)
+from rollbook_registry.api.http.serving.multipart_forms import MULTIPART, read_multipart_form
 from rollbook_registry.api.nacos.audit_events import describe_http_call
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
@@ -60,9 +64,9 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-    from rollbook_registry.api.http.fast_path import FastPathCallable
-    from rollbook_registry.api.http.long_polls import LongPolls
-    from rollbook_registry.api.http.route_types import FastPathReply
+    from rollbook_registry.api.http.declarations.route_types import FastPathReply
+    from rollbook_registry.api.http.serving.fast_path import FastPathCallable
+    from rollbook_registry.api.http.serving.long_polls import LongPolls
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.call_types import FormHandler, NacosCall, PreparedCall
     from rollbook_registry.api.nacos.http.response_formats import V1Codec

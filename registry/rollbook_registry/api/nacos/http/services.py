@@ -21,7 +21,7 @@ from rollbook.model.records import (
     validate_health_check,
 )
 from rollbook_common.program.pacing import select_paced
-from rollbook_registry.api.http.prometheus_targets import TargetGroup, make_metadata_labels
+from rollbook_registry.api.http.services.prometheus_targets import TargetGroup, make_metadata_labels
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean

@@ -12,7 +12,7 @@ from rollbook.filters import NO_FILTER
 from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
-from rollbook_registry.api.http import list_cache
+from rollbook_registry.api.http.services import list_cache
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import ServiceSettingsChange
 

@@ -9,9 +9,9 @@ import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from rollbook.errors import HTTP_STATUS_BY_CODE
-from rollbook_registry.api.http.openapi import build_openapi_document
-from rollbook_registry.api.http.parameters import NAMESPACE
-from rollbook_registry.api.http.route_types import RequestBody, ResponseSpec, Route
+from rollbook_registry.api.http.declarations.openapi import build_openapi_document
+from rollbook_registry.api.http.declarations.parameters import NAMESPACE
+from rollbook_registry.api.http.declarations.route_types import RequestBody, ResponseSpec, Route
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from tests.support.nacos.http_client import Nacos
 from tests.support.registry.catalog import ORDERS, an_entry
 
 from rollbook.model import Instance
-from rollbook_registry.api.http.prometheus_targets import make_metadata_labels, make_target_group
+from rollbook_registry.api.http.services.prometheus_targets import make_metadata_labels, make_target_group
 
 SD = "/prometheus/sd"
 

@@ -11,7 +11,7 @@ from tests.support.registry.logins import CHEAP
 
 from rollbook.model.configs import make_config_key
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
-from rollbook_registry.api.http.route_types import HttpReply
+from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.configs.core.write_request import Author

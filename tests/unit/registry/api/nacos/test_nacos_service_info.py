@@ -16,7 +16,7 @@ from tests.support.registry.servers import make_api_context
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import PersistentInstance, ServiceSettings
-from rollbook_registry.api.http import list_cache
+from rollbook_registry.api.http.services import list_cache
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
 from rollbook_registry.api.nacos.instance_normalization import simple_instance_id

@@ -18,9 +18,9 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, check_namespace
 from rollbook.patterns import WILDCARD
 from rollbook_common.program.pacing import paced
-from rollbook_registry.api.http.api_request import decode_json_body
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
-from rollbook_registry.api.http.middleware import read_limited_body
+from rollbook_registry.api.http.declarations.api_request import decode_json_body
+from rollbook_registry.api.http.serving.middleware import read_limited_body
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant

@@ -1,0 +1,1 @@
+"""Chooses a server, and sends requests to its HTTP API."""

@@ -1,0 +1,56 @@
+"""Read-modify-write cycles that do not overwrite the changes of other clients.
+
+A command reads a record, sends the record's ETag with its write, and starts over if the registry reports that
+the record has changed. Older registries send no ETags and ignore preconditions, so the last write wins there.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import click
+
+from rollbook_cli.connection.api_client import RefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from rollbook_cli.connection.api_client import ApiClient
+
+T = TypeVar("T")
+
+_MAX_ATTEMPTS: Final = 50
+"""An attempt fails only if another client has just changed the record, so there is no need to back off."""
+
+
+def require_unchanged(etag: str | None) -> dict[str, str]:
+    """Return the headers that make a write fail if the record has changed since it was read.
+
+    Args:
+        etag: ``None`` if the record did not exist, or an empty string if the registry sent no ETag.
+    """
+    if etag is None:
+        return {"If-None-Match": "*"}
+    return {"If-Match": etag} if etag else {}
+
+
+async def fetch_for_update(api: ApiClient, path: str, type_: type[T]) -> tuple[T | None, dict[str, str]]:
+    """Return a record, or ``None`` if it does not exist, and the headers from `require_unchanged`."""
+    try:
+        response = await api.send("GET", path, query=api.scope)
+    except RefusedError as error:
+        if error.code != "not_found":
+            raise
+        return None, require_unchanged(None)
+    return api.decode(response, type_), require_unchanged(response.headers.get("ETag", ""))
+
+
+async def retry_if_changed(what: str, read_and_write: Callable[[], Awaitable[T]]) -> T:
+    """Call ``read_and_write`` until the precondition of its write is satisfied, and return its result."""
+    for _ in range(_MAX_ATTEMPTS):
+        try:
+            return await read_and_write()
+        except RefusedError as error:
+            if error.code != "precondition_failed":
+                raise
+    raise click.ClickException(f"{what} was not updated, because other clients keep changing it")

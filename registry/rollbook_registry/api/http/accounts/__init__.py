@@ -1,0 +1,1 @@
+"""The routes for users, their sessions, and roles."""

@@ -1,0 +1,73 @@
+"""The route that ends all sessions of one person."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook_common.api.responses import EndedSessions
+from rollbook_registry.api.http.declarations import schemas
+from rollbook_registry.api.http.declarations.parameters import make_boolean_parameter
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH
+from rollbook_registry.auth.core.user_records import USERNAME_PATTERN
+from rollbook_registry.auth.session_management import ACCEPTED_NAMES, check_person_name
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.auth.session_management import SessionService
+
+NAME: Final = RouteParameter(
+    name="name",
+    description=f"The person: {ACCEPTED_NAMES}.",
+    schema=schemas.make_string_schema(
+        f"({USERNAME_PATTERN}|{EXTERNAL_PREFIX}.+)", len(EXTERNAL_PREFIX) + MAX_EXTERNAL_NAME_LENGTH
+    ),
+    parse_value=check_person_name,
+    default="",
+    location="path",
+    example="alice",
+)
+FORCE: Final = make_boolean_parameter(
+    "force",
+    "Accept a single sign-on name for which no login is recorded. Logins are not recorded during a store "
+    "outage or by older versions.",
+)
+
+
+class UserSessionsApi:
+    """Serves the route that logs a person out. Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(self, sessions: SessionService) -> None:
+        self._sessions = sessions
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "DELETE",
+                "/users/{name}/sessions",
+                operation_id="delete_user_sessions",
+                handler=self.delete_user_sessions,
+                parameters=(NAME, FORCE),
+                responses=(ResponseSpec(200, "The person was logged out.", type=EndedSessions),),
+                extra_error_codes=("not_found", "conflict", "store_unavailable"),
+                requires_write_access=True,
+            )
+        ]
+
+    async def delete_user_sessions(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Log a person out everywhere.
+
+        This revokes the person's console sessions and tokens, and closes the connections that use them. The
+        person can log in again. Requires an administrator.
+        """
+        name, identity = values[NAME], await request.authenticate()
+        count = await self._sessions.end_sessions(name, by=identity, force=bool(values[FORCE]))
+        namesake = EXTERNAL_PREFIX + name
+        is_namesake_active = self._sessions.count_external_sessions(namesake) > 0
+        return make_json_response(
+            EndedSessions(name=name, sessions=count, still_logged_in=[namesake] if is_namesake_active else [])
+        )

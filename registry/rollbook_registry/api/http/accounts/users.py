@@ -1,0 +1,181 @@
+"""Routes for managing users, which are accounts that log in with a password."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook_common.api.responses import UserList, UserShown
+from rollbook_common.program.pacing import paced
+from rollbook_registry.api.http.accounts.roles import ROLE
+from rollbook_registry.api.http.declarations import schemas
+from rollbook_registry.api.http.declarations.route_types import (
+    RequestBody,
+    ResponseSpec,
+    Route,
+    RouteParameter,
+)
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.role_records import MAX_ROLES
+from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
+
+if TYPE_CHECKING:
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.role_management import RoleService
+    from rollbook_registry.auth.user_management import UserService
+
+_RoleNames = Annotated[
+    list[Annotated[str, msgspec.Meta(extra_json_schema=ROLE.schema)]], msgspec.Meta(max_length=MAX_ROLES)
+]
+
+
+class UserBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The fields to set on a user. Omitted fields keep their values, but a new user requires a password.
+
+    `add_roles` and `remove_roles` change the user's membership in the named roles, and require an
+    administrator. If one of the roles does not exist, the response is 404 and nothing changes. The roles are
+    updated one at a time, so a request that fails for another reason can be partially applied.
+    """
+
+    password: Annotated[str, msgspec.Meta(extra_json_schema={"minLength": 8})] | None = None
+    administrator: bool | None = None
+    add_roles: _RoleNames | msgspec.UnsetType = msgspec.UNSET
+    remove_roles: _RoleNames | msgspec.UnsetType = msgspec.UNSET
+
+    def __repr__(self) -> str:
+        return f"UserBody(administrator={self.administrator})"  # keeps the password out of logs
+
+
+USERNAME: Final = RouteParameter(
+    name="username",
+    description="The username.",
+    schema=schemas.make_string_schema(USERNAME_PATTERN, MAX_USERNAME_LENGTH),
+    parse_value=check_username,
+    default="",
+    location="path",
+    example="alice",
+)
+
+
+class UsersApi:
+    """Serves the user routes. Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(self, users: UserService, roles: RoleService) -> None:
+        self._roles = roles
+        self._users = users
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/users",
+                operation_id="users",
+                handler=self.list_users,
+                responses=(ResponseSpec(200, "The users, sorted by name.", type=UserList),),
+                extra_error_codes=("conflict", "store_unavailable"),
+                requires_read_access=True,
+            ),
+            Route(
+                "PUT",
+                "/users/{username}",
+                operation_id="put_user",
+                handler=self.put_user,
+                parameters=(USERNAME,),
+                body=RequestBody(
+                    type=UserBody,
+                    description="The fields to set.",
+                    example=UserBody(password="a-long-password", administrator=False),  # noqa: S106
+                ),
+                responses=(ResponseSpec(200, "The user was saved.", type=UserShown),),
+                extra_error_codes=("conflict", "not_found", "limit_reached", "store_unavailable"),
+                requires_write_access=True,
+            ),
+            Route(
+                "DELETE",
+                "/users/{username}",
+                operation_id="delete_user",
+                handler=self.delete_user,
+                parameters=(USERNAME,),
+                responses=(ResponseSpec(204, "The user was deleted."),),
+                extra_error_codes=("not_found", "conflict", "store_unavailable"),
+                requires_write_access=True,
+            ),
+        ]
+
+    async def list_users(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """List users.
+
+        Requires an administrator.
+        """
+        identity = await self._authenticate(request)
+        return make_json_response(
+            UserList(
+                users=[
+                    UserShown(username=user.username, administrator=user.global_admin)
+                    for user in self._users.list_users(by=identity)
+                ]
+            )
+        )
+
+    async def put_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Create or update a user.
+
+        Requires an administrator, except that users can change their own password. Changing a password
+        revokes the user's existing logins.
+        """
+        username, identity = values[USERNAME], await self._authenticate(request)
+        permissions.check_can_set_password(identity, username)
+        body = await request.read_json(UserBody)
+        for field in ("add_roles", "remove_roles"):
+            if names := getattr(body, field):
+                await self._roles.check_roles_exist(names, field, by=identity)
+        if self._users.has_user(username):
+            await self._users.update_user(
+                username, by=identity, password=body.password, admin=body.administrator
+            )
+        elif body.password is None:
+            raise Problem(
+                "bad_value",
+                f"a password is required to create user {username}",
+                field="password",
+                accepted="at least 8 characters long",
+            )
+        else:
+            await self._users.create_user(
+                username, body.password, by=identity, admin=bool(body.administrator)
+            )
+        memberships = dict.fromkeys(body.remove_roles or (), False) | dict.fromkeys(
+            body.add_roles or (), True
+        )
+        async for role in paced(list(memberships)):
+            await self._roles.set_membership(role, username, is_member=memberships[role], by=identity)
+        return make_json_response(
+            UserShown(username=username, administrator=self._users.is_administrator(username))
+        )
+
+    async def delete_user(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Delete a user.
+
+        This revokes the user's logins, closes the user's connections, and removes the user from all roles.
+        Requires an administrator.
+        """
+        username, identity = values[USERNAME], await self._authenticate(request)
+        if not await self._users.delete_user(username, by=identity):
+            raise Problem(
+                "not_found",
+                f"user {username} does not exist",
+                field="username",
+                accepted="the name of an existing user",
+            )
+        return web.Response(status=204)
+
+    async def _authenticate(self, request: ApiRequest) -> ClientIdentity:
+        identity = await request.authenticate()
+        self._users.check_has_effect(identity)
+        return identity

@@ -1,0 +1,1 @@
+"""The types and parameters with which routes are declared, and the OpenAPI document derived from them."""

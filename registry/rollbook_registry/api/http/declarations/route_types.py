@@ -1,0 +1,190 @@
+"""Declarative definitions of HTTP routes.
+
+A :class:`Route` describes an endpoint's parameters, body, responses, and errors. The aiohttp application, the
+fast path, the console, and ``/openapi.json`` all work from this one description. To add an endpoint, write a
+handler with a docstring and add a ``Route`` to the ``routes()`` method of its API class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar
+
+from aiohttp import web
+
+from rollbook.errors import bad_value, unknown_query_parameter
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.auth.core.identity import ClientIdentity
+
+T = TypeVar("T")
+
+JSON: Final = "application/json"
+TEXT: Final = "text/plain"
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class RouteParameter(Generic[T]):
+    """A path or query parameter.
+
+    Attributes:
+        schema: The JSON Schema for ``/openapi.json``. It must allow every value that ``parse_value`` accepts.
+        parse_value: Converts the raw string, and raises a ``bad_value`` error if it is invalid.
+        example: A valid value, as it would appear in a URL.
+    """
+
+    name: str
+    description: str
+    schema: Mapping[str, Any]
+    parse_value: Callable[[str], T]
+    default: T
+    location: Literal["query", "path"] = "query"
+    example: str | None = None
+
+
+class ParameterValues:
+    """A request's parsed parameters. Indexing by parameter, as in ``values[PAGE]``, preserves the type."""
+
+    __slots__ = ("_by_parameter",)
+
+    def __init__(self, values: dict[RouteParameter[Any], Any]) -> None:
+        self._by_parameter = values
+
+    def __getitem__(self, parameter: RouteParameter[T]) -> T:
+        value: T = self._by_parameter.get(parameter, parameter.default)
+        return value
+
+
+class HttpReply(NamedTuple):
+    """A response that either the fast path or aiohttp can send.
+
+    ``etag`` must include its quotes. ``headers`` contains any headers other than ``ETag`` and
+    ``Content-Type``.
+    """
+
+    status: int
+    body: bytes = b""
+    etag: str = ""
+    content_type: str = JSON
+    headers: tuple[tuple[str, str], ...] = ()
+
+    def __repr__(self) -> str:
+        return f"HttpReply({self.status})"  # the body may contain secrets
+
+    def make_aiohttp_response(self) -> web.Response:
+        headers = dict(self.headers)
+        if self.etag:
+            headers["ETag"] = self.etag
+        if self.body:
+            headers["Content-Type"] = self.content_type
+        return web.Response(status=self.status, body=self.body or None, headers=headers)
+
+
+FastPathReply = HttpReply | Awaitable[HttpReply] | None
+
+ImmediateHandler = Callable[["FastPathRequest", "ClientIdentity"], FastPathReply]
+"""A handler that serves a request on the fast path.
+
+To hand the request over to aiohttp, the handler returns ``None`` or raises a ``Problem`` before causing any
+side effects. Once it returns an awaitable, there is no fallback: the awaitable's reply or ``Problem`` is sent
+to the client.
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RequestBody:
+    type: type
+    description: str
+    content_type: str = JSON
+    required: bool = True
+    example: object = None
+    additional_schema: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class ResponseSpec:
+    status: int
+    description: str
+    type: Any = None
+    content_type: str = JSON
+    headers: Mapping[str, str] = field(default_factory=dict)
+    example: object = None
+
+
+@dataclass(frozen=True)
+class Route:
+    """An endpoint, identified by its HTTP method and path.
+
+    Attributes:
+        method: The HTTP method. A ``GET`` route also serves ``HEAD``.
+        handler: Serves both HTTP clients and the console. In ``/openapi.json``, the first line of its
+            docstring becomes the summary and the rest becomes the description.
+        responses: The possible responses, apart from problem details.
+        requires_read_access: Whether the route checks the client's permissions even when instance lists are
+            public.
+        extra_error_codes: Error codes specific to this route. Codes for invalid input, authentication, and
+            general failures are added automatically.
+        make_fast_path_handler: Builds a fast path handler from the parsed parameters. The result is cached
+            and reused for all requests with the same request line.
+        operation_id: The route's unique name, which defaults to the name of the handler. The console calls
+            routes by this name. It is also the ``operationId`` in ``/openapi.json``, unless `openapi` maps it
+            to a previously released ID. Generated clients depend on the published IDs.
+    """
+
+    method: str
+    path: str
+    handler: Callable[[ApiRequest, ParameterValues], Awaitable[web.StreamResponse]]
+    responses: tuple[ResponseSpec, ...]
+    parameters: tuple[RouteParameter[Any], ...] = ()
+    body: RequestBody | None = None
+    extra_error_codes: tuple[str, ...] = ()
+    requires_write_access: bool = False
+    requires_read_access: bool = False
+    ignores_unknown_parameters: bool = False
+    make_fast_path_handler: Callable[[ParameterValues], ImmediateHandler] | None = None
+    operation_id: str = ""
+
+    @property
+    def error_codes(self) -> tuple[str, ...]:
+        codes = dict.fromkeys(self.extra_error_codes)
+        if self.parameters or self.body is not None or not self.ignores_unknown_parameters:
+            codes["bad_value"] = None
+        if self.body is not None:
+            codes.update(dict.fromkeys(("too_large", "too_slow")))
+        if self.requires_write_access or self.requires_read_access:
+            codes.update(dict.fromkeys(("unauthenticated", "token_expired", "forbidden")))
+        # These errors can occur on any route.
+        codes.update(dict.fromkeys(("head_too_large", "registry_full", "tls_required", "internal")))
+        return tuple(codes)
+
+    def parse_parameters(
+        self, path: Mapping[str, str], query: Collection[tuple[str, str]]
+    ) -> ParameterValues:
+        values = {}
+        for name, text in query:
+            parameter = self._query_parameters.get(name)
+            if parameter is None:
+                if self.ignores_unknown_parameters:
+                    continue
+                raise unknown_query_parameter(name, self._query_parameters)
+            if parameter in values:
+                raise bad_value(name, [text for other, text in query if other == name], "a single value")
+            values[parameter] = parameter.parse_value(text)
+        for name, text in path.items():
+            parameter = self._path_parameters[name]
+            values[parameter] = parameter.parse_value(text)
+        return ParameterValues(values)
+
+    @cached_property
+    def _query_parameters(self) -> dict[str, RouteParameter[Any]]:
+        return {p.name: p for p in self.parameters if p.location == "query"}
+
+    @cached_property
+    def _path_parameters(self) -> dict[str, RouteParameter[Any]]:
+        return {p.name: p for p in self.parameters if p.location == "path"}

@@ -1,0 +1,1 @@
+"""The routes for looking up, changing, and diagnosing services and their instances."""

@@ -1,0 +1,297 @@
+"""Diagnostic routes: instance events, state explanations, drift, clients, and replica status."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.model.identifiers import format_url_host
+from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.rejections import RejectionReport
+from rollbook_common.api.responses import (
+    DriftReport,
+    ExplainedInstance,
+    RecentEvent,
+    RecentEvents,
+    ServiceEvent,
+    ServiceEvents,
+)
+from rollbook_common.api.split_callers import SplitCallers
+from rollbook_common.program.pacing import paced
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
+from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.serving.json_stream import encode_in_parts, make_large_response
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.http.serving.service_access import find_service_filter
+from rollbook_registry.api.rejected_clients import merge_rejections
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.naming.drift import find_drifting_pods
+from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE
+from rollbook_registry.naming.explanations import explain_instance
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.event_history import PastEvent
+    from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.storage.core.interface import RecordStore
+
+
+EVENT_LIMIT: Final = parameters.make_integer_parameter(
+    "limit",
+    100,
+    minimum=1,
+    maximum=MAX_EVENTS_PER_SERVICE,
+    description="The maximum number of events to return.",
+)
+
+MAX_SPLIT_CALLERS: Final = 50
+
+
+async def collect_rejections(
+    context: ApiContext, replication: Replication | None, viewer: ClientIdentity
+) -> RejectionReport:
+    """Return the recent rejections on all replicas, with example clients only for an administrator."""
+    reports = await collect_reports(
+        replication,
+        lambda others: others.ask_rejections(timeout=REPLICA_TIMEOUT),
+        lambda: RejectionReport(rejections=context.metrics.rejections.list_rejections()),
+    )
+    found = merge_rejections(r for report in reports.values() if report for r in report.rejections)
+    # With --auth none and --nacos-auth true, the native API is open but configuration names are protected.
+    is_open = viewer.role is Role.UNRESTRICTED and not context.settings.needs_login
+    if not is_open and viewer.role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
+        found = [msgspec.structs.replace(rejection, client="", error="") for rejection in found]
+    return RejectionReport(rejections=found, missing_replicas=[o for o in reports if reports[o] is None])
+
+
+class DiagnosticsApi:
+    def __init__(self, context: ApiContext, replication: Replication | None, store: RecordStore) -> None:
+        self._context = context
+        self._registry = context.registry
+        self._replication = replication
+        self._store = store
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/events",
+                handler=self.list_recent_events,
+                parameters=(parameters.NAMESPACE_FILTER, parameters.GROUP_FILTER, EVENT_LIMIT),
+                responses=(ResponseSpec(200, "The most recent events, newest first.", type=RecentEvents),),
+            ),
+            Route(
+                "GET",
+                "/services/{service}/events",
+                operation_id="events",
+                handler=self.list_events,
+                parameters=(*parameters.SERVICE_PARAMETERS, EVENT_LIMIT),
+                responses=(ResponseSpec(200, "The most recent events, newest first.", type=ServiceEvents),),
+            ),
+            Route(
+                "GET",
+                "/services/{service}/instances/{key}/explain",
+                operation_id="explain",
+                handler=self.explain_instance,
+                parameters=(parameters.INSTANCE_KEY, *parameters.SERVICE_PARAMETERS),
+                responses=(
+                    ResponseSpec(
+                        200, "The explanation and the instance's recent events.", type=ExplainedInstance
+                    ),
+                ),
+            ),
+            Route(
+                "GET",
+                "/services/{service}/split-callers",
+                handler=self.list_split_callers,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(
+                    ResponseSpec(200, "The matching subscribers on all replicas.", type=SplitCallers),
+                ),
+            ),
+            Route(
+                "GET",
+                "/drift",
+                operation_id="drift",
+                handler=self.report_drift,
+                responses=(
+                    ResponseSpec(
+                        200,
+                        "Pods that are ready but send no heartbeats, are gone but still send heartbeats, or "
+                        "have been terminating for too long.",
+                        type=DriftReport,
+                    ),
+                ),
+            ),
+            Route(
+                "GET",
+                "/rejections",
+                operation_id="rejections",
+                handler=self.list_rejections,
+                responses=(ResponseSpec(200, "The rejections on all replicas.", type=RejectionReport),),
+            ),
+            Route(
+                "GET",
+                "/cluster",
+                operation_id="cluster",
+                handler=self.describe_cluster,
+                responses=(
+                    ResponseSpec(
+                        200,
+                        "The state of the replicas, as seen by the replica that responds.",
+                        type=ClusterView,
+                    ),
+                ),
+            ),
+        ]
+
+    async def list_recent_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the recent events of all services that the client can read.
+
+        The filters apply to the registry's latest 500 events, so the history of a single service can go back
+        further. Only authenticated clients receive the names of the authors.
+        """
+        can_read, with_authors = await find_service_filter(request), await request.can_see_authors()
+        events = []
+        async for past in paced(list(self._registry.history.recent_events(with_authors=with_authors))):
+            namespace, group, name = past.service
+            if (
+                values[parameters.NAMESPACE_FILTER] in {None, namespace}
+                and values[parameters.GROUP_FILTER] in {None, group}
+                and can_read(past.service)
+            ):
+                fields = msgspec.structs.asdict(self._make_service_event(past))
+                events.append(RecentEvent(namespace=namespace, group=group, service=name, **fields))
+        return make_json_response(RecentEvents(events=events[: values[EVENT_LIMIT]]))
+
+    async def list_events(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the recent events of a service's instances and settings.
+
+        Only authenticated clients receive the names of the authors.
+        """
+        key = parameters.build_service_key(values)
+        events = self._registry.history.service_events(key, with_authors=await request.can_see_authors())
+        past_events = list(events)[: values[EVENT_LIMIT]]
+        namespace, group, name = key
+        return make_json_response(
+            ServiceEvents(
+                namespace=namespace,
+                group=group,
+                service=name,
+                events=[self._make_service_event(p) for p in past_events],
+            )
+        )
+
+    async def explain_instance(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Explain an instance's state, or why it is missing from the instance list."""
+        ref = parameters.build_instance_ref(values)
+        address = f"{format_url_host(ref.ip)}:{ref.port}:"
+        with_authors = await request.can_see_authors()
+        events = self._registry.history.service_events(ref.service_key, with_authors=with_authors)
+        past_events = [p for p in events if p.key.startswith(address)]
+        explanation = explain_instance(
+            self._registry.catalog, ref, self._registry.now(), past_events, with_authors=with_authors
+        )
+        return make_json_response(
+            ExplainedInstance(
+                key=ref.key,
+                explanation=explanation,
+                events=[self._make_service_event(p) for p in past_events],
+            )
+        )
+
+    async def list_split_callers(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the subscribers of a service that are not known to follow traffic splits.
+
+        Nacos clients are not listed, because they receive a split as weights. Clients that poll over HTTP are
+        not subscribers. Only authenticated clients receive the names of the subscribers.
+        """
+        key, subscriptions = parameters.build_service_key(values), self._registry.subscriptions
+        with_names = await request.can_see_authors()
+        reports = await collect_reports(
+            self._replication,
+            lambda others: others.ask_subscribers(key, limit=MAX_SPLIT_CALLERS, timeout=REPLICA_TIMEOUT),
+            lambda: subscriptions.describe_subscribers(key, MAX_SPLIT_CALLERS),
+        )
+        known = {o: r for o, r in reports.items() if r is not None and r.split_caller_count is not None}
+        callers = [caller for ordinal in sorted(known) for caller in known[ordinal].split_callers]
+        return make_json_response(
+            SplitCallers(
+                callers=callers if with_names else [msgspec.structs.replace(c, name="") for c in callers],
+                total=sum(report.split_caller_count or 0 for report in known.values()),
+                missing_replicas=sorted(reports.keys() - known.keys()),
+                settled=subscriptions.initial_sync_complete,
+            )
+        )
+
+    async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """List pods whose state in the registry disagrees with Kubernetes.
+
+        `/disagreements` is an older alias of `/drift`.
+        """
+        registry, can_read = self._registry, await find_service_filter(request)
+        found = find_drifting_pods(
+            registry.catalog, registry.now(), stuck_after=registry.settings.stuck_after, can_read=can_read
+        )
+        report = {"disagreements": found, "operator_connected": registry.catalog.operators.has_operator}
+        return await make_large_response(encode_in_parts(report))
+
+    async def list_rejections(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """List the settings that have caused clients to be rejected in the last 10 minutes.
+
+        Only administrators receive an example client and its error.
+        """
+        viewer = await request.authenticate()
+        return make_json_response(await collect_rejections(self._context, self._replication, viewer))
+
+    async def describe_cluster(self, _: ApiRequest, __: ParameterValues) -> web.Response:
+        """Get the status of the registry's replicas.
+
+        The response includes replication progress, and digests that you can compare to check whether the
+        replicas are in sync.
+        """
+        # Digests are computed on demand, which takes most of a second if every service has changed.
+        services = self._registry.catalog.services
+        async for _step in paced(range(len(services) // ITEMS_PER_STEP + 1)):
+            if not services.update_digests(ITEMS_PER_STEP):
+                break
+        if self._replication is not None:
+            view = self._replication.describe_cluster()
+        else:
+            catalog = self._registry.catalog
+            view = ClusterView(
+                ordinal=catalog.ordinal,
+                boot=self._registry.boot,
+                ready=True,
+                why="alone",
+                rank="ready",
+                replicas=1,
+                majority=True,
+                members=[],
+                streams={},
+                visible=f"{catalog.catalog_digest:016x}",
+                turns={},
+            )
+        # This route is unauthenticated, so report only the failure reasons and no file paths or addresses.
+        view.store_failure = self._store.failure or ""
+        view.store_copy_failure = self._store.copy_failure or ""
+        view.etcd_space = self._store.etcd_space
+        view.temporary_records = self._context.has_temporary_records
+        return make_json_response(view)
+
+    def _make_service_event(self, past: PastEvent) -> ServiceEvent:
+        return ServiceEvent(
+            at=past.at,
+            key=past.key,
+            reason=past.reason.value,
+            revision=self._registry.subscriptions.format_revision(past.version),
+            by=past.by or msgspec.UNSET,
+        )

@@ -1,0 +1,78 @@
+"""The ``GET /instances`` route, which returns the instance lists of many services in one response."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.model import ServiceList
+from rollbook.patterns import Pattern
+from rollbook_common.program.pacing import run_paced, select_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.services.list_cache import ServiceListCache
+from rollbook_registry.api.http.services.prometheus_targets import GROUP_PATTERN, SERVICE_PATTERN
+from rollbook_registry.api.http.serving.json_stream import send_json_array
+from rollbook_registry.api.http.serving.service_access import find_service_filter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aiohttp import web
+
+    from rollbook.filters import InstanceFilter
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.api.context import ApiContext
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+
+
+class NamespaceInstancesApi:
+    def __init__(self, context: ApiContext) -> None:
+        self._services = context.registry.catalog.services
+        # Used only as an encoder. Caching the results of a bulk query would evict frequently requested lists.
+        self._lists = ServiceListCache(context)
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/instances",
+                operation_id="instances",
+                handler=self.list_instances,
+                parameters=(
+                    parameters.NAMESPACE,
+                    GROUP_PATTERN,
+                    SERVICE_PATTERN,
+                    *parameters.FILTER_PARAMETERS,
+                ),
+                responses=(
+                    ResponseSpec(
+                        200,
+                        "One instance list for each service that has matching instances.",
+                        type=list[ServiceList],
+                    ),
+                ),
+            )
+        ]
+
+    async def list_instances(self, request: ApiRequest, values: ParameterValues) -> web.StreamResponse:
+        """List instances across the services in a namespace.
+
+        Each list has the same format as the response of `GET /services/{service}`. Services without matching
+        instances are omitted.
+        """
+        pattern = Pattern(values[parameters.NAMESPACE], values[GROUP_PATTERN], values[SERVICE_PATTERN])
+        can_read = await find_service_filter(request)
+        in_namespace = (service.key for service in self._services.services_in(pattern.namespace))
+        found = await select_paced(in_namespace, lambda key: pattern.matches(key) and can_read(key))
+        keys = await run_paced(sort_in_steps(found))
+        return await send_json_array(
+            request.http, self._encode_lists(keys, parameters.build_instance_filter(values))
+        )
+
+    def _encode_lists(self, keys: list[ServiceKey], filter_: InstanceFilter) -> Iterator[bytes]:
+        for key in keys:
+            service = self._services.get(key)
+            is_listed = service is not None and filter_.filter_instances(service.instances.values())
+            yield self._lists.encode_list(key, filter_) if is_listed else b""

@@ -1,0 +1,80 @@
+"""Routes that list and dismiss the services that are down."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import structlog
+from aiohttp import web
+
+from rollbook_common.api.outages import OutageReport
+from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.api.http.serving.service_access import find_service_filter
+
+if TYPE_CHECKING:
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.discovery.outage_persistence import OutageFile
+    from rollbook_registry.discovery.registry import Registry
+
+log = structlog.get_logger("rollbook.registry")
+
+
+class OutagesApi:
+    def __init__(self, registry: Registry, access: ServiceAccess, file: OutageFile) -> None:
+        self._registry = registry
+        self._access = access
+        self._file = file
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/outages",
+                handler=self.list_outages,
+                parameters=(parameters.NAMESPACE_FILTER,),
+                responses=(ResponseSpec(200, "The services that are down.", type=OutageReport),),
+            ),
+            Route(
+                "DELETE",
+                "/outages/{service}",
+                handler=self.dismiss_outage,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(ResponseSpec(204, "The outage was dismissed, or the service was not down."),),
+                requires_write_access=True,
+            ),
+        ]
+
+    async def list_outages(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List the services that are down.
+
+        A service is down if it lost its last instance unexpectedly, or if it has subscribers but no healthy,
+        enabled instance.
+        """
+        outages, can_read = self._registry.outages, await find_service_filter(request)
+        namespace = values[parameters.NAMESPACE_FILTER] or ""
+        return make_json_response(
+            OutageReport(
+                outages=outages.list_outages(can_read, namespace),
+                unregistered=outages.list_unregistered(can_read, namespace),
+                settled=self._registry.subscriptions.initial_sync_complete,
+            )
+        )
+
+    async def dismiss_outage(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Dismiss a service's outage on all replicas.
+
+        The service is reported as down again if a new outage begins.
+        """
+        identity, key = await request.authenticate(), parameters.build_service_key(values)
+        self._access.check_can_dismiss_outage(identity, key)
+        registry = self._registry
+        if registry.outages.dismiss_outage(key):
+            log.info("outage_dismissed", service=str(key), by=identity.name)
+            if registry.other_replicas is not None:
+                registry.other_replicas.share_outages(registry.outages.export_state())
+            await self._file.save_outages()
+        return web.Response(status=204)

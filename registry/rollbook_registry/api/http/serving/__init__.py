@@ -1,0 +1,1 @@
+"""Serves declared routes: dispatch, access checks, long polls, uploads, and large responses."""

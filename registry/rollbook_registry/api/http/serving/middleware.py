@@ -1,0 +1,318 @@
+"""Request handling that is shared by all of the registry's HTTP APIs.
+
+Every aiohttp request passes through the :func:`handle_errors` middleware, which applies the common access
+checks and converts exceptions to responses. Handlers therefore report errors by raising ``Problem``. This
+module also provides helpers for authenticating a request and reading its body.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import structlog
+from aiohttp import web
+
+from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
+from rollbook.model.limits import MAX_BODY_BYTES
+from rollbook.model.records import EPOCH_HEADER
+from rollbook_common.api.rejections import PROBE_HEADER
+from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
+from rollbook_registry.api.context import ApiContext
+from rollbook_registry.api.http.declarations.api_request import make_large_body_error
+from rollbook_registry.api.http.declarations.route_types import HttpReply
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import (
+    ANONYMOUS_CLIENT,
+    CURRENT_IDENTITY,
+    UNRESTRICTED_CLIENT,
+    ClientIdentity,
+)
+from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from rollbook_registry.auth.authenticator import Authenticator
+
+log = structlog.get_logger("rollbook.api")
+
+dump_json: Final = msgspec.json.Encoder().encode
+
+ALWAYS_AVAILABLE_PATHS: Final = frozenset({"/healthz", "/readyz", "/metrics", "/cluster", "/peers"})
+
+
+class Availability:
+    """Whether the registry is serving clients. All ports share one instance.
+
+    Attributes:
+        unavailable_reason: A phrase that completes "the registry ...", such as "is stopping". While it is
+            set, requests fail with 503, except for :data:`ALWAYS_AVAILABLE_PATHS`.
+    """
+
+    def __init__(self) -> None:
+        self.unavailable_reason = ""
+
+
+CONTEXT_KEY: Final = web.AppKey("context", ApiContext)
+AUTHENTICATOR_KEY: Final[web.AppKey[Authenticator | None]] = web.AppKey("authenticator")
+
+AVAILABILITY_KEY: Final = web.AppKey("availability", Availability)
+
+KNOWN_HOSTS_KEY: Final[web.AppKey[frozenset[str] | None]] = web.AppKey("known_hosts")
+
+IDENTITY_KEY: Final = web.RequestKey("identity", ClientIdentity)
+"""The identity of a client that the console has already authenticated. It takes precedence over headers."""
+
+ErrorEncoder = Callable[[web.Request, Problem], web.Response]
+
+# Error encoders for APIs that have their own error format, keyed by the first path segment.
+ERROR_ENCODERS_KEY: Final[web.AppKey[dict[str, ErrorEncoder]]] = web.AppKey("error_encoders", dict)
+
+# Close the connection after these errors, because the next bytes could be the rest of an unread body rather
+# than a new request.
+_ERRORS_THAT_CLOSE: Final = {"too_slow", "registry_full", "tls_required"}
+
+_WEBSOCKET_KEY: Final = re.compile(r"[0-9A-Za-z+/]{22}==")
+
+_MAX_EPOCH_DIGITS: Final = 18
+
+_ERROR_CODE_OF_STATUS: Final = {404: "not_found", 405: "method_not_allowed", 413: "too_large"}
+
+
+def make_application(
+    context: ApiContext, authenticator: Authenticator | None, availability: Availability
+) -> web.Application:
+    """Create the aiohttp application for one port. The caller adds the routes."""
+    application = web.Application(middlewares=[handle_errors], client_max_size=MAX_BODY_BYTES)
+    application[CONTEXT_KEY] = context
+    application[AUTHENTICATOR_KEY] = authenticator
+    application[ERROR_ENCODERS_KEY] = {}
+    application[KNOWN_HOSTS_KEY] = context.settings.known_host_names
+    application[AVAILABILITY_KEY] = availability
+    return application
+
+
+def make_problem_reply(problem: Problem) -> HttpReply:
+    headers: tuple[tuple[str, str], ...] = ()
+    if problem.status == web.HTTPUnauthorized.status_code:
+        headers = (("WWW-Authenticate", "Bearer"),)
+    elif problem.status in {429, 503}:
+        headers = (("Retry-After", "1"),)
+    return HttpReply(
+        problem.status, dump_json(problem.details()), content_type=PROBLEM_CONTENT_TYPE, headers=headers
+    )
+
+
+def make_problem_response(problem: Problem) -> web.Response:
+    return make_problem_reply(problem).make_aiohttp_response()
+
+
+def record_http_rejection(request: web.Request, problem: Problem) -> None:
+    """Report an error that a setting may have caused, unless it goes to a browser or ``rollbook doctor``."""
+    agent = request.headers.get("User-Agent", "")
+    if agent.startswith("Mozilla/") or PROBE_HEADER in request.headers:
+        return
+    context = request.app[CONTEXT_KEY]
+    if _first_path_segment(request) == "nacos" and not context.settings.serves_nacos_http:
+        problem = Problem(
+            "not_supported", "the Nacos HTTP API is disabled (--nacos-http)", setting="--nacos-http"
+        )
+    context.metrics.rejections.record_rejection(problem, request.remote or "", agent)
+
+
+def _make_error_response(request: web.Request, problem: Problem) -> web.Response:
+    record_http_rejection(request, problem)
+    encode_error = request.app[ERROR_ENCODERS_KEY].get(_first_path_segment(request))
+    response = make_problem_response(problem) if encode_error is None else encode_error(request, problem)
+    if problem.code in _ERRORS_THAT_CLOSE:
+        response.force_close()
+    return response
+
+
+@web.middleware
+async def handle_errors(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    """Run the common checks, call the handler, and convert any exception to an error response.
+
+    Errors are encoded as problem details unless the API has its own encoder. This middleware also notifies
+    the connection when a request starts and ends.
+    """
+    connection = get_connection(request)
+    try:
+        _check_request(request, connection)
+        await _check_read_access(request)
+        response = await handler(request)
+        if connection is not None and connection.refusal_error is not None:
+            response.force_close()
+        return response  # noqa: TRY300  # an else block would look like another error case
+    except Problem as problem:
+        request.app[CONTEXT_KEY].metrics.count_refusal(problem.code)
+        return _make_error_response(request, problem)
+    except web.HTTPException as error:
+        if error.status < web.HTTPBadRequest.status_code:
+            raise
+        code = _ERROR_CODE_OF_STATUS.get(error.status, "bad_value")
+        detail = {
+            "not_found": f"no endpoint exists at {request.path}",
+            "method_not_allowed": f"method {request.method} is not allowed for {request.path}",
+            "too_large": make_large_body_error(request.client_max_size).detail,
+        }.get(code, error.reason)
+        response = _make_error_response(request, Problem(code, detail))
+        if "Allow" in error.headers:
+            response.headers["Allow"] = error.headers["Allow"]
+        return response
+    except UnicodeEncodeError:
+        # The handler tried to encode a string that includes a header value with invalid UTF-8.
+        return _make_error_response(request, _find_undecodable_header(request))
+    except Exception as error:
+        # A client disconnect is not a server error, so do not log it. The response will never be sent.
+        gone = request.transport is None or request.transport.is_closing()
+        if not (gone and isinstance(error, ConnectionError)):
+            log.exception("request_failed", method=request.method, path=request.path)
+        return _make_error_response(
+            request, Problem("internal", "internal error; see the registry's log for details")
+        )
+    finally:
+        if connection is not None:
+            connection.end_request()
+
+
+def _find_undecodable_header(request: web.Request) -> Problem:
+    for name, value in request.headers.items():
+        if not _is_utf8(value):
+            return bad_value(str(name), value, "valid UTF-8")
+    return bad_value("request", request.path, "valid UTF-8")
+
+
+def _is_utf8(value: str) -> bool:
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _check_request(request: web.Request, connection: RegistryHttpConnection | None) -> None:
+    """Raise a ``Problem`` if the request must be rejected before it reaches its handler.
+
+    Cross-site browser requests are rejected with 403. Browsers send ``Origin`` with all such requests except
+    for GETs whose response the page cannot read. With DNS rebinding, however, a page can read those responses
+    too, so GET requests are also checked by their ``Host`` header.
+    """
+    if connection is not None:
+        connection.begin_request(request)
+    _check_get_host(request)
+    key = request.headers.get("Sec-WebSocket-Key")
+    if key is not None and not _WEBSOCKET_KEY.fullmatch(key):
+        raise bad_value("Sec-WebSocket-Key", key, "a base64-encoded 16-byte value")
+    if "Origin" in request.headers:
+        headers = {name.lower(): value for name, value in request.raw_headers}
+        check_browser_origin(headers, request.app[KNOWN_HOSTS_KEY])
+    reason = request.app[AVAILABILITY_KEY].unavailable_reason
+    if reason and request.path not in ALWAYS_AVAILABLE_PATHS:
+        raise Problem("not_ready", f"this registry {reason}; retry later or use another replica")
+
+
+def _check_get_host(request: web.Request) -> None:
+    hosts = request.app[KNOWN_HOSTS_KEY]
+    if hosts is None or request.method not in {"GET", "HEAD"} or "Upgrade" in request.headers:
+        return
+    host = request.headers.get("Host", "").encode("utf-8", "surrogateescape")
+    if not is_allowed_host(host, hosts):
+        raise Problem(
+            "forbidden",
+            f"host {host.decode(errors='replace')[:80]!r} is not an allowed name for this registry",
+            field="Host",
+            accepted="localhost, an IP address, a name without dots, or a name listed in --allowed-hosts",
+        )
+
+
+async def _check_read_access(request: web.Request) -> None:
+    authenticator = request.app[AUTHENTICATOR_KEY]
+    if authenticator is None or not authenticator.reads_need_login or request.path in ALWAYS_AVAILABLE_PATHS:
+        return
+    # APIs that have their own error encoder also handle their own authentication.
+    if _first_path_segment(request) not in request.app[ERROR_ENCODERS_KEY]:
+        permissions.check_can_read(await authenticate_request(request))
+
+
+def _first_path_segment(request: web.Request) -> str:
+    # The path may not contain a slash, as in "OPTIONS *", "CONNECT host:80", or "GET http://host".
+    return request.path.partition("/")[2].partition("/")[0]
+
+
+async def authenticate_request(request: web.Request) -> ClientIdentity:
+    """Authenticate a request and return the client's identity.
+
+    Requests from a superseded operator are rejected, because any record that it wrote would never be cleaned
+    up.
+    """
+    _check_operator_epoch(request)
+    identity = await _authenticate_headers(request)
+    CURRENT_IDENTITY.set(identity)
+    return identity
+
+
+async def _authenticate_headers(request: web.Request) -> ClientIdentity:
+    known: ClientIdentity | None = request.get(IDENTITY_KEY)
+    if known is not None:
+        return known
+    authenticator = request.app[AUTHENTICATOR_KEY]
+    if authenticator is None:
+        return UNRESTRICTED_CLIENT
+    header = request.headers.get("Authorization")
+    if header is None:
+        return ANONYMOUS_CLIENT
+    return await authenticator.authenticate(header, request.remote or "")
+
+
+def _check_operator_epoch(request: web.Request) -> None:
+    epoch = request.headers.get(EPOCH_HEADER)
+    if epoch is None:
+        return
+    if not (epoch.isascii() and epoch.isdigit() and len(epoch) <= _MAX_EPOCH_DIGITS):
+        raise bad_value(EPOCH_HEADER, epoch, "a non-negative integer")
+    request.app[CONTEXT_KEY].registry.catalog.operators.check_operator_epoch(int(epoch))
+
+
+async def read_request_body(request: web.Request) -> bytes:
+    """Read the request body, which must arrive within ``--request-timeout``."""
+    encoding = request.headers.get("Content-Encoding", "identity")
+    if encoding.lower() != "identity":
+        raise bad_value("Content-Encoding", encoding, "identity, because compressed bodies are not supported")
+    # The body usually arrives with the headers. In that case, skip the timer, which costs more than the read.
+    if request.content.is_eof():
+        return await request.read()
+    if (request.content_length or 0) > request.client_max_size:
+        raise web.HTTPRequestEntityTooLarge(request.client_max_size, request.content_length or 0)
+    limit = request.app[CONTEXT_KEY].settings.request_timeout
+    try:
+        async with asyncio.timeout(limit):
+            return await request.read()
+    except TimeoutError:
+        raise Problem(
+            "too_slow", f"the request body was not received within {limit:g} s (--request-timeout)"
+        ) from None
+
+
+async def read_limited_body(request: web.Request, limit: int) -> bytes:
+    """Read a body of up to ``limit`` bytes. If ``Content-Length`` is larger, reject it without reading."""
+    if limit != request.client_max_size:
+        request = request.clone(client_max_size=limit)
+    try:
+        return await read_request_body(request)
+    except web.HTTPRequestEntityTooLarge:
+        raise make_large_body_error(limit) from None
+
+
+def make_json_response(
+    value: object, *, status: int = 200, headers: dict[str, str] | None = None
+) -> web.Response:
+    return web.Response(
+        status=status, body=dump_json(value), content_type="application/json", headers=headers
+    )

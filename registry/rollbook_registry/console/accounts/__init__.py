@@ -1,0 +1,1 @@
+"""The pages for logins, users, and roles."""

@@ -1,0 +1,189 @@
+"""Pages for logging in and out, creating the first administrator, and viewing your own permissions."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import urlencode
+
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.console.framework.api_calls import ApiCall
+from rollbook_registry.console.framework.forms import read_form
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import REGISTRY_URL
+from rollbook_registry.console.framework.sessions_and_csrf import (
+    COOKIE_PATH,
+    ENDED_SESSION_KEY,
+    FORM_TOKEN_FIELD,
+    SESSION_COOKIE,
+    LoginKinds,
+    can_issue_token,
+    get_local_path,
+)
+
+if TYPE_CHECKING:
+    from rollbook_registry.console.framework.api_calls import ApiCaller
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
+    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
+
+LOGIN_PATH: Final = "/console/login"
+ACCOUNT_PATH: Final = "/console/account"
+FIRST_ADMINISTRATOR_PATH: Final = "/console/first-administrator"
+
+
+class LoginView(NamedTuple):
+    """The data for the login page.
+
+    Attributes:
+        next: The path to redirect to after logging in.
+        ended: The reason why the previous session ended, if there was one.
+        lacks_users: Whether the first administrator must be created before any user can log in.
+    """
+
+    kinds: LoginKinds
+    next: str
+    username: str
+    problem: Problem | None
+    ended: str
+    lacks_users: bool
+    audience: str
+    form_token: str
+
+
+class AccountView(NamedTuple):
+    """The data for the account page.
+
+    Attributes:
+        grants: The viewer's configuration permissions.
+        login_command: The ``rollbook login`` command, if the viewer has just asked for one.
+    """
+
+    grants: list[dict[str, Any]]
+    service_grants: list[dict[str, Any]]
+    services_enforced: bool
+    can_issue_token: bool
+    login_command: str
+    token_ttl: int
+    needs_no_login: bool
+    form_token: str
+
+
+class LoginPages:
+    def __init__(
+        self, renderer: Renderer, sessions: BrowserSessions, api: ApiCaller, *, audience: str
+    ) -> None:
+        self._renderer = renderer
+        self._sessions = sessions
+        self._api = api
+        self._audience = audience
+
+    def make_pages(self) -> list[Page]:
+        return [
+            Page("GET", LOGIN_PATH, self.show_login, open_to_all=True),
+            Page("POST", LOGIN_PATH, self.log_in, open_to_all=True),
+            Page("POST", FIRST_ADMINISTRATOR_PATH, self.create_first_administrator, open_to_all=True),
+            Page("POST", "/console/logout", self.log_out, open_to_all=True),
+            Page("GET", ACCOUNT_PATH, self.show_account),
+            Page("POST", ACCOUNT_PATH, self.create_login_command),
+        ]
+
+    async def show_login(self, request: PageRequest) -> web.Response:
+        http = request.http
+        path = get_local_path(request.get_text("next"))
+        if not self._sessions.login_kinds.any:
+            raise web.HTTPSeeOther(path)
+        if http.headers.get("Sec-Fetch-Site") == "cross-site" and SESSION_COOKIE not in http.cookies:
+            return self.render_same_site_redirect(request, path)  # the viewer may already be logged in
+        return self.render_login(request, path)
+
+    async def log_in(self, request: PageRequest) -> web.Response:
+        form = await read_form(request.http)
+        path = get_local_path(form.get_text("next"))
+        response = web.Response(status=web.HTTPSeeOther.status_code, headers={"Location": path})
+        try:
+            self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+            if form.get_text("token"):
+                await self._sessions.log_in_with_token(request.http, response, form.get_text("token"))
+            else:
+                await self._sessions.log_in_with_password(
+                    request.http, response, form.get_text("username"), form.get_raw("password")
+                )
+        except Problem as problem:
+            return self.render_login(request, path, username=form.get_text("username"), problem=problem)
+        return response
+
+    async def create_first_administrator(self, request: PageRequest) -> web.Response:
+        form = await read_form(request.http)
+        try:
+            self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+            return await self._sessions.create_first_administrator(request.http, form.get_raw("password"))
+        except Problem as problem:
+            return self.render_login(request, COOKIE_PATH, problem=problem)
+
+    async def log_out(self, request: PageRequest) -> web.Response:
+        form = await read_form(request.http)
+        self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+        return await self._sessions.log_out(request.http)
+
+    async def create_login_command(self, request: PageRequest) -> web.Response:
+        form = await read_form(request.http)
+        self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+        login = await self._sessions.issue_command_line_token(request.http, request.viewer)
+        command = shlex.join(["rollbook", "login", REGISTRY_URL.get(), "--token", login.access_token])
+        return await self.show_account(request, login_command=command, token_ttl=login.token_ttl)
+
+    async def show_account(
+        self, request: PageRequest, *, login_command: str = "", token_ttl: int = 0
+    ) -> web.Response:
+        viewer = request.viewer
+        if viewer.role is Role.ANONYMOUS:
+            raise web.HTTPSeeOther(make_login_url(ACCOUNT_PATH))
+        permissions = await self._api.call_api(request.http, ApiCall("permissions", {}), viewer)
+        view = AccountView(
+            grants=permissions.value["configs"],
+            service_grants=permissions.value["services"],
+            services_enforced=permissions.value["services_enforced"],
+            can_issue_token=can_issue_token(viewer),
+            login_command=login_command,
+            token_ttl=token_ttl,
+            needs_no_login=viewer.role is Role.UNRESTRICTED,
+            form_token=self._sessions.make_form_token(request.http),
+        )
+        return self._renderer.render_page("account.html", view, viewer=viewer, path=ACCOUNT_PATH)
+
+    def render_same_site_redirect(self, request: PageRequest, path: str) -> web.Response:
+        """Return a page that navigates to ``path``.
+
+        After a cross-site link, browsers withhold ``SameSite=Strict`` cookies even across HTTP redirects.
+        Navigating again from one of our own pages makes the browser send them.
+        """
+        return self._renderer.render_page("continue.html", path, viewer=request.viewer, path=LOGIN_PATH)
+
+    def render_login(
+        self, request: PageRequest, path: str, *, username: str = "", problem: Problem | None = None
+    ) -> web.Response:
+        view = LoginView(
+            kinds=self._sessions.login_kinds,
+            next=path,
+            username=username,
+            problem=problem,
+            ended=request.http.get(ENDED_SESSION_KEY, ""),
+            lacks_users=self._sessions.login_kinds.password and self._sessions.lacks_users(),
+            audience=self._audience,
+            form_token=self._sessions.make_form_token(request.http),
+        )
+        return self._renderer.render_page(
+            "login.html",
+            view,
+            viewer=request.viewer,
+            path=LOGIN_PATH,
+            status=problem.status if problem is not None else web.HTTPOk.status_code,
+        )
+
+
+def make_login_url(path: str) -> str:
+    return f"{LOGIN_PATH}?{urlencode({'next': path})}"

@@ -1,0 +1,232 @@
+"""The generic form page used by most console actions.
+
+Other modules describe an operation as an `Action`. This module renders its form, explains its effect, shows
+the equivalent ``curl`` command, and executes it on submission. The action is rebuilt from the current state
+for every request, so a changed version reveals that someone else has edited the record. The version is
+compared with this replica's copy, so the API call also needs a precondition to cover a change that is still
+being committed or replicated (see `ApiCall.if_unchanged`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.console.framework.allowed_actions import find_refusal
+from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, read_form
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
+from rollbook_registry.storage.core.preconditions import IF_MATCH, IF_NONE_MATCH
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Container, Sequence
+
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
+    from rollbook_registry.console.framework.sessions_and_csrf import BrowserSessions
+    from rollbook_registry.console.views.config_text import DiffLine
+
+STEP_FIELD: Final = "step"
+PREVIEW_STEP: Final = "preview"
+VERSION_FIELD: Final = "version"
+ADD_ROW_STEP: Final = "add"
+REMOVE_ROW_STEP: Final = "remove-{}"
+
+_OUTDATED: Final = (IF_MATCH, IF_NONE_MATCH)
+"""The values of `Problem.field` with which both the API and `_check_version` report a concurrent change."""
+
+_FIELD_PART: Final = re.compile(r"[\[.]")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Action:
+    """An operation that a viewer can confirm through a form.
+
+    Attributes:
+        effect: The explanation shown above the form, describing what will happen and who is affected.
+        make_call: Builds the API call. Raises a `Problem` that names the field if a value is invalid.
+        check_permission: Raises the `Problem` that the API would return if the viewer lacks permission.
+        result: The confirmation message shown on success.
+        back: The path to redirect to on success, or a function that derives it from the form.
+        version: A fingerprint of the record being edited, used to detect concurrent changes.
+        deletion: The path of the page that deletes the same record, if there is one.
+        difference: A diff of the content that the action changes.
+        check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
+        holds_back_traffic: Whether the record can keep traffic away from instances. If so, the form warns
+            when the registry has no persistent volume.
+    """
+
+    title: str
+    effect: str
+    button: str
+    make_call: Callable[[FormValues], ApiCall]
+    check_permission: Callable[[ClientIdentity], None]
+    result: str
+    back: str | Callable[[FormValues], str]
+    fields: tuple[FormField, ...] = ()
+    version: str = ""
+    deletion: str = ""
+    difference: Sequence[DiffLine] = ()
+    is_destructive: bool = False
+    holds_back_traffic: bool = False
+    check_new: Callable[[FormValues], None] = lambda _: None
+
+
+class ActionView(NamedTuple):
+    """The data for ``action.html``.
+
+    Attributes:
+        refusal: The reason why the viewer is not allowed to perform the action.
+        problem: The error from the last attempt. It is shown next to its field if the form has that field.
+        command: The equivalent ``curl`` command, or an empty string while a value is invalid.
+        is_outdated: Whether the last attempt failed because someone else had changed the record.
+    """
+
+    action: Action
+    values: FormValues
+    form_token: str
+    refusal: Problem | None
+    problem: Problem | None
+    problem_field: str
+    command: str
+    is_outdated: bool
+
+
+class ActionPages:
+    """Creates the routes that display and execute actions."""
+
+    def __init__(self, renderer: Renderer, sessions: BrowserSessions, api: ApiCaller) -> None:
+        self._renderer = renderer
+        self._sessions = sessions
+        self._api = api
+
+    def make_pages(
+        self,
+        path: str,
+        open_action: Callable[[PageRequest], Awaitable[Action]],
+        *,
+        max_fields: int = MAX_FIELDS,
+    ) -> list[Page]:
+        """Return a GET route that displays an action's form and a POST route that executes it."""
+
+        async def show_form(request: PageRequest) -> web.Response:
+            action = await open_action(request)
+            values = FormValues.from_fields(action.fields).replace(version=action.version)
+            return await self._render(request, action, values)
+
+        async def handle_form(request: PageRequest) -> web.Response:
+            values = await read_form(request.http, max_fields=max_fields)
+            self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+            action = await open_action(request)
+            if (edited := _add_or_remove_row(action, values)) is not None:
+                return await self._render(request, action, edited)
+            try:
+                if values.get_text(STEP_FIELD) == PREVIEW_STEP:
+                    action.make_call(values)
+                    return await self._render(request, action, values)
+                action.check_permission(request.viewer)
+                call = action.make_call(values)
+                _check_version(values, action)
+                action.check_new(values)
+                await self._api.call_api(request.http, call, request.viewer)
+            except Problem as problem:
+                return await self._render(request, action, values, problem)
+            back = action.back if isinstance(action.back, str) else action.back(values)
+            return self._sessions.redirect_with_notice(request.http, back, action.result)
+
+        return [Page("GET", path, show_form), Page("POST", path, handle_form)]
+
+    async def _render(
+        self, request: PageRequest, action: Action, values: FormValues, problem: Problem | None = None
+    ) -> web.Response:
+        # Keep the form's original version until the viewer has seen the conflict error. Otherwise, adding a
+        # row or correcting a value would hide a concurrent change.
+        is_outdated = problem is not None and problem.field in _OUTDATED
+        if is_outdated:
+            values = values.replace(version=action.version)
+        view = ActionView(
+            action=action,
+            values=values,
+            form_token=self._sessions.make_form_token(request.http),
+            refusal=find_refusal(lambda: action.check_permission(request.viewer)),
+            problem=problem,
+            problem_field=_find_problem_field(action, problem),
+            command=self._format_command(request, action, values),
+            is_outdated=is_outdated,
+        )
+        viewer, path = request.viewer, request.http.path
+        status = problem.status if problem is not None else web.HTTPOk.status_code
+        if action.difference:
+            return await self._renderer.render_large_page(
+                "action.html", view, diff=action.difference, viewer=viewer, path=path, status=status
+            )
+        return self._renderer.render_page("action.html", view, viewer=viewer, path=path, status=status)
+
+    def _format_command(self, request: PageRequest, action: Action, values: FormValues) -> str:
+        try:
+            call = action.make_call(values.make_example(action.fields))
+        except Problem:
+            return ""
+        return self._api.format_curl(
+            call,
+            base_url=f"{get_scheme(request.http)}://{request.http.host}",
+            login=self._sessions.format_curl_login(request.viewer),
+        )
+
+
+def _add_or_remove_row(action: Action, values: FormValues) -> FormValues | None:
+    """Return the new values if the form was submitted with a button that adds or removes a row."""
+    step = values.get_text(STEP_FIELD)
+    for field in action.fields:
+        if field.columns and step not in {"", PREVIEW_STEP}:
+            rows = [row for n, row in enumerate(values.get_rows(field)) if step != REMOVE_ROW_STEP.format(n)]
+            if step == ADD_ROW_STEP:
+                rows.append(tuple(column.value for column in field.columns))
+            return values.replace_rows(field, rows)
+    return None
+
+
+def check_name_is_free(field: str, name: str, taken: Container[str]) -> None:
+    if name in taken:
+        raise Problem("conflict", f"{field} {name} already exists", field=field)
+
+
+def _check_version(values: FormValues, action: Action) -> None:
+    if values.get_text(VERSION_FIELD) != action.version:
+        raise Problem(
+            "conflict",
+            (
+                "this record has changed since you opened the form. Nothing was written. Review the current "
+                "values, or submit the form again to overwrite them"
+            ),
+            field=IF_MATCH,
+        )
+
+
+def _find_problem_field(action: Action, problem: Problem | None) -> str:
+    """Return the form field that an error belongs to, such as ``grants`` for ``grants[0].namespace``."""
+    if problem is None or not problem.field:
+        return ""
+    names = {field.name for field in action.fields}
+    return next(
+        (name for name in (problem.field, _FIELD_PART.split(problem.field, maxsplit=1)[0]) if name in names),
+        "",
+    )
+
+
+def require_administrator(action: str) -> Callable[[ClientIdentity], None]:
+    """Return the permission check used by the API's administrator-only routes."""
+    return lambda viewer: permissions.check_is_administrator(viewer, action)
+
+
+def compute_version(record: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(record)).hexdigest()[:16]

@@ -1,0 +1,99 @@
+"""Determines which namespace the console is scoped to, and which namespaces the viewer can switch to.
+
+The ``namespace`` query parameter of a top-level page selects a namespace, so links can be shared, and a
+cookie carries the choice to other pages. An empty value selects all namespaces.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import quote, unquote, urlencode
+
+from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.naming.namespaces import find_namespaces
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.console.framework.context import ConsoleContext
+    from rollbook_registry.naming.catalog import Catalog
+    from rollbook_registry.naming.service_filter import ServiceFilter
+
+NAMESPACE_COOKIE: Final = "rollbook-namespace"
+REFRESH_HEADER: Final = "Rollbook-Namespace"
+"""Sent by live updates, so that an open tab neither follows nor overwrites a choice made in another tab."""
+
+_SECTIONS: Final = ("services", "configs", "search", "nodes", "namespaces", "users", "roles", "account")
+_TOP_LEVEL_PATHS: Final = {"/", "/console", *(f"/console/{section}" for section in _SECTIONS)}
+
+
+class NamespaceSwitcher(NamedTuple):
+    """The state of the switcher.
+
+    Attributes:
+        current: The selected namespace, or an empty string for all namespaces.
+        titles: The display name of each namespace that has a title, by namespace ID.
+        down: The number of services that are down in each namespace.
+        link: A URL prefix. Appending a namespace produces the link that selects it.
+        is_new: Whether this request selected the namespace, so that the cookie must be updated.
+    """
+
+    current: str
+    choices: list[str]
+    titles: dict[str, str]
+    down: Counter[str]
+    link: str
+    is_new: bool
+
+    def search_namespaces(self, text: str) -> list[str]:
+        """Return the namespaces whose ID or title contains the text, ignoring case."""
+        wanted = text.lower()
+        return [n for n in self.choices if wanted in n.lower() or wanted in self.titles.get(n, "").lower()]
+
+    def remember_choice(self, response: web.StreamResponse) -> None:
+        if self.is_new:
+            response.set_cookie(NAMESPACE_COOKIE, quote(self.current), httponly=True, samesite="Lax")
+
+
+def _make_titles(catalog: Catalog, namespaces: set[str]) -> dict[str, str]:
+    """Return the titles by ID, appending the ID to any title that could also refer to another namespace."""
+    records = catalog.durable_records.namespaces
+    titles = {name: title for name, r in records.items() if (title := r.title.strip()) not in {"", name}}
+    uses = Counter([*titles.values(), *namespaces])
+    return {name: title if uses[title] == 1 else f"{title} ({name})" for name, title in titles.items()}
+
+
+async def build_switcher(
+    context: ConsoleContext, request: web.Request, viewer: ClientIdentity, can_read: ServiceFilter
+) -> NamespaceSwitcher:
+    registry = context.registry
+    await prepare_filter(can_read, registry.catalog.services)
+    choices = find_namespaces(registry.catalog, await context.configs.count_readable(viewer), can_read)
+    down = Counter(outage.namespace for outage in registry.outages.list_outages(can_read))
+    choices.update(down)
+    if request.path in _TOP_LEVEL_PATHS:
+        path, query = request.path, dict(request.query)
+    else:
+        # Other pages show a single item, so switching leads to a related list that any viewer can open.
+        section = request.path.split("/")[2]
+        path = next((f"/console/{kind}s" for kind in ("config", "service") if kind in section), "/console")
+        query = {}
+    chosen = query.pop("namespace", None)
+    query.pop("page", None)
+    is_refresh = REFRESH_HEADER in request.headers
+    if chosen is not None:
+        current = chosen.strip()
+    else:
+        current = unquote(request.headers.get(REFRESH_HEADER, request.cookies.get(NAMESPACE_COOKIE, "")))
+        current = current if current in choices else ""
+    titles = _make_titles(registry.catalog, choices)
+    return NamespaceSwitcher(
+        current=current,
+        choices=sorted(choices, key=lambda name: ((titles.get(name) or name).lower(), name)),
+        titles=titles,
+        down=down,
+        link=f"{path}?{urlencode({**query, 'namespace': ''})}",
+        is_new=chosen is not None and not is_refresh and (not current or current in choices),
+    )

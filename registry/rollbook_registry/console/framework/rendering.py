@@ -1,0 +1,277 @@
+"""Renders templates and provides the filters and URL builders that they use.
+
+Every page is sent with a Content-Security-Policy that allows only the registry's own static files, so
+templates cannot use inline scripts or styles.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from contextvars import ContextVar, copy_context
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, urlencode
+
+import jinja2
+from aiohttp import web
+
+from rollbook.model.identifiers import format_url_host, parse_instance_key
+from rollbook_common.api.config_delivery import describe_state
+from rollbook_common.api.store_failures import get_store_advice
+from rollbook_registry.configs.parse_and_diff_queue import run_by_size
+from rollbook_registry.console.text.api_phrases import translate_phrase
+from rollbook_registry.console.text.translation import LANGUAGE, LANGUAGES, format_quantity, gettext, ngettext
+from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from rollbook.model.configs import ConfigKey
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.console.framework.namespace_switcher import NamespaceSwitcher
+    from rollbook_registry.console.views.config_text import DiffLine
+
+STATIC_DIRECTORY: Final = Path(__file__).parents[1] / "static"
+TEMPLATE_DIRECTORY: Final = Path(__file__).parents[1] / "templates"
+
+CONTENT_TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+
+SECURITY_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; "
+    "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+}
+
+_MINUTE: Final = 60
+_HOUR: Final = 3600
+_DAY: Final = 86400
+
+
+class StaticFile:
+    def __init__(self, path: Path) -> None:
+        self.content = path.read_bytes()
+        self.content_type = CONTENT_TYPES[path.suffix]
+        self.version = hashlib.sha256(self.content).hexdigest()[:12]
+
+
+PAGE_NOTICE: Final = ContextVar("page_notice", default="")
+"""The confirmation message from the viewer's previous action, shown at the top of the current page."""
+
+REGISTRY_URL: Final = ContextVar("registry_url", default="")
+"""The registry's base URL (scheme, host, and port) as seen by the viewer's browser."""
+
+SWITCHER: Final[ContextVar[NamespaceSwitcher | None]] = ContextVar("switcher", default=None)
+"""The namespace switcher of the current page, or ``None`` if the viewer cannot read anything."""
+
+
+class Renderer:
+    """Renders templates with autoescaping enabled.
+
+    Every template receives ``view``, ``viewer``, ``now`` (Unix time), ``path``, ``notice``, ``switcher``,
+    ``language``, and ``url`` (the registry's base URL).
+    """
+
+    def __init__(self, **constants: object) -> None:
+        """Set up the template environment, with ``constants`` as global variables."""
+        self.static_files = {
+            path.name: StaticFile(path) for path in STATIC_DIRECTORY.iterdir() if path.suffix in CONTENT_TYPES
+        }
+        self._environment = environment = jinja2.Environment(
+            loader=jinja2.FileSystemLoader(TEMPLATE_DIRECTORY),
+            autoescape=True,
+            undefined=jinja2.StrictUndefined,
+            trim_blocks=True,
+            lstrip_blocks=True,
+            auto_reload=False,
+            extensions=["jinja2.ext.i18n"],
+        )
+        # New-style gettext treats a message as HTML and escapes the values of its placeholders.
+        environment.install_gettext_callables(gettext, ngettext, newstyle=True)  # type: ignore[attr-defined]
+        environment.filters.update(
+            address=format_address,
+            ago=format_age,
+            clock=format_clock_time,
+            clock_of_day=format_clock_of_day,
+            duration=format_duration,
+            iso=format_iso_time,
+            namespace_title=format_namespace,
+            number=format_number,
+            percent=format_percent,
+            phrase=translate_phrase,
+            plural=format_quantity,
+            sentence=capitalize_first,
+        )
+        environment.globals.update(
+            client_url=make_client_url,
+            config_examples=make_config_examples,
+            config_url=make_config_url,
+            describe_delivery=describe_state,
+            instance_url=make_instance_url,
+            languages=LANGUAGES,
+            node_url=make_node_url,
+            service_examples=make_service_examples,
+            service_url=make_service_url,
+            spans_namespaces=_spans_namespaces,
+            static=self._make_static_url,
+            store_advice=get_store_advice,
+            with_query=make_query_url,
+            **constants,
+        )
+
+    def add_global(self, name: str, value: object) -> None:
+        self._environment.globals[name] = value
+
+    def compile_templates(self, *names: str) -> None:
+        """Compile templates ahead of their first use. This is safe to call from another thread."""
+        for name in names:
+            self._environment.get_template(name)
+
+    def render_page(
+        self,
+        template: str,
+        view: object,
+        *,
+        viewer: ClientIdentity,
+        path: str,
+        status: int = 200,
+        content: bytes = b"",
+    ) -> web.Response:
+        """Render a page. The template receives ``content`` as ``config_content``."""
+        text = self._environment.get_template(template).render(
+            view=view,
+            viewer=viewer,
+            now=time.time(),
+            path=path,
+            notice=PAGE_NOTICE.get(),
+            language=LANGUAGE.get(),
+            switcher=SWITCHER.get(),
+            url=REGISTRY_URL.get(),
+            config_content=content.decode(errors="replace"),
+        )
+        return web.Response(
+            status=status,
+            text=text,
+            content_type="text/html",
+            charset="utf-8",
+            headers=SECURITY_HEADERS | {"Cache-Control": "no-store"},
+        )
+
+    async def render_large_page(
+        self, template: str, view: object, *, diff: Iterable[DiffLine] = (), **options: Any
+    ) -> web.Response:
+        """Call `render_page` in a thread, because thousands of lines would block the event loop.
+
+        ``diff`` contains the diff lines that the view shows. The view must not refer to anything that the
+        event loop can modify in the meantime.
+        """
+        context = copy_context()
+        size = len(options.get("content", b"")) + sum(len(line.text) for line in diff)
+        return await run_by_size(size, lambda: context.run(self.render_page, template, view, **options))
+
+    def _make_static_url(self, name: str) -> str:
+        return f"/console/static/{name}?v={self.static_files[name].version}"
+
+
+def _spans_namespaces() -> bool:
+    switcher = SWITCHER.get()
+    return switcher is not None and not switcher.current and len(switcher.choices) > 1
+
+
+def format_namespace(namespace: str) -> str:
+    """Return a namespace's title, or its ID if it has no title."""
+    switcher = SWITCHER.get()
+    return switcher.titles.get(namespace, namespace) if switcher is not None else namespace
+
+
+def format_config_key(key: ConfigKey) -> str:
+    """Format a configuration's full name with the title of its namespace."""
+    return str(key._replace(namespace=format_namespace(key.namespace)))
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration using at most two adjacent units, as in ``2 h 5 min``."""
+    if seconds < 1:
+        return gettext("less than 1 s")
+    whole = int(seconds)
+    for unit, name, smaller, smaller_name in (
+        (_DAY, gettext("d"), _HOUR, gettext("h")),
+        (_HOUR, gettext("h"), _MINUTE, gettext("min")),
+        (_MINUTE, gettext("min"), 1, gettext("s")),
+    ):
+        if whole >= unit:
+            rest = whole % unit // smaller
+            return f"{whole // unit} {name} {rest} {smaller_name}" if rest else f"{whole // unit} {name}"
+    return f"{whole} " + gettext("s")
+
+
+def format_age(at: float, now: float) -> str:
+    seconds = now - at
+    return (
+        gettext("just now") if seconds < 1 else gettext("%(duration)s ago", duration=format_duration(seconds))
+    )
+
+
+def format_clock_time(at: float) -> str:
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def format_clock_of_day(at: float, now: float) -> str:
+    """Format a timestamp, omitting the date if it is today."""
+    text = format_clock_time(at)
+    return text.removeprefix(f"{format_clock_time(now).partition(' ')[0]} ")
+
+
+def format_iso_time(at: float) -> str:
+    return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds")
+
+
+def format_number(value: float) -> str:
+    """Format a number with thousands separators and no trailing zeros after the decimal point."""
+    return f"{value:,.0f}" if value == int(value) else f"{value:,.2f}".rstrip("0")
+
+
+def format_percent(share: float) -> str:
+    percent = 100 * share
+    return f"{percent:.1f}%" if 0 < percent < 10 and percent != int(percent) else f"{percent:.0f}%"  # noqa: PLR2004
+
+
+def format_address(instance_key: str) -> str:
+    """Return the ``ip:port`` part of an instance key."""
+    parts = parse_instance_key(instance_key)
+    return f"{format_url_host(parts.ip)}:{parts.port}"
+
+
+def capitalize_first(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def make_service_url(key: ServiceKey) -> str:
+    return "/console/services/" + "/".join(quote(part, safe="") for part in key)
+
+
+def make_instance_url(key: ServiceKey, instance: str) -> str:
+    return f"{make_service_url(key)}/instances/{quote(instance, safe='')}"
+
+
+def make_client_url(ip: str) -> str:
+    return f"/console/clients/{quote(ip, safe='')}"
+
+
+def make_node_url(node: str) -> str:
+    return f"/console/nodes/{quote(node, safe='')}"
+
+
+def make_config_url(key: ConfigKey) -> str:
+    return "/console/configs/" + "/".join(quote(part, safe="") for part in key)
+
+
+def make_query_url(path: str, query: Mapping[str, object], **changes: object) -> str:
+    """Build a URL from a path and a query with ``changes`` applied, omitting empty parameters."""
+    pairs = {name: value for name, value in {**query, **changes}.items() if value not in {"", None}}
+    return f"{path}?{urlencode(pairs)}" if pairs else path

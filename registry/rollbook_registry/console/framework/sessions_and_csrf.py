@@ -1,0 +1,323 @@
+"""Browser sessions, CSRF protection, and one-time notices, all based on cookies.
+
+The session cookie holds the same signed token that the API accepts: either a login token or a service
+account token. As a result, a session works on every replica, has the same permissions as in the API, and is
+revoked for the same reasons.
+
+The only session state that the registry keeps is in the logout records. A login token contains the session
+ID, so the API rejects it after a logout too. A service account token was issued by Kubernetes and stays valid
+until it expires, so only the cookie that wraps it can be revoked.
+
+Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
+derived from a cookie.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+import secrets
+import shlex
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import quote, unquote
+
+from aiohttp import web
+
+from rollbook.errors import Problem, bad_value
+from rollbook_registry.api.http.serving.middleware import AUTHENTICATOR_KEY
+from rollbook_registry.auth.audit import AuditedRequest
+from rollbook_registry.auth.core import password_rules
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
+from rollbook_registry.auth.core.logout_records import SESSION_ID
+from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
+from rollbook_registry.console.text.translation import gettext
+
+if TYPE_CHECKING:
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.logins import LoginResult, LoginService
+    from rollbook_registry.auth.oidc.settings import OidcSettings
+    from rollbook_registry.auth.session_management import SessionService
+
+SESSION_COOKIE: Final = "rollbook-login"
+FORM_COOKIE: Final = "rollbook-form"
+"""Holds a random secret from which CSRF tokens are derived while the viewer is not logged in."""
+
+NOTICE_COOKIE: Final = "rollbook-notice"
+MAX_NOTICE_LENGTH: Final = 500
+MAX_NOTICE_AGE: Final = 60
+
+COOKIE_PATH: Final = "/console"
+
+MAX_SESSION_AGE: Final = 12 * 3600
+"""Maximum lifetime of a cookie in seconds, even if the token in it remains valid for longer."""
+
+COMMAND_LINE_TOKEN_TTL: Final = 3600
+
+FORM_TOKEN_FIELD: Final = "form_token"  # noqa: S105  # a field name, not a secret
+
+MAX_TOKEN_LENGTH: Final = 3800
+"""Keeps the session cookie below the 4 KiB limit that browsers impose."""
+
+_USER: Final = "user"
+_ACCOUNT: Final = "account"
+_METHOD_DISABLED: Final = "this login method is not enabled on this registry"
+
+_LOCAL_PATH: Final = re.compile(r"/(?:console(?:[/?][!-\[\]-~]*)?)?")
+"""Matches paths within the console. Backslashes are excluded because browsers treat them as slashes."""
+
+_TOKEN: Final = re.compile(r"[0-9A-Za-z._~+/=-]+")
+
+FORM_SECRET_KEY: Final = web.RequestKey("form_secret", str)
+ENDED_SESSION_KEY: Final = web.RequestKey("ended_session", str)
+"""The reason why the request's session cookie was rejected, for display on the login page."""
+
+
+class LoginKinds(NamedTuple):
+    """The login methods that this registry accepts."""
+
+    password: bool
+    token: bool
+    single_sign_on: bool
+
+    @property
+    def any(self) -> bool:
+        return self.password or self.token or self.single_sign_on
+
+
+class BrowserSessions:
+    def __init__(self, logins: LoginService, user_sessions: SessionService, settings: OidcSettings) -> None:
+        self._user_sessions = user_sessions
+        self._logins = logins
+        self._settings = settings
+        # With --auth none, all clients have the same permissions, so the console offers no login.
+        self.login_kinds = LoginKinds(
+            password=settings.needs_identity and logins.login_required,
+            token=settings.needs_identity and settings.auth != "users",
+            single_sign_on=bool(settings.oidc_issuer),
+        )
+
+    async def identify_viewer(self, request: web.Request) -> ClientIdentity | None:
+        """Return the identity in the session cookie, or ``None`` if the cookie is missing or invalid."""
+        try:
+            return await self._find_viewer(request)
+        except Problem as problem:
+            request[ENDED_SESSION_KEY] = problem.detail
+            return None
+
+    async def _find_viewer(self, request: web.Request) -> ClientIdentity | None:
+        """Return the cookie's identity, or ``None`` without a cookie. Raises `Problem` if it is invalid."""
+        kind, _, value = request.cookies.get(SESSION_COOKIE, "").partition(":")
+        if not value:
+            return None
+        if kind == _USER and (self.login_kinds.password or self.login_kinds.single_sign_on):
+            viewer = self._logins.verify_token(value)
+        elif kind == _ACCOUNT:
+            token, _, session = value.partition(":")
+            viewer = (await self._authenticate_account(request, token))._replace(login=Login(session=session))
+            self._logins.check_identity(viewer)
+        else:
+            raise Problem("unauthenticated", _METHOD_DISABLED)
+        # Require a session ID, because a cookie without one could not be revoked at logout.
+        if not SESSION_ID.fullmatch(viewer.login.session):
+            raise Problem("unauthenticated", "this session is no longer valid; log in again")
+        return viewer
+
+    async def _authenticate_account(self, request: web.Request, token: str) -> ClientIdentity:
+        authenticator = request.app[AUTHENTICATOR_KEY]
+        if not self.login_kinds.token or authenticator is None:
+            raise Problem("unauthenticated", _METHOD_DISABLED)
+        identity = await authenticator.authenticate(f"Bearer {token}", request.remote or "")
+        if identity.login.key is not None:
+            raise Problem("unauthenticated", "this is a login token, but a service account token is required")
+        return identity
+
+    async def log_in_with_password(
+        self, request: web.Request, response: web.Response, username: str, password: str
+    ) -> None:
+        """Start a user session. Raises `Problem` for invalid credentials or too many failed attempts."""
+        session = self._logins.make_session_id()
+        login = await self._logins.log_in(username, password, peer=request.remote or "", session=session)
+        self._set_login_cookie(request, response, login)
+
+    async def start_session(
+        self, request: web.Request, response: web.Response, identity: ClientIdentity
+    ) -> None:
+        """Start a session for someone whom the identity provider has authenticated."""
+        ttl = min(int(self._settings.nacos_token_ttl), MAX_SESSION_AGE)
+        session = await self._user_sessions.start_external_session(identity.name, ttl=ttl)
+        login = await self._logins.issue_token(identity, ttl=ttl, session=session)
+        if len(login.access_token) > MAX_TOKEN_LENGTH:
+            raise Problem(
+                "too_large", "your groups map to more roles than fit in a cookie (--oidc-group-roles)"
+            )
+        self._set_login_cookie(request, response, login)
+
+    def _set_login_cookie(self, request: web.Request, response: web.Response, login: LoginResult) -> None:
+        self._set_cookie(request, response, SESSION_COOKIE, f"{_USER}:{login.access_token}", login.token_ttl)
+
+    async def log_in_with_token(self, request: web.Request, response: web.Response, token: str) -> None:
+        with audit_attempt("login", request, method="token") as event:
+            if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
+                raise bad_value("token", f"{len(token)} characters", "a service account token")
+            identity = await self._authenticate_account(request, token)
+            event.identity, event.target = identity, identity.name
+        remaining = identity.expires - time.time() if identity.expires else MAX_SESSION_AGE
+        cookie = f"{_ACCOUNT}:{token}:{self._logins.make_session_id()}"
+        self._set_cookie(request, response, SESSION_COOKIE, cookie, remaining)
+
+    async def issue_command_line_token(self, request: web.Request, viewer: ClientIdentity) -> LoginResult:
+        """Issue a command-line token. It cannot outlive the viewer's session."""
+        with audit_attempt("token.create", request) as event:
+            event.identity, event.target = viewer, viewer.name
+            if not can_issue_token(viewer):
+                raise Problem("forbidden", "log in with a password or single sign-on to create a token")
+            return await self._logins.issue_token(viewer, ttl=COMMAND_LINE_TOKEN_TTL)
+
+    def lacks_users(self) -> bool:
+        return self._logins.users.has_no_users()
+
+    async def create_first_administrator(self, request: web.Request, password: str) -> web.Response:
+        """Create the first user as an administrator and start a session. Raises `Problem` on failure."""
+        with audit_attempt("user.write", request) as event:
+            event.target = FIRST_ADMINISTRATOR
+            # Validate here, because the login service would replace an empty password with a random one.
+            password_rules.check_new_password(password)
+            await self._logins.users.first_administrator.claim(password, peer=request.remote or "")
+        response = self.redirect_with_notice(
+            request,
+            COOKIE_PATH,
+            gettext(
+                "Administrator account created. You are logged in as %(name)s and can now add users.",
+                name=FIRST_ADMINISTRATOR,
+            ),
+        )
+        await self.log_in_with_password(request, response, FIRST_ADMINISTRATOR, password)
+        return response
+
+    async def log_out(self, request: web.Request) -> web.Response:
+        """Revoke the session, delete its cookie, and redirect to the overview."""
+        notice = gettext("You have been logged out.")
+        try:
+            if (viewer := await self._find_viewer(request)) is not None:
+                with audit_attempt("logout", request) as event:
+                    event.identity, event.target = viewer, viewer.name
+                    await self._logins.end_session(viewer.subject, viewer.login.session)
+        except Problem as problem:
+            # A 401 means that the session is already invalid. Report any other failure to the viewer.
+            if problem.status != web.HTTPUnauthorized.status_code:
+                notice = gettext(
+                    "You have been logged out in this browser, but the session could not be revoked, so a "
+                    "copy of its cookie stays valid until it expires. The error was: %(detail)s",
+                    detail=problem.detail,
+                )
+        response = self.redirect_with_notice(request, COOKIE_PATH, notice)
+        response.del_cookie(SESSION_COOKIE, path=COOKIE_PATH)
+        return response
+
+    # --- notices ---------------------------------------------------------------------------------------
+
+    def redirect_with_notice(self, request: web.Request, path: str, notice: str) -> web.Response:
+        """Redirect to ``path`` and display ``notice`` on that page once."""
+        response = web.Response(status=web.HTTPSeeOther.status_code, headers={"Location": path})
+        self._set_cookie(request, response, NOTICE_COOKIE, quote(notice[:MAX_NOTICE_LENGTH]), MAX_NOTICE_AGE)
+        return response
+
+    def get_notice(self, request: web.Request) -> str:
+        return unquote(request.cookies.get(NOTICE_COOKIE, ""))
+
+    def forget_notice(self, response: web.StreamResponse) -> None:
+        response.del_cookie(NOTICE_COOKIE, path=COOKIE_PATH)
+
+    # --- cookies ---------------------------------------------------------------------------------------
+
+    def _set_cookie(
+        self, request: web.Request, response: web.StreamResponse, name: str, value: str, max_age: float
+    ) -> None:
+        response.set_cookie(
+            name,
+            value,
+            max_age=int(min(max_age, MAX_SESSION_AGE)),
+            path=COOKIE_PATH,
+            secure=get_scheme(request) == "https",
+            httponly=True,
+            samesite="Strict",
+        )
+
+    def format_curl_login(self, viewer: ClientIdentity) -> str:
+        """Return the ``curl`` option that authenticates as the viewer.
+
+        If the command cannot use the viewer's identity, the option contains a placeholder instead.
+        """
+        if not self.login_kinds.any:
+            return ""
+        if viewer.is_local_user:
+            return f"-u {viewer.name}"
+        if not self.login_kinds.token and not viewer.is_external:
+            return "-u USER"
+        account = viewer.service_account or viewer.name
+        if viewer.is_external or "/" not in account:
+            return '-H "Authorization: Bearer $TOKEN"'
+        namespace, _, name = account.partition("/")
+        command = (
+            f"kubectl -n {namespace} create token {name} --audience {shlex.quote(self._settings.audience)}"
+        )
+        return f'-H "Authorization: Bearer $({command})"'
+
+    # --- forms -----------------------------------------------------------------------------------------
+
+    def make_form_token(self, request: web.Request) -> str:
+        """Return the CSRF token for a form. Other sites cannot compute it without reading the cookie."""
+        secret = _get_form_secret(request)
+        if not secret:
+            secret = request[FORM_SECRET_KEY] = secrets.token_urlsafe(24)
+        return _compute_form_token(secret)
+
+    def remember_form_secret(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Set the CSRF cookie if a new secret was generated while rendering this response."""
+        secret = request.get(FORM_SECRET_KEY)
+        if secret is not None:
+            self._set_cookie(request, response, FORM_COOKIE, secret, MAX_SESSION_AGE)
+
+    def check_form_token(self, request: web.Request, token: str) -> None:
+        secret = _get_form_secret(request)
+        if not secret or not hmac.compare_digest(_compute_form_token(secret).encode(), token.encode()):
+            raise Problem(
+                "forbidden",
+                (
+                    "this form has expired, usually because you logged in or out after opening it. Nothing "
+                    "was changed. Make sure that cookies are enabled, then reload the page and try again"
+                ),
+                field=FORM_TOKEN_FIELD,
+            )
+
+
+def can_issue_token(viewer: ClientIdentity) -> bool:
+    return viewer.login.key is not None and bool(viewer.login.session)
+
+
+def audit_attempt(action: str, request: web.Request, **details: str) -> AuditedRequest:
+    """Audit the outcome of a ``with`` block, which sets the identity and the target once it knows them."""
+    event = AuditedRequest(api="console", address=request.remote or "", action=action, target="unknown user")
+    event.identity, event.details = ANONYMOUS_CLIENT, details
+    return event
+
+
+def _get_form_secret(request: web.Request) -> str:
+    return request.cookies.get(SESSION_COOKIE) or request.cookies.get(FORM_COOKIE, "")
+
+
+def _compute_form_token(secret: str) -> str:
+    return hashlib.sha256(f"{FORM_TOKEN_FIELD} {secret}".encode()).hexdigest()
+
+
+def get_scheme(request: web.Request) -> str:
+    """Return the scheme that the browser used, which can differ from ours behind a proxy."""
+    forwarded = request.headers.get("X-Forwarded-Proto", "")
+    return forwarded if forwarded in {"http", "https"} else request.scheme
+
+
+def get_local_path(text: str) -> str:
+    """Return ``text`` if it is a console path, or else the overview's path, to prevent open redirects."""
+    return text if _LOCAL_PATH.fullmatch(text) else COOKIE_PATH

@@ -1,0 +1,317 @@
+"""Instance actions: take offline, bring online, override, remove, and register a persistent instance."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Any
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import (
+    DEFAULT_CLUSTER,
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    format_url_host,
+    make_service_key,
+)
+from rollbook_registry.console.framework.action_form import Action, compute_version
+from rollbook_registry.console.framework.allowed_actions import Abilities, make_ref
+from rollbook_registry.console.framework.api_calls import make_service_call
+from rollbook_registry.console.framework.forms import (
+    FormField,
+    FormValues,
+    drop_empty,
+    format_number_field,
+    format_pairs,
+)
+from rollbook_registry.console.framework.rendering import make_instance_url, make_service_url
+from rollbook_registry.console.services.service_settings import make_check_fields, read_check, read_service
+from rollbook_registry.console.text.translation import gettext
+from rollbook_registry.naming.explanations import find_listed_instance
+from rollbook_registry.naming.record_kinds import Override
+
+if TYPE_CHECKING:
+    from rollbook.model import EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.console.framework.action_form import ActionPages
+    from rollbook_registry.console.framework.api_calls import ApiCall
+    from rollbook_registry.console.framework.page_types import Page, PageRequest
+    from rollbook_registry.discovery.registry import Registry
+
+INSTANCE_PATH = "/console/services/{namespace}/{group}/{service}/instances/{key}"
+
+
+def _make_reason_field() -> FormField:
+    return FormField(
+        name="reason",
+        label=gettext("Reason"),
+        help=gettext("Optional. Shown on the instance page to explain this change to others."),
+        placeholder=gettext("Disk replacement"),
+    )
+
+
+class InstanceActions:
+    def __init__(self, registry: Registry, access: ServiceAccess) -> None:
+        self._can = Abilities(access, registry.catalog.durable_records)
+        self._registry = registry
+        self._records = registry.catalog.durable_records
+
+    def make_pages(self, actions: ActionPages) -> list[Page]:
+        return [
+            *actions.make_pages(f"{INSTANCE_PATH}/offline", self.open_offline),
+            *actions.make_pages(f"{INSTANCE_PATH}/online", self.open_online),
+            *actions.make_pages(f"{INSTANCE_PATH}/override", self.open_override),
+            *actions.make_pages(f"{INSTANCE_PATH}/override/delete", self.open_override_deletion),
+            *actions.make_pages(f"{INSTANCE_PATH}/remove", self.open_removal),
+            *actions.make_pages("/console/register", self.open_registration),
+        ]
+
+    async def open_offline(self, request: PageRequest) -> Action:
+        service, ref = read_instance(request)
+        self._find_instance(ref)
+
+        def make_call(values: FormValues) -> ApiCall:
+            reason = values.get_text("reason")
+            return make_service_call(
+                "offline", service, {"reason": reason} if reason else None, instance=ref.key
+            )
+
+        return Action(
+            title=gettext("Take %(address)s offline", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will stop sending requests to this instance. It will stay "
+                "registered but offline, even across restarts, until you bring it back online.",
+                service=service.name,
+            ),
+            button=gettext("Take offline"),
+            holds_back_traffic=True,
+            fields=(_make_reason_field(),),
+            make_call=make_call,
+            check_permission=lambda viewer: self._can.check_offline(viewer, ref),
+            result=gettext(
+                "%(address)s is now offline in %(service)s and receives no new requests.",
+                address=_format_address(ref),
+                service=service.name,
+            ),
+            back=make_instance_url(service, ref.key),
+        )
+
+    async def open_online(self, request: PageRequest) -> Action:
+        service, ref = read_instance(request)
+        override = self._records.overrides.get(ref)
+        if override is None:
+            self._find_instance(ref)
+        reason = (
+            gettext(" Reason for taking it offline: %(reason)s.", reason=override.reason)
+            if override and override.reason
+            else ""
+        )
+        return Action(
+            title=gettext("Bring %(address)s online", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will resume sending requests to this instance as soon as it is "
+                "healthy.%(reason)s",
+                service=service.name,
+                reason=reason,
+            ),
+            button=gettext("Bring online"),
+            make_call=lambda _: make_service_call("online", service, instance=ref.key),
+            check_permission=lambda viewer: self._can.check_offline(viewer, ref),
+            result=gettext(
+                "%(address)s is back online in %(service)s.",
+                address=_format_address(ref),
+                service=service.name,
+            ),
+            back=make_instance_url(service, ref.key),
+        )
+
+    async def open_override(self, request: PageRequest) -> Action:
+        service, ref = read_instance(request)
+        instance = self._find_instance(ref)
+        stored = self._records.overrides.get(ref)
+        override = stored or Override()
+
+        def make_call(values: FormValues) -> ApiCall:
+            # The API replaces the entire override, so carry over `enabled`, which is not in the form.
+            body = {
+                "enabled": override.enabled,
+                "weight": values.get_number("weight"),
+                "metadata": values.get_pairs("metadata"),
+                "reason": values.get_text("reason"),
+            }
+            call = make_service_call("set_override", service, drop_empty(body), instance=ref.key)
+            return call.if_unchanged(stored)
+
+        weight = FormField(
+            name="weight",
+            label=gettext("Weight"),
+            kind="number",
+            value=format_number_field(override.weight),
+            placeholder=format_number_field(instance.weight),
+            help=gettext(
+                "Relative share of traffic. With a weighted strategy, weight 2 receives twice as many "
+                "requests as weight 1. Weight 0 receives none."
+            ),
+        )
+        metadata = FormField(
+            name="metadata",
+            label=gettext("Additional metadata"),
+            kind="lines",
+            value=format_pairs(override.metadata),
+            help=gettext("One KEY=VALUE pair per line. Merged with the instance's own metadata."),
+        )
+        return Action(
+            title=gettext("Override %(address)s", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will see these values instead of the registered values, even if "
+                "the instance restarts. Leave a field empty to keep its registered value.",
+                service=service.name,
+            ),
+            button=gettext("Save override"),
+            holds_back_traffic=True,
+            fields=(weight, metadata, dataclasses.replace(_make_reason_field(), value=override.reason)),
+            make_call=make_call,
+            check_permission=lambda viewer: self._can.check_override(viewer, ref, "override an instance"),
+            result=gettext("Override saved for %(address)s.", address=_format_address(ref)),
+            back=make_instance_url(service, ref.key),
+            version=compute_version(override),
+            deletion=f"{make_instance_url(service, ref.key)}/override/delete"
+            if ref in self._records.overrides
+            else "",
+        )
+
+    async def open_override_deletion(self, request: PageRequest) -> Action:
+        service, ref = read_instance(request)
+        stored = self._records.overrides.get(ref)
+        call = make_service_call("delete_override", service, instance=ref.key).if_unchanged(stored)
+        return Action(
+            title=gettext("Delete override for %(address)s", address=_format_address(ref)),
+            effect=gettext(
+                "Clients of %(service)s will see the instance's registered values again. If the "
+                "override took the instance offline, it will come back online.",
+                service=service.name,
+            ),
+            button=gettext("Delete override"),
+            make_call=lambda _: call,
+            check_permission=lambda viewer: self._can.check_override(viewer, ref, "delete an override"),
+            result=gettext("Override deleted for %(address)s.", address=_format_address(ref)),
+            back=make_instance_url(service, ref.key),
+            version=compute_version(stored),
+            is_destructive=True,
+        )
+
+    async def open_removal(self, request: PageRequest) -> Action:
+        service, ref = read_instance(request)
+        instance = self._find_instance(ref)
+        if instance.ephemeral:
+            effect = gettext(
+                "This instance will be removed from %(service)s immediately. If the application is "
+                "still running, it will register again on its next heartbeat. To keep it out of "
+                "service, take it offline instead.",
+                service=service.name,
+            )
+        else:
+            effect = gettext(
+                "This persistent instance will be permanently deleted from %(service)s, and its health "
+                "checks will stop. Clients are notified immediately.",
+                service=service.name,
+            )
+        return Action(
+            title=gettext("Remove %(address)s", address=_format_address(ref)),
+            effect=effect,
+            button=gettext("Remove instance"),
+            is_destructive=True,
+            make_call=lambda _: make_service_call("deregister", service, instance=ref.key),
+            check_permission=lambda viewer: self._can.check_remove(viewer, service, instance),
+            result=gettext(
+                "Removed %(address)s from %(service)s.", address=_format_address(ref), service=service.name
+            ),
+            back=make_service_url(service),
+        )
+
+    async def open_registration(self, request: PageRequest) -> Action:
+        known = {name: request.get_text(name) for name in ("service", "namespace", "group")}
+
+        def make_call(values: FormValues) -> ApiCall:
+            service = _read_service(values)
+            body: dict[str, Any] = {
+                "ip": values.get_text("ip"),
+                "port": values.get_integer("port"),
+                "cluster": values.get_text("cluster"),
+                "weight": values.get_number("weight"),
+                "metadata": values.get_pairs("metadata"),
+                "check": read_check(values),
+            }
+            return make_service_call("register", service, {**drop_empty(body), "ephemeral": False})
+
+        return Action(
+            title=gettext("Register a persistent instance"),
+            effect=gettext(
+                "Use a persistent instance for a server that cannot register itself, such as a database "
+                "outside Kubernetes. It sends no heartbeats and stays registered until you remove it. "
+                "The registry checks its health."
+            ),
+            button=gettext("Register instance"),
+            fields=(
+                FormField(
+                    name="service",
+                    label=gettext("Service"),
+                    value=known["service"],
+                    required=True,
+                    placeholder="orders-db",
+                ),
+                FormField(
+                    name="namespace",
+                    label=gettext("Namespace"),
+                    value=known["namespace"] or DEFAULT_NAMESPACE,
+                ),
+                FormField(name="group", label=gettext("Group"), value=known["group"] or DEFAULT_GROUP),
+                FormField(
+                    name="ip",
+                    label=gettext("Address"),
+                    help=gettext("IP address or hostname."),
+                    required=True,
+                    placeholder="10.0.0.7",
+                ),
+                FormField(
+                    name="port", label=gettext("Port"), kind="number", required=True, placeholder="5432"
+                ),
+                FormField(name="cluster", label=gettext("Instance cluster"), placeholder=DEFAULT_CLUSTER),
+                FormField(name="weight", label=gettext("Weight"), kind="number", placeholder="1"),
+                FormField(
+                    name="metadata",
+                    label=gettext("Metadata"),
+                    kind="lines",
+                    help=gettext("One KEY=VALUE pair per line."),
+                    placeholder="version=2",
+                ),
+                *make_check_fields(None),
+            ),
+            make_call=make_call,
+            check_permission=self._can.check_register,
+            result=gettext("Instance registered. The first health check may take a few seconds."),
+            back=lambda values: make_service_url(_read_service(values)),
+        )
+
+    def _find_instance(self, ref: EntryRef) -> Instance:
+        instance = find_listed_instance(self._registry.catalog, ref)
+        if instance is None:
+            raise Problem("unknown_instance", f"instance {ref.key} is not registered in {ref.service}")
+        return instance
+
+
+def read_instance(request: PageRequest) -> tuple[ServiceKey, EntryRef]:
+    service = read_service(request)
+    return service, make_ref(service, request.path["key"])
+
+
+def _format_address(ref: EntryRef) -> str:
+    return f"{format_url_host(ref.ip)}:{ref.port}"
+
+
+def _read_service(values: FormValues) -> ServiceKey:
+    return make_service_key(
+        values.get_text("service"),
+        namespace=values.get_text("namespace") or DEFAULT_NAMESPACE,
+        group=values.get_text("group") or DEFAULT_GROUP,
+    )

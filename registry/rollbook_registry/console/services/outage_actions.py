@@ -1,0 +1,43 @@
+"""The action that dismisses the outage of a service."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.errors import Problem
+from rollbook_registry.console.framework.action_form import Action
+from rollbook_registry.console.framework.api_calls import make_service_call
+from rollbook_registry.console.services.service_pages import SERVICE_PATH, parse_service_path
+from rollbook_registry.console.text.api_phrases import translate_phrase
+from rollbook_registry.console.text.translation import gettext
+
+if TYPE_CHECKING:
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.console.framework.action_form import ActionPages
+    from rollbook_registry.console.framework.page_types import Page, PageRequest
+    from rollbook_registry.discovery.outage_detection import OutageTracker
+
+
+def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: ActionPages) -> list[Page]:
+    async def open_dismissal(request: PageRequest) -> Action:
+        key = parse_service_path(request)
+        outage = outages.find_outage(key)
+        if outage is None:
+            raise Problem("not_found", f"{key.name} is not down, or its outage has already been dismissed")
+        return Action(
+            title=gettext("Dismiss the outage of %(name)s", name=key.name),
+            effect=gettext(
+                "%(name)s is down because %(reason)s. Dismissing the outage removes it from the "
+                "console, the CLI, metrics, and alerts for everyone, until a new outage begins. It does "
+                "not restore the service.",
+                name=key.name,
+                reason=translate_phrase(outage.because),
+            ),
+            button=gettext("Dismiss"),
+            make_call=lambda _: make_service_call("dismiss_outage", key),
+            check_permission=lambda viewer: access.check_can_dismiss_outage(viewer, key),
+            result=gettext("Dismissed the outage of %(name)s.", name=key.name),
+            back="/console",
+        )
+
+    return actions.make_pages(f"{SERVICE_PATH}/dismiss", open_dismissal)

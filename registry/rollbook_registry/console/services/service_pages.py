@@ -1,0 +1,334 @@
+"""The read-only service discovery pages: overview, services, instances, nodes, and search.
+
+Handlers parse the request and leave the rest to the ``views`` package. Search and node pages scan every
+instance, so they yield to the event loop between batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aiohttp import web
+
+from rollbook.errors import Problem
+from rollbook.model import EntryRef
+from rollbook.model.identifiers import (
+    DEFAULT_GROUP,
+    DEFAULT_NAMESPACE,
+    ServiceKey,
+    check_group,
+    check_namespace,
+    check_service,
+    make_service_key,
+    parse_instance_key,
+)
+from rollbook.selector import parse_selector
+from rollbook_common.api.config_delivery import UndeliveredConfig, group_problems
+from rollbook_common.program.pacing import run_paced
+from rollbook_registry.api.http.configs.clients import collect_deliveries
+from rollbook_registry.api.http.services.diagnostics import collect_rejections
+from rollbook_registry.api.http.serving.service_access import prepare_filter
+from rollbook_registry.auth.audit import can_see_authors
+from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.console.configs.search_and_activity import ConfigSearch, list_recent_changes
+from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
+from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
+from rollbook_registry.console.services.client_pages import collect_client_reports
+from rollbook_registry.console.views.instance import build_instance_view
+from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
+from rollbook_registry.console.views.nodes import NodeScan
+from rollbook_registry.console.views.overview import build_overview
+from rollbook_registry.console.views.search import MAX_FOUND, Findings
+from rollbook_registry.console.views.service import build_service_view
+from rollbook_registry.console.views.service_list import (
+    HEALTH_CHOICES,
+    KIND_CHOICES,
+    SORT_CHOICES,
+    ServiceQuery,
+    find_services,
+    limit_to_namespace,
+    list_services,
+)
+from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
+from rollbook_registry.console.views.topology import build_topology, sample_addresses
+from rollbook_registry.naming.event_history import REMOVAL_REASONS
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+
+if TYPE_CHECKING:
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.console.configs.search_and_activity import ConfigMatch, RecentChange
+    from rollbook_registry.console.framework.context import ConsoleContext
+    from rollbook_registry.console.framework.page_types import PageRequest
+    from rollbook_registry.console.framework.rendering import Renderer
+    from rollbook_registry.console.views.event_texts import EventGroup
+    from rollbook_registry.console.views.overview import Overview
+    from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
+    from rollbook_registry.naming.event_history import PastEvent
+
+SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
+
+DEPENDENCIES_MAX_AGE: Final = 30.0
+"""Seconds for which live updates reuse the dependencies of a service. Their health is never cached."""
+
+
+class SearchResults(NamedTuple):
+    """The data for the search page.
+
+    Attributes:
+        removed: The removal events of matching instances, each with its reason in words.
+        config_error: The reason why configurations could not be searched, if any.
+    """
+
+    found: Findings
+    removed: list[tuple[PastEvent, str]]
+    more_removed: int
+    configs: list[ConfigMatch]
+    deleted_configs: list[ConfigKey]
+    has_more_configs: bool
+    config_error: str
+
+
+class OverviewPage(NamedTuple):
+    """The data for the overview page. ``activity`` contains instance events and configuration changes."""
+
+    overview: Overview
+    counts: list[tuple[int, int]]
+    activity: list[EventGroup | RecentChange]
+    undelivered: list[UndeliveredConfig]
+
+
+class ServicePages:
+    def __init__(self, context: ConsoleContext, renderer: Renderer) -> None:
+        self._context = context
+        self._registry = context.registry
+        self._replication = context.replication
+        self._configs = context.configs
+        self._config_search = ConfigSearch(context.configs)
+        self._renderer = renderer
+        self._dependencies: dict[ServiceKey, tuple[float, set[ServiceKey]]] = {}
+
+    def pages(self) -> list[Page]:
+        return [
+            Page("GET", "/", self.show_overview),
+            Page("GET", "/console", self.show_overview),
+            Page("GET", "/console/services", self.show_services),
+            Page("GET", SERVICE_PATH, self.show_service),
+            Page("GET", f"{SERVICE_PATH}/instances/{{key}}", self.show_instance),
+            Page("GET", "/console/new-service", self.name_service),
+            Page("GET", "/console/nodes", self.show_nodes),
+            Page("GET", "/console/nodes/{node}", self.show_node),
+            Page("GET", "/console/search", self.show_search),
+        ]
+
+    async def show_overview(self, request: PageRequest) -> web.Response:
+        rejected, deliveries = await asyncio.gather(
+            collect_rejections(self._context, self._replication, request.viewer),
+            collect_deliveries(self._configs, self._replication),
+        )
+        undelivered = [
+            config
+            for config in group_problems(deliveries)
+            if request.namespace in {"", config.key.namespace}
+            and self._configs.access.can_read(request.viewer, config.key)
+        ]
+        await prepare_filter(request.can_read, self._registry.catalog.services)
+        cluster = self._replication.describe_cluster() if self._replication is not None else None
+        history = self._registry.health_history
+        counts = await run_paced(
+            history.sum_counts(
+                history.list_services(), limit_to_namespace(request.can_read, request.namespace)
+            )
+        )
+        changes = await list_recent_changes(
+            self._configs, request.viewer, namespace=request.namespace or None
+        )
+        overview = build_overview(
+            self._registry,
+            cluster,
+            self._registry.now(),
+            request.can_read,
+            rejected.rejections,
+            request.namespace,
+            namespace_title=format_namespace(request.namespace),
+            with_authors=can_see_authors(request.viewer),
+        )
+        activity: list[EventGroup | RecentChange] = [*overview.changes, *changes]
+        view = OverviewPage(overview, counts, sorted(activity, key=lambda change: -change.at), undelivered)
+        return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
+
+    async def show_services(self, request: PageRequest) -> web.Response:
+        query = ServiceQuery(
+            text=request.get_text("q"),
+            namespace=request.namespace,
+            group=request.get_text("group"),
+            kind=request.get_choice("kind", KIND_CHOICES),
+            health=request.get_choice("health", HEALTH_CHOICES),
+            sort=request.get_choice("sort", SORT_CHOICES),
+            page=request.get_page_number(),
+        )
+        catalog, down = self._registry.catalog, self._find_down(request)
+        found = await run_paced(find_services(catalog, query, request.can_read, down))
+        view = list_services(catalog, query, found, down)
+        return self._renderer.render_page(
+            "services.html", view, viewer=request.viewer, path="/console/services"
+        )
+
+    def _find_down(self, request: PageRequest) -> set[ServiceKey]:
+        return {o.key for o in self._registry.outages.list_outages(request.can_read, request.namespace)}
+
+    async def name_service(self, request: PageRequest) -> web.Response:
+        """Prompt for the name of a new service, then redirect to its settings form."""
+        name, namespace = request.get_text("service"), request.get_text("namespace")
+        if name:
+            key = make_service_key(
+                name,
+                namespace=namespace or DEFAULT_NAMESPACE,
+                group=request.get_text("group") or DEFAULT_GROUP,
+            )
+            raise web.HTTPSeeOther(f"{make_service_url(key)}/settings")
+        return self._renderer.render_page(
+            "service_new.html", request.namespace, viewer=request.viewer, path="/console/services"
+        )
+
+    async def show_service(self, request: PageRequest) -> web.Response:
+        key = parse_service_path(request)
+        subscribers, dependencies = await asyncio.gather(
+            self._describe_subscribers(key),
+            self._find_dependencies(key, use_cache=REFRESH_HEADER in request.http.headers),
+        )
+        view = build_service_view(
+            self._registry,
+            key,
+            self._registry.now(),
+            subscribers=subscribers,
+            page=request.get_page_number(),
+            zone=request.get_text("zone"),
+            wanted=_read_instance_search(request),
+            with_authors=can_see_authors(request.viewer),
+        )
+        callers = [caller.service for caller in view.subscribers.callers]
+        view = view._replace(
+            topology=build_topology(
+                self._registry, key, callers=callers, dependencies=dependencies, can_read=request.can_read
+            ),
+            elsewhere=list(filter(request.can_read, view.elsewhere)),
+        )
+        return self._renderer.render_page("service.html", view, viewer=request.viewer, path=request.http.path)
+
+    async def _find_dependencies(self, key: ServiceKey, *, use_cache: bool) -> set[ServiceKey]:
+        """Return the services that a sample of the service's instances subscribe to.
+
+        Each address requires a scan of every replica's subscriptions, so live updates use a cache. A client
+        that connects from an address other than the one that it registered is not found.
+        """
+        now = self._registry.now()
+        self._dependencies = {k: cached for k, cached in self._dependencies.items() if cached[0] > now}
+        if use_cache and key in self._dependencies:
+            return self._dependencies[key][1]
+        addresses = sample_addresses(self._registry.catalog, key)
+        if not addresses:
+            return set()
+        by_address = await asyncio.gather(*(collect_client_reports(self._context, ip) for ip in addresses))
+        reports = [report for found in by_address for report in found.values() if report is not None]
+        dependencies = {
+            s.service for report in reports for s in report.services if key in s.progress.registers
+        }
+        self._dependencies[key] = (now + DEPENDENCIES_MAX_AGE, dependencies)
+        return dependencies
+
+    async def _describe_subscribers(self, key: ServiceKey) -> dict[int, SubscriberReport | None]:
+        return await collect_reports(
+            self._replication,
+            lambda others: others.ask_subscribers(key, limit=MAX_SUBSCRIBERS, timeout=REPLICA_TIMEOUT),
+            lambda: self._registry.subscriptions.describe_subscribers(key, MAX_SUBSCRIBERS),
+        )
+
+    async def show_instance(self, request: PageRequest) -> web.Response:
+        key, instance = parse_service_path(request), parse_instance_key(request.path["key"])
+        ref = EntryRef(
+            service=key.name,
+            namespace=key.namespace,
+            group=key.group,
+            ip=instance.ip,
+            port=instance.port,
+            cluster=instance.cluster,
+            owner=instance.owner,
+        )
+        view = build_instance_view(
+            self._registry, ref, self._registry.now(), with_authors=can_see_authors(request.viewer)
+        )
+        return self._renderer.render_page(
+            "instance.html", view, viewer=request.viewer, path=request.http.path
+        )
+
+    async def show_nodes(self, request: PageRequest) -> web.Response:
+        view = (await self._scan_nodes(request)).list_nodes()
+        return self._renderer.render_page("nodes.html", view, viewer=request.viewer, path="/console/services")
+
+    async def show_node(self, request: PageRequest) -> web.Response:
+        scan = await self._scan_nodes(request, request.path["node"])
+        view = scan.describe_node(self._registry.catalog, request.get_page_number())
+        return self._renderer.render_page("node.html", view, viewer=request.viewer, path="/console/services")
+
+    async def _scan_nodes(self, request: PageRequest, node: str = "") -> NodeScan:
+        await prepare_filter(request.can_read, self._registry.catalog.services)
+        scan = NodeScan(node)
+        await run_paced(scan.scan_steps(self._registry.catalog, request.can_read))
+        return scan
+
+    async def show_search(self, request: PageRequest) -> web.Response:
+        found = Findings(request.get_text("q"))
+        catalog, in_scope = self._registry.catalog, limit_to_namespace(request.can_read, request.namespace)
+        await run_paced(found.search_steps(catalog, in_scope, self._find_down(request)))
+        removed: list[PastEvent] = []
+        configs: list[ConfigMatch] = []
+        deleted: list[ConfigKey] = []
+        error, text, namespace = "", found.text.lower(), request.namespace or None
+        if text:
+            removed = await run_paced(
+                self._registry.history.find_removed_instances(
+                    catalog.services, lambda e: in_scope(e.service) and text in format_address(e.key).lower()
+                )
+            )
+            wanted = ConfigFilter(namespace=namespace, data_id=make_name_pattern(found.text))
+            try:
+                configs = await self._config_search.search(
+                    request.viewer, found.text, namespace=namespace, limit=MAX_FOUND + 1
+                )
+                deleted = [c.key.config for c in await self._configs.search_deleted(wanted, request.viewer)]
+            except Problem as problem:
+                error = problem.detail  # services must remain searchable while the record store is down
+        view = SearchResults(
+            found=found,
+            removed=[
+                (
+                    event,
+                    event.describe_removal()
+                    if can_see_authors(request.viewer)
+                    else REMOVAL_REASONS[event.reason],
+                )
+                for event in removed[:MAX_FOUND]
+            ],
+            more_removed=max(0, len(removed) - MAX_FOUND),
+            configs=configs[:MAX_FOUND],
+            deleted_configs=deleted[:MAX_FOUND],
+            has_more_configs=max(len(configs), len(deleted)) > MAX_FOUND,
+            config_error=error,
+        )
+        return self._renderer.render_page("search.html", view, viewer=request.viewer, path="/console/search")
+
+
+def _read_instance_search(request: PageRequest) -> InstanceSearch:
+    health = request.get_choice("health", INSTANCE_HEALTH_CHOICES)
+    query = {"q": request.get_text("q"), "selector": request.get_text("selector"), "health": health}
+    return InstanceSearch(query["q"], health, parse_selector(query["selector"]), query)
+
+
+def parse_service_path(request: PageRequest) -> ServiceKey:
+    """Return the service named in the request path. Raises ``bad_value`` if the name is invalid."""
+    path = request.path
+    return ServiceKey(
+        check_namespace(path["namespace"]), check_group(path["group"]), check_service(path["service"])
+    )

@@ -1,0 +1,1 @@
+"""Prepares text for display by translating, highlighting, and masking it."""
