@@ -24,8 +24,6 @@ UNDELIVERED_STATES: Final = (WRITE_FAILED, RELOAD_FAILED, RELOAD_PENDING, WRITE_
 REPORTED_STATES: Final = (*UNDELIVERED_STATES, DELIVERED)
 """The states that a sidecar can report, with the most urgent first."""
 
-MAX_REASON_LENGTH: Final = 300
-
 
 class UndeliveredConfig(NamedTuple):
     """A configuration that some clients have not applied. ``reason`` comes from one of those clients."""
@@ -45,13 +43,6 @@ def group_problems(report: PodDeliveries) -> list[UndeliveredConfig]:
         UndeliveredConfig(ConfigKey(*config.split("/", 2)), state, clients, reasons[config, state])
         for (config, state), clients in counts.most_common()
     ]
-
-
-def clean_reason(reason: str) -> str:
-    """Shorten a reason and replace its control characters, because it is shown in terminals and Events."""
-    if len(reason) > MAX_REASON_LENGTH:
-        reason = reason[: MAX_REASON_LENGTH - 1] + "…"
-    return reason if reason.isprintable() else "".join(c if c.isprintable() else " " for c in reason)
 
 
 def describe_state(state: str, md5: str) -> str:

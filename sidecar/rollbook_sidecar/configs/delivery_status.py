@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from rollbook.protocol import ConfigDelivery
 from rollbook_common.api import config_delivery
+from rollbook_common.api.failure_reasons import clean_reason
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,7 +82,7 @@ class StatusReporter:
                     tag=tag,
                     md5=cached.version.md5 if cached.version is not None else "",
                     state=state,
-                    reason=config_delivery.clean_reason(reason),
+                    reason=clean_reason(reason),
                 )
             )
         self._report(status)

@@ -14,7 +14,8 @@ from rollbook import protocol
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.configs import ConfigKey, check_config_tag, make_config_key
 from rollbook.model.identifiers import check_id
-from rollbook_common.api.config_delivery import REPORTED_STATES, clean_reason
+from rollbook_common.api.config_delivery import REPORTED_STATES
+from rollbook_common.api.failure_reasons import clean_reason
 from rollbook_common.configs.mount_options import MAX_CONFIG_FILES
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.identity import Role

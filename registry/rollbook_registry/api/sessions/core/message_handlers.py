@@ -27,7 +27,7 @@ from rollbook.model.identifiers import (
     make_service_key,
 )
 from rollbook.model.limits import MAX_ENTRIES_PER_FRAME, MAX_HELD_PER_FRAME, MAX_SERVICES_PER_BARRIER
-from rollbook_common.api.config_delivery import clean_reason
+from rollbook_common.api.failure_reasons import clean_reason
 from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.api.sessions.core.audit_events import audit_refusal
 from rollbook_registry.api.sessions.core.config_subscriptions import SessionConfigs
