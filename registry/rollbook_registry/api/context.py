@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from rollbook_registry.api.metrics import ApiMetrics
     from rollbook_registry.api.settings import ApiSettings
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.discovery.registry import Registry
 
 
@@ -16,5 +17,6 @@ class ApiContext:
     registry: Registry
     settings: ApiSettings
     metrics: ApiMetrics
+    service_access: ServiceAccess
     has_temporary_records: bool = False
     """Whether the durable records are lost when the registry's pod is replaced."""

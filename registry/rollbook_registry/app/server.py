@@ -52,6 +52,7 @@ from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.core.auth_records import AuthRecords
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.auth.password_verification import PasswordHasher
@@ -133,13 +134,6 @@ class RegistryServer:
             has_replicas=bool(settings.peers),
             has_anonymous_clients=settings.has_anonymous_clients,
         )
-        is_data_dir_temporary = is_on_empty_dir(settings.data_dir)
-        self.api = ApiContext(
-            registry=self.registry,
-            settings=settings,
-            metrics=ApiMetrics(metrics),
-            has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,
-        )
         self._record_store = make_store(
             settings,
             make_outcome_counter(metrics),
@@ -150,6 +144,19 @@ class RegistryServer:
         self.record_sync = RecordSync(self.registry, self.record_service)
         self.auth_records = AuthRecords()
         self.record_service.listeners.append(self.auth_records.apply_changes)
+        self.service_access = ServiceAccess(
+            settings, self.record_service.check_records_known, serves_nacos_http=settings.serves_nacos_http
+        )
+        self.record_service.listeners.append(self.service_access.apply_changes)
+        self.service_access.change_listeners.append(self.registry.subscriptions.recheck_access)
+        is_data_dir_temporary = is_on_empty_dir(settings.data_dir)
+        self.api = ApiContext(
+            registry=self.registry,
+            settings=settings,
+            metrics=ApiMetrics(metrics),
+            service_access=self.service_access,
+            has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,
+        )
         self.configs = ConfigCenter(
             settings,
             self.record_service,
@@ -157,8 +164,6 @@ class RegistryServer:
             wall=time.time,
             metrics=metrics,
         )
-        self.configs.access.services.change_listeners.append(self.registry.subscriptions.recheck_access)
-        self.configs.access.services.serves_nacos_http = settings.serves_nacos_http
         self.instance_checks = InstanceChecks(self.registry)
         self.record_service.listeners.append(self.instance_checks.on_records_changed)
         self.record_writer = RecordWriter(
@@ -333,7 +338,7 @@ class RegistryServer:
         (stack or self._stack).push_async_callback(stop_task, start_essential_task(coroutine, name))
 
     def routes(self) -> list[Route]:
-        authorizer = RecordAuthorizer(self.api, self.configs.access.services)
+        authorizer = RecordAuthorizer(self.api, self.service_access)
         records, writer = self.record_service, self.record_writer
         persistent = PersistentInstancesApi(self.api, authorizer, records, writer)
         monitoring = MonitoringApi(
@@ -349,6 +354,7 @@ class RegistryServer:
             *RolesApi(
                 self.roles,
                 self.configs.access,
+                self.service_access,
                 self.auth_records,
                 self.settings.privileged_accounts,
             ).routes(),
@@ -359,13 +365,13 @@ class RegistryServer:
             *ConfigClientsApi(self.configs, self.replication).routes(),
             *DiagnosticsApi(self.api, self.replication, self._record_store).routes(),
             *InstallationApi(self.api, self.configs, self.logins, records, self._record_store).routes(),
-            *OutagesApi(self.registry, self.configs.access.services, self._outage_file).routes(),
+            *OutagesApi(self.registry, self.service_access, self._outage_file).routes(),
             *PrometheusDiscoveryApi(self.registry).routes(),
             *NamespaceInstancesApi(self.api).routes(),
             *self.sessions.routes(),
             *monitoring.routes(),
         ]
-        return protect_routes(add_openapi_route([*add_old_paths(routes)]), self.configs.access.services)
+        return protect_routes(add_openapi_route([*add_old_paths(routes)]), self.service_access)
 
     async def _restore_snapshot(self) -> None:
         settings, registry = self.settings, self.registry
@@ -505,6 +511,7 @@ class RegistryServer:
                 registry=self.registry,
                 settings=self.settings,
                 metrics=self.api.metrics,
+                service_access=self.service_access,
                 has_temporary_records=self.api.has_temporary_records,
                 dashboard_links=self.settings.dashboard_links,
                 replication=self.replication,

@@ -73,6 +73,7 @@ class LiveUpdates:
     def __init__(self, context: ConsoleContext) -> None:
         self._registry = context.registry
         self._configs = context.configs
+        self._service_access = context.service_access
         self._long_polls = context.long_polls
         self._has_replicas = context.replication is not None
         self._watchers: set[_Watcher] = set()
@@ -101,7 +102,7 @@ class LiveUpdates:
                 check_group(request.get_text("group")),
                 check_service(request.get_text("service")),
             )
-            self._configs.access.services.check_access(request.viewer, service, READ)
+            self._service_access.check_access(request.viewer, service, READ)
             interval = MIN_INTERVAL
         response = web.StreamResponse(
             # Without the last header, nginx would hold the events back in its buffer.
@@ -111,7 +112,7 @@ class LiveUpdates:
                 "X-Accel-Buffering": "no",
             }
         )
-        access = self._configs.access.services
+        access = self._service_access
         watcher = _Watcher(service, config, access.make_live_filter(request.viewer))
 
         def notify_overview(changed: Sequence[ConfigKey]) -> None:

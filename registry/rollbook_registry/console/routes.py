@@ -74,7 +74,7 @@ class Console:
     def __init__(self, context: ConsoleContext) -> None:
         registry, logins = context.registry, context.logins
         self._context = context
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._sessions = sessions = BrowserSessions(logins, context.user_sessions, context.settings)
         self._renderer = renderer = Renderer(
             login_kinds=sessions.login_kinds,

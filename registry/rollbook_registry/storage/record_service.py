@@ -40,7 +40,7 @@ class RecordService:
         self._codec = codec
         self._deferred_tasks: set[asyncio.Task[None]] = set()
         self.unreadable_keys: set[str] = set()
-        self.listeners: list[Callable[[Sequence[RecordChange]], None]] = []
+        self.listeners: list[Callable[[Sequence[RecordChange]], object]] = []
         """Called in order with committed changes of every kind."""
         self.write_listeners: list[Callable[[Sequence[RecordChange]], None]] = []
         """Called with the changes that were written through this replica, in the task that wrote them."""

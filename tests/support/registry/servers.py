@@ -15,6 +15,7 @@ from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 
@@ -28,7 +29,13 @@ async def until(condition, timeout=10.0):
 
 def make_api_context(registry):
     """Return the API context for a registry core that has `RegistrySettings` but no server."""
-    return ApiContext(registry=registry, settings=registry.settings, metrics=ApiMetrics(MetricsRegistry()))
+    settings = registry.settings
+    return ApiContext(
+        registry=registry,
+        settings=settings,
+        metrics=ApiMetrics(MetricsRegistry()),
+        service_access=ServiceAccess(settings, lambda: None, serves_nacos_http=settings.serves_nacos_http),
+    )
 
 
 class RawSessionClient:

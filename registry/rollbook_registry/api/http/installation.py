@@ -77,6 +77,7 @@ class InstallationApi:
             rule.kubernetes_namespace == WILDCARD and rule.namespace != SAME_NAMESPACE for rule in rules
         )
         lacks_shared_store = len(settings.peer_addresses) > 1 and not self._store.is_etcd
+        services = self._context.service_access
         return [
             SecurityCheck(
                 name="TLS",
@@ -113,7 +114,7 @@ class InstallationApi:
             ),
             SecurityCheck(
                 name="service permissions",
-                is_open=not access.services.is_enforced,
+                is_open=not services.is_enforced,
                 risk="roles do not limit which services a client can read or change",
                 remedy="Set registry.serviceRoles=true (--service-roles true).",
             ),
@@ -122,8 +123,8 @@ class InstallationApi:
                 is_open=settings.auth != "users"
                 and (
                     not settings.needs_identity
-                    or not access.services.is_enforced
-                    or self._read_records(lambda: bool(access.services.list_grants(ANONYMOUS_CLIENT)))
+                    or not services.is_enforced
+                    or self._read_records(lambda: bool(services.list_grants(ANONYMOUS_CLIENT)))
                 ),
                 risk="clients can access services without logging in",
                 remedy="With authentication on, set registry.serviceRoles=true (--service-roles true), and "

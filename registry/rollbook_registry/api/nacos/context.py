@@ -97,6 +97,7 @@ class NacosContext(ApiContext):
             registry=api.registry,
             settings=api.settings,
             metrics=api.metrics,
+            service_access=api.service_access,
             record_writer=record_writer,
             configs=configs,
             ref_times=times,

@@ -113,7 +113,7 @@ class NacosUdpSubscribers:
     ) -> None:
         self._subscriptions = subscriptions
         self._metrics = context.metrics
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._revocations = revocations
 
     def subscribe_http_client(

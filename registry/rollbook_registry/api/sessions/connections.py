@@ -104,9 +104,7 @@ class SessionServer:
         self._context = context
         self._revocations = revocations
         registry = self._registry = context.registry
-        self._access = (
-            configs.access.services if configs is not None and configs.access.services.is_enforced else None
-        )
+        self._access = context.service_access if context.service_access.is_enforced else None
         self._config_requests: ConfigRequestQueue | None = None
         self._config_services: ConfigServices | None = None
         if configs is not None:

@@ -22,40 +22,27 @@ from rollbook_registry.auth.core.grant_evaluation import (
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, Grant
-from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable
 
     from rollbook_registry.auth.core import role_records
     from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.storage.core.record_kind import RecordChange
 
 __all__ = ["READ", "WRITE", "ConfigAccess"]
 
 
 class ConfigAccess(RoleBasedAccess[ConfigKey]):
-    """Evaluates access to configurations.
-
-    Attributes:
-        services: Evaluates access to services, based on the same roles.
-    """
+    """Evaluates access to configurations. `ServiceAccess` applies the same roles to services."""
 
     def __init__(
         self, settings: AuthSettings, *, check_records_known: Callable[[], None] = lambda: None
     ) -> None:
         """``check_records_known`` must raise `Problem` until the roles have been loaded."""
         super().__init__(settings, check_records_known)
-        self.services = ServiceAccess(settings, check_records_known)
         self._anonymous_access = settings.anonymous_configs
         self._namespace_rules = settings.namespace_rules
         self._bridge_namespaces = settings.bridge_config_namespaces
-
-    def apply_changes(self, changes: Sequence[RecordChange]) -> bool:
-        differs = super().apply_changes(changes)
-        if differs:
-            self.services.apply_changes(changes)
-        return differs
 
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""

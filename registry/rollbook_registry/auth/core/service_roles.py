@@ -47,10 +47,12 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         change_listeners: Called when permissions may have changed, to recheck open subscriptions.
     """
 
-    def __init__(self, settings: AuthSettings, check_records_known: Callable[[], None]) -> None:
+    def __init__(
+        self, settings: AuthSettings, check_records_known: Callable[[], None], *, serves_nacos_http: bool
+    ) -> None:
         super().__init__(settings, check_records_known)
         self.is_enforced = settings.service_roles
-        self.serves_nacos_http = True
+        self.serves_nacos_http = serves_nacos_http
         self.change_listeners: list[Callable[[], None]] = []
 
     def apply_changes(self, changes: Sequence[RecordChange]) -> bool:

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.auth_records import AuthRecords
     from rollbook_registry.auth.core.config_access import ConfigAccess
     from rollbook_registry.auth.core.identity import PrivilegedAccounts
+    from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.auth.role_management import RoleService
 
 _MAX_ACCOUNT_LENGTH: Final = 317
@@ -228,15 +229,17 @@ class RolesApi:
     def __init__(
         self,
         role_service: RoleService,
-        access: ConfigAccess,
+        config_access: ConfigAccess,
+        service_access: ServiceAccess,
         records: AuthRecords,
         accounts: PrivilegedAccounts,
     ) -> None:
         self._role_service = role_service
-        self._access = access
+        self._config_access = config_access
+        self._service_access = service_access
         self._records = records
         self._accounts = accounts
-        self._warning = {} if access.services.is_enforced else {"warning": _NOT_ENFORCED}
+        self._warning = {} if service_access.is_enforced else {"warning": _NOT_ENFORCED}
 
     def routes(self) -> list[Route]:
         return [
@@ -394,13 +397,13 @@ class RolesApi:
             GrantShown(
                 access=g.access, namespace=g.namespace, group=g.group, data_id=g.data_id, source=source
             )
-            for g, source in self._access.list_grants(identity)
+            for g, source in self._config_access.list_grants(identity)
         ]
         services = [
             ServiceGrantShown(
                 access=g.access, namespace=g.namespace, group=g.group, service=g.data_id, source=source
             )
-            for g, source in self._access.services.list_grants(identity)
+            for g, source in self._service_access.list_grants(identity)
         ]
         return make_json_response(
             PermissionsShown(
@@ -408,7 +411,7 @@ class RolesApi:
                 client_type=identity.role.value,
                 configs=grants,
                 services=services,
-                services_enforced=self._access.services.is_enforced,
+                services_enforced=self._service_access.is_enforced,
                 **self._warning,
             )
         )

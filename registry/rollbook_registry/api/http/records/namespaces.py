@@ -62,6 +62,7 @@ class NamespacesApi:
         configs: ConfigCenter,
     ) -> None:
         self._configs = configs
+        self._service_access = context.service_access
         self._registry = context.registry
         self._records = context.registry.catalog.durable_records
         self._authorizer = authorizer
@@ -97,7 +98,7 @@ class NamespacesApi:
             identity = ANONYMOUS_CLIENT
         self._record_service.check_records_known()
         can_read = await prepare_filter(
-            self._configs.access.services.make_filter(identity), self._registry.catalog.services
+            self._service_access.make_filter(identity), self._registry.catalog.services
         )
         found = find_namespaces(
             self._registry.catalog, await self._configs.count_readable(identity), can_read

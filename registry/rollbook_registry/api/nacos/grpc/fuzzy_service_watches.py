@@ -33,7 +33,7 @@ class ServiceWatches(FuzzyWatches[ServiceKey, Pattern]):
     def __init__(self, context: NacosContext) -> None:
         registry = self._registry = context.registry
         super().__init__(max_patterns=context.settings.max_patterns)
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._access.change_listeners.append(self.recheck_names)
         registry.listeners[ServiceChanged].append(self._note_new_service)
         registry.listeners[ServiceRemoved].append(self._note_removal)

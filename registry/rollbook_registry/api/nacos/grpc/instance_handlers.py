@@ -50,7 +50,7 @@ class NamingRequestHandlers:
 
     def __init__(self, context: NacosContext) -> None:
         self._context = context
-        self._access = context.configs.access.services
+        self._access = context.service_access
         settings = context.settings
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self.handlers: dict[str, tuple[type[messages.NacosRequest], RequestHandler]] = {

@@ -263,7 +263,7 @@ class NacosGrpcServer:
         self._record_rejection = context.metrics.rejections.record_rejection
         self._identify = identify
         self._revocations = revocations
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._clock = time.monotonic
         self._setup_timeout = SETUP_TIMEOUT
         self._request_handlers = NamingRequestHandlers(context).handlers

@@ -118,7 +118,7 @@ class InstanceHandlers:
         self._service_persistence = context.service_persistence
         self._record_writer = context.record_writer
         self._instance_overrides = instance_overrides
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._switches = switches
         self._udp_subscribers = udp_subscribers
         self._heartbeat_counts = context.metrics.heartbeats.counts

@@ -41,7 +41,7 @@ The real limits are ``--max-configs`` and ``--max-config-bytes``, which apply ac
 
 class NamespaceHandlers:
     def __init__(self, context: NacosContext) -> None:
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._catalog = context.registry.catalog
         self._count_configs = context.configs.count_readable
         self._record_writer = context.record_writer

@@ -115,7 +115,7 @@ class NacosHttpApi:
         self._refusals = context.metrics.refusals
         self._authenticator = authenticator
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
-        self._access = context.configs.access.services
+        self._access = context.service_access
         self._is_open = not (logins.login_required or self._namespace_rules.rules or self._access.is_enforced)
         context.subscription_sources.append(udp_subscribers.iter_subscriptions)
         self.instance_overrides = InstanceOverrides(context, max_overrides=settings.max_nacos_updates)

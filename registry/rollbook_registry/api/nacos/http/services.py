@@ -66,7 +66,7 @@ class ServiceHandlers:
         self._context = context
         self._registry = context.registry
         self._record_writer = context.record_writer
-        self._access = context.configs.access.services
+        self._access = context.service_access
 
     # --- writing ---------------------------------------------------------------------------------------
 
