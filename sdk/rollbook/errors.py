@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args, get_type_hints
 import msgspec
 
 from rollbook._older_server_errors import infer_problem_fields
+from rollbook.phrases import Phrase, gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -100,6 +101,8 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
         setting: The server's flag that caused the rejection, such as ``--max-entries``.
         limit: The numeric bound that the request violated, such as the value of that flag.
         subject: Name of the service or other object that was rejected, if the error identifies one.
+
+    The ``detail`` and ``accepted`` attributes are always English strings.
     """
 
     _field_position: int | None = None
@@ -108,19 +111,22 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
     def __init__(
         self,
         code: str,
-        detail: str,
+        detail: str | Phrase,
         *,
         field: str = "",
-        accepted: str = "",
+        accepted: str | Phrase = "",
         setting: str = "",
         limit: int | None = None,
         subject: str = "",
     ) -> None:
-        super().__init__(detail)
         self.code = code
-        self.detail = detail
+        self.detail = str(detail)
         self.field = field
-        self.accepted = accepted
+        self.accepted = str(accepted)
+        super().__init__(self.detail)
+        # The console translates these. They are neither sent nor pickled.
+        self.detail_phrase = detail
+        self.accepted_phrase = accepted
         self.setting = setting
         self.limit = limit
         self.subject = subject
@@ -137,7 +143,8 @@ class Problem(Exception):  # noqa: N818  # named after the term in RFC 9457
 
     def replace(self, **changes: Any) -> Problem:
         """Return a copy with some arguments replaced, so that a reworded error keeps its other fields."""
-        return Problem(**{name: getattr(self, name) for name in _ARGUMENTS} | changes)
+        phrases = {"detail": self.detail_phrase, "accepted": self.accepted_phrase}
+        return Problem(**{name: getattr(self, name) for name in _ARGUMENTS} | phrases | changes)
 
     def details(self) -> ProblemDetails:
         """Convert the error to its wire format."""
@@ -197,22 +204,31 @@ def _field_problem(before: str, field: str, after: str, accepted: str) -> Proble
     return problem
 
 
-def bad_value(field: str, value: object, accepted: str) -> Problem:
+def _value_problem(template: str, field: str, accepted: str | Phrase, **values: object) -> Problem:
+    detail = Phrase(template, field=field, accepted=accepted, **values)
+    problem = Problem("bad_value", detail, field=field, accepted=accepted)
+    problem._field_position = template.index("%(field)s")  # noqa: SLF001
+    return problem
+
+
+def bad_value(field: str, value: object, accepted: str | Phrase) -> Problem:
     """Build the error for an invalid value.
 
     ``accepted`` must be a noun phrase that completes "must be ...", such as "a number between 0 and 1".
     """
-    return _field_problem("invalid ", field, f" {_quote(value)}: must be {accepted}", accepted)
+    template = gettext_noop("invalid %(field)s %(value)s: must be %(accepted)s")
+    return _value_problem(template, field, accepted, value=_quote(value))
 
 
-def bad_size(field: str, size: str, accepted: str) -> Problem:
+def bad_size(field: str, size: str | Phrase, accepted: str | Phrase) -> Problem:
     """Build the error for a value that is described by its size, such as "9001 bytes", rather than quoted."""
-    return _field_problem("invalid ", field, f" ({size}): must be {accepted}", accepted)
+    template = gettext_noop("invalid %(field)s (%(reason)s): must be %(accepted)s")
+    return _value_problem(template, field, accepted, reason=size)
 
 
-def missing_value(field: str, accepted: str) -> Problem:
+def missing_value(field: str, accepted: str | Phrase) -> Problem:
     """Build the error for a required value that is missing or empty."""
-    return _field_problem("missing ", field, f": must be {accepted}", accepted)
+    return _value_problem(gettext_noop("missing %(field)s: must be %(accepted)s"), field, accepted)
 
 
 def unknown_query_parameter(name: str, supported: Iterable[str]) -> Problem:
@@ -232,12 +248,16 @@ def prefix_problem_field(prefix: str, problem: Problem) -> Problem:
 
     The name is also qualified where the message mentions it.
     """
+    field, phrase = f"{prefix}{problem.field}", problem.detail_phrase
     detail, position = problem.detail, problem._field_position  # noqa: SLF001
     if position is None:
         mention = re.search(rf"(?<!\w){re.escape(problem.field)}(?!\w)", detail) if problem.field else None
         position = mention.start() if mention else 0
     detail = f"{detail[:position]}{prefix}{detail[position:]}"
-    qualified = problem.replace(detail=detail, field=f"{prefix}{problem.field}")
+    if isinstance(phrase, Phrase):
+        phrase = Phrase(phrase.template, **phrase.values | {"field": field})
+    # A phrase without a placeholder for the field cannot express the qualified message.
+    qualified = problem.replace(detail=phrase if str(phrase) == detail else detail, field=field)
     qualified._field_position = position  # noqa: SLF001
     return qualified
 
