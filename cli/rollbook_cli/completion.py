@@ -77,16 +77,16 @@ class RegistryName(click.ParamType[str]):
 
     async def _fetch(self, context: click.Context, incomplete: str) -> Iterable[str]:
         settings = load_client_settings(context)
-        async with asyncio.timeout(TIMEOUT):
-            async with open_http(settings.pop("tls")) as http:
-                address = settings.pop("address")
-                api = (
-                    await choose_server(http, **settings)
-                    if address is None
-                    else ApiClient(address, http, **settings)
-                )
-                api.scope["namespace"] = await resolve_namespace(api, api.scope["namespace"])
-                return await self.fetch_names(api, context, incomplete)
+        # Opening the session imports aiohttp, which could use up the timeout on a busy machine.
+        async with open_http(settings.pop("tls")) as http, asyncio.timeout(TIMEOUT):
+            address = settings.pop("address")
+            api = (
+                await choose_server(http, **settings)
+                if address is None
+                else ApiClient(address, http, **settings)
+            )
+            api.scope["namespace"] = await resolve_namespace(api, api.scope["namespace"])
+            return await self.fetch_names(api, context, incomplete)
 
 
 def complete_context_name(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:

@@ -13,7 +13,9 @@ from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry
 
+from rollbook_cli import completion
 from rollbook_cli.commands import main
+from rollbook_cli.connection.api_client import open_http
 
 SCRIPT = """
 source <(rollbook completion bash)
@@ -53,6 +55,23 @@ async def test_bash_completes_commands_services_and_instances(registry):
         # Bash replaces only the text after the last colon.
         assert await complete("rollbook offline orders 10.0.0.1:80", registry.url) == ["8080"]
         assert await complete("rollbook get ", f"127.0.0.1:{free_port()}") == []
+
+
+async def test_a_slow_import_does_not_use_up_the_timeout(registry, monkeypatch):
+    def open_slowly(tls):
+        loop = asyncio.get_running_loop()
+        now = loop.time
+        loop.time = lambda: now() + 2 * completion.TIMEOUT
+        return open_http(tls)
+
+    monkeypatch.setattr(completion, "open_http", open_slowly)
+    variables = {"_ROLLBOOK_COMPLETE": "fish_complete", "COMP_WORDS": "rollbook get o", "COMP_CWORD": "o"}
+    client = await registry.client()
+    async with client.register(an_entry()):
+        result = await asyncio.to_thread(
+            CliRunner().invoke, main, [], prog_name="rollbook", env=variables | {"ROLLBOOK_AT": registry.url}
+        )
+    assert "orders" in result.output
 
 
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
