@@ -20,9 +20,10 @@ from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.program import log_throttle
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.naming.leases import PodRecord
+from rollbook_registry.replication import peer_connections
 from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.outbox import ClusterEvent
-from rollbook_registry.replication.peer_connections import HANDSHAKE_TIMEOUT, MAX_PENDING_HANDSHAKES
+from rollbook_registry.replication.peer_connections import MAX_PENDING_HANDSHAKES
 
 pytestmark = pytest.mark.slow
 
@@ -182,10 +183,12 @@ asyncio.run(main())
     assert int(later) < 10
 
 
-async def test_the_first_start_does_not_wait(tmp_path):
+async def test_replicas_without_data_do_not_wait_for_a_ready_peer(tmp_path):
     async with replicas(tmp_path, snapshot_after=500.0) as cluster:
-        nodes = await cluster.ready()
-    assert {r.replication.readiness().reason.value for r in nodes}
+        async with asyncio.timeout(60):
+            nodes = await cluster.ready()
+        reasons = {r.replication.readiness().reason.value for r in nodes}
+    assert reasons - {"from_peer"} == {"all_bookless"}
 
 
 async def test_a_starting_replica_copies_the_catalog(cluster):
@@ -380,20 +383,20 @@ async def test_unauthenticated_clients_cannot_send_large_messages(nodes):
     assert closed._value.get() == 1
 
 
-async def test_idle_handshakes_do_not_block_replicas(cluster):
+async def test_idle_handshakes_do_not_block_replicas(cluster, monkeypatch):
+    # The idle handshakes never time out, so a replica can connect only by displacing one of them.
+    monkeypatch.setattr(peer_connections, "HANDSHAKE_TIMEOUT", 3600.0)
     first = await cluster.start(0)
     async with aiohttp.ClientSession() as http, contextlib.AsyncExitStack() as idle:
         for _ in range(2 * MAX_PENDING_HANDSHAKES):
             ws = await idle.enter_async_context(http.ws_connect(f"http://{first.address}/peers"))
             await ws.receive_bytes()
         assert len(first.server._peers._pending_handshakes) == MAX_PENDING_HANDSHAKES
-        began = time.monotonic()
         await cluster.start(1)
         await until(
             lambda: any(m.linked for m in first.replication.describe_cluster().members if m.ordinal == 1)
         )
-        # The replica connected without waiting for the idle handshakes to time out.
-        assert first.server._peers._pending_handshakes or time.monotonic() - began > HANDSHAKE_TIMEOUT
+        assert len(first.server._peers._pending_handshakes) == MAX_PENDING_HANDSHAKES - 1
 
 
 async def test_peers_reconnect_after_a_corrupt_message(nodes):
