@@ -57,7 +57,7 @@ class InstanceFilter(NamedTuple):
         return exclude_idle_subsets(split, candidates, (*candidates, *eligible(selected, threshold)))
 
     def is_protection_reached(self, instances: Iterable[Instance], threshold: float | None) -> bool:
-        """Return whether the healthy fraction of matching instances is at or below the protect threshold.
+        """Return whether the instances that match this filter have reached the protection threshold.
 
         The filter's ``healthy`` condition is ignored, because it would distort that fraction.
         """

@@ -424,7 +424,7 @@ class Delta(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False
         digest: Digest of the resulting list.
         drop: Keys of the removed instances.
         at: Unix time of the latest change in the registry.
-        protect_threshold: Current protect threshold. A delta may change only this setting.
+        protect_threshold: Current protection threshold. A delta may change only this setting.
     """
 
     base: str

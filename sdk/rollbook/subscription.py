@@ -127,7 +127,7 @@ class Selection:
         instances = view.instances
         if instances is not self._seen_instances and len(self._feedback):
             self._feedback.look(instances)
-        # Apply the health filter last, because the protect threshold must count unhealthy instances too.
+        # Apply the health filter last, because the protection threshold also counts unhealthy instances.
         without_health = instance_filter._replace(healthy=None)
         self._filtered_instances = (
             instances if without_health == NO_FILTER else tuple(without_health.filter_instances(instances))
@@ -256,7 +256,7 @@ class Subscription:
             cluster: Comma-separated instance clusters, which are usually zones. Defaults to all clusters.
             selector: Metadata selector (see :mod:`rollbook.selector`). Defaults to all instances.
             healthy: If ``True``, never pick an unhealthy instance, even when the service has reached its
-                protect threshold.
+                protection threshold.
             strategy: A strategy name (see ``docs/concepts/load-balancing.md``), a :class:`rollbook.Balancing`
                 or a custom strategy. Defaults to the service settings.
 

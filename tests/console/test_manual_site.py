@@ -43,7 +43,7 @@ KEYWORDS = {
     "CLI": "guides/cli",
     "Dubbo": "guides/dubbo",
     "heartbeat": "concepts/services",
-    "protect threshold": "concepts/load-balancing",
+    "protection threshold": "concepts/load-balancing",
     "timeout": "guides/proxy",
     "9848": "guides/ingress",
     "rollbook config rollback": "reference/cli",

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 
 from rollbook_common.settings.declarations import setting
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.quotas import Quotas
+from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 from rollbook_registry.runtime.settings_group import SettingsGroup
 
 
@@ -22,7 +24,7 @@ class DiscoverySettings(SettingsGroup):
         also="--beat-interval",
     )
     unhealthy_after: float = setting(
-        15.0,
+        ExpiryTimings.unhealthy_after,
         "Time without a heartbeat after which an instance is marked unhealthy and stops receiving traffic.",
         unit="s",
         minimum=0.1,
@@ -32,7 +34,7 @@ class DiscoverySettings(SettingsGroup):
         "unhealthy.",
     )
     remove_after: float = setting(
-        30.0,
+        ExpiryTimings.remove_after,
         "Time without a heartbeat after which an instance is removed. This is also the duration of the "
         "initial sync after the registry starts.",
         unit="s",
@@ -44,7 +46,7 @@ class DiscoverySettings(SettingsGroup):
         "their instances to be removed.",
     )
     operator_remove_after: float = setting(
-        600.0,
+        ExpiryTimings.operator_remove_after,
         "Time without a heartbeat from the operator after which instances registered only by the operator "
         "are removed.",
         unit="s",
@@ -55,7 +57,7 @@ class DiscoverySettings(SettingsGroup):
         danger="If the operator is down for longer, all pods without a sidecar are removed at the same time.",
     )
     nacos_reconnection: float = setting(
-        30.0,
+        ExpiryTimings.reconnection_grace,
         "Extra time before the instances of Nacos gRPC clients expire after the registry has restarted, "
         "stalled, or closed their connections. Some clients reconnect immediately but take longer to "
         "register their instances again.",
@@ -68,7 +70,7 @@ class DiscoverySettings(SettingsGroup):
         hidden=True,
     )
     empty_service_after: float = setting(
-        60.0,
+        ExpiryTimings.empty_service_ttl,
         "How long a service remains in the catalog after its last instance is removed.",
         unit="s",
         minimum=0.0,
@@ -93,7 +95,7 @@ class DiscoverySettings(SettingsGroup):
         hidden=True,
     )
     self_preservation_share: float = setting(
-        0.15,
+        SelfPreservationLimits.share,
         "Maximum fraction of leases that can expire in one self-preservation window. Any other overdue "
         "leases are kept until a later window. Set to 1 to disable self-preservation.",
         minimum=0.0,
@@ -104,7 +106,7 @@ class DiscoverySettings(SettingsGroup):
         also="--protection-share",
     )
     self_preservation_floor: int = setting(
-        20,
+        SelfPreservationLimits.floor,
         "Number of leases that can always expire in one self-preservation window, regardless of "
         "--self-preservation-share.",
         minimum=0,
@@ -113,7 +115,7 @@ class DiscoverySettings(SettingsGroup):
         also="--protection-floor",
     )
     self_preservation_window: float = setting(
-        60.0,
+        SelfPreservationLimits.window,
         "Length of the window in which self-preservation limits the number of expired leases.",
         unit="s",
         minimum=1.0,

@@ -22,7 +22,7 @@ request.
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ExpiryTimings:
-    """Expiry timeouts, in seconds.
+    """Expiry timeouts, in seconds. The registry's flags take their defaults from this class.
 
     Connection-bound leases receive an additional ``reconnection_grace`` after a restart or a redirect.
     """

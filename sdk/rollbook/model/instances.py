@@ -182,7 +182,7 @@ class ServiceList(msgspec.Struct, kw_only=True):
         revision: Opaque version of the instance list, also used as the ETag.
         settled: Whether the registry has completed its initial sync. Until then, an instance that is missing
             from the list may still exist.
-        protect_threshold: The protect threshold from the service settings.
+        protect_threshold: The protection threshold from the service settings.
         protected: Whether so few instances are healthy that callers should also use unhealthy instances.
     """
 

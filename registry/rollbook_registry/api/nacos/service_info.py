@@ -1,8 +1,7 @@
 """Construction and caching of ``ServiceInfo``, the Nacos representation of an instance list.
 
 Filtering follows ``com.alibaba.nacos.naming.utils.ServiceUtil``. Disabled instances are omitted. If a service
-has a protect threshold and the fraction of healthy instances falls to it or below, every instance is reported
-as healthy.
+reaches its protection threshold, every instance is reported as healthy.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import msgspec
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_CLUSTER
+from rollbook.model.protect_threshold import reaches_threshold
 from rollbook_common.nacos.split_weights import SplitWeights
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
 from rollbook_registry.api.http.services.list_cache import EncodedListCache, insert_instances, select_in_parts
@@ -114,12 +114,12 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         return _encode(self.build_service_info(key, query))
 
     def select_shown(self, key: ServiceKey, query: ServiceInfoQuery) -> tuple[list[Instance], bool]:
-        """Return the instances as callers see them, and whether the protect threshold has been reached."""
+        """Return the instances as callers see them, and whether the protection threshold has been reached."""
         service = self._registry.catalog.get_service(key)
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
         instances = service.instances.values() if service else ()
         shown = query.select_instances(instances)
-        protected = _is_below_threshold(shown, settings.protect_threshold)
+        protected = _is_protected_in_nacos(shown, settings.protect_threshold)
         if settings.balancing.split:
             finish_steps(_apply_split(shown, list(instances), query, settings, protected=protected))
         return shown, protected
@@ -143,7 +143,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
         instances = list(service.instances.values())
         shown = yield from select_in_parts(instances, query.select_instances)
-        protected = _is_below_threshold(shown, settings.protect_threshold)
+        protected = _is_protected_in_nacos(shown, settings.protect_threshold)
         if settings.balancing.split:
             yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
@@ -223,7 +223,7 @@ def _apply_split(
         for part in split_into_steps(instances):
             service_wide += any_cluster.select_instances(part)
             yield
-        is_service_protected = _is_below_threshold(service_wide, settings.protect_threshold)
+        is_service_protected = _is_protected_in_nacos(service_wide, settings.protect_threshold)
         for part in split_into_steps(service_wide):
             weights.count_service(part, protected=is_service_protected)
             yield
@@ -237,10 +237,11 @@ def _apply_split(
         yield
 
 
-def _is_below_threshold(instances: list[Instance], threshold: float | None) -> bool:
-    if threshold is None or not instances:
-        return False
-    return sum(i.healthy for i in instances) <= threshold * len(instances)
+def _is_protected_in_nacos(instances: list[Instance], threshold: float | None) -> bool:
+    """Count every instance that a Nacos client is shown. Unlike the SDK, Nacos does not ignore port 0."""
+    return threshold is not None and reaches_threshold(
+        healthy=sum(i.healthy for i in instances), total=len(instances), threshold=threshold
+    )
 
 
 def shown_instance_id(key: ServiceKey, instance: Instance) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class DistroConfig:
@@ -29,8 +31,8 @@ class DistroConfig:
     orphan_ttl: float = 60.0
     isolation_timeout: float = 6.0
     bootstrap_wait: float = 5.0
-    heartbeat_timeout: float = 15.0
-    reconnect_time: float = 30.0
+    heartbeat_timeout: float = ExpiryTimings.unhealthy_after
+    reconnect_time: float = ExpiryTimings.remove_after
     digest_interval: float = 5.0
     pull_retry: float = 2.0
     pull_tries: int = 3

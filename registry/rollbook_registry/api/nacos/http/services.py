@@ -14,6 +14,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model import check_metadata, identifiers
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE, NO_PORT
+from rollbook.model.protect_threshold import reaches_threshold
 from rollbook.model.records import (
     ClusterSettings,
     ServiceSettings,
@@ -100,7 +101,7 @@ class ServiceHandlers:
             raise
 
     async def update_service(self, request: RequestContext) -> None:
-        """Update a service's protect threshold and metadata, leaving its other settings unchanged."""
+        """Update a service's protection threshold and metadata, leaving its other settings unchanged."""
         parameters = request.parameters
         if request.codec is V1:
             parameters.require_text("serviceName")
@@ -333,13 +334,14 @@ class ServiceHandlers:
     def _summarize_service(self, service: Service) -> dict[str, Any]:
         key, total = service.key, len(service.instances)
         threshold = self._service_settings(key).protect_threshold or 0.0
+        protected = reaches_threshold(healthy=service.healthy, total=total, threshold=threshold)
         return {
             "name": key.name,
             "groupName": key.group,
             "clusterCount": len(_cluster_names(service)),
             "ipCount": total,
             "healthyInstanceCount": service.healthy,
-            "triggerFlag": "true" if total and service.healthy <= threshold * total else "false",
+            "triggerFlag": "true" if protected else "false",
         }
 
     def _describe_with_instances(self, service: Service) -> dict[str, Any]:
