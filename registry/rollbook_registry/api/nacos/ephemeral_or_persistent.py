@@ -15,23 +15,31 @@ from rollbook.errors import Problem
 from rollbook_registry.api.nacos.service_names import grouped_service_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.registry import Registry
 
 
 class ServicePersistence:
+    """Decides which kind of instance a service accepts, for the registrations of all Nacos protocols.
+
+    A registration is rejected if the service is of the other kind. Otherwise its write runs, and only a write
+    that succeeds claims an unclaimed service, so a failed registration leaves the kind as it was. The claim
+    still applies after the last instance is gone.
+    """
+
     def __init__(self, registry: Registry) -> None:
         self._catalog = registry.catalog
         self._find_service = registry.catalog.services.get
-        self._pending_persistent: Counter[ServiceKey] = Counter()
-        """The number of persistent registrations that are waiting for the store, per service."""
+        self._in_flight: Counter[tuple[ServiceKey, bool]] = Counter()
+        """The number of unfinished writes for each service and value of ``ephemeral``."""
 
     def is_ephemeral_service(self, key: ServiceKey) -> bool | None:
-        """Return whether a service is ephemeral, or ``None`` if its kind is not yet determined."""
-        if self._pending_persistent and key in self._pending_persistent:
-            return False
+        """Return whether a service is ephemeral, or ``None`` if it is unclaimed.
+
+        Writes in flight are ignored, because callers store the result and those writes can still fail.
+        """
         service = self._find_service(key)
         if service is None:
             return None
@@ -42,52 +50,41 @@ class ServicePersistence:
             return settings.ephemeral
         return service.claimed_ephemeral
 
-    def check_service_kind(self, key: ServiceKey, *, ephemeral: bool) -> bool:
-        """Check that a service accepts this kind of instance, and return whether the service is unclaimed.
+    def register_immediately(self, key: ServiceKey, write: Callable[[], object]) -> None:
+        """Run a synchronous write of ephemeral instances, without the cost of :meth:`reserve_service`."""
+        is_unclaimed = self._check_kind(key, ephemeral=True)
+        write()
+        if is_unclaimed:
+            self._claim_service(key, ephemeral=True)
 
-        If this returns ``True``, call :meth:`claim_service` after the registration succeeds.
+    @contextmanager
+    def reserve_service(self, key: ServiceKey, *, ephemeral: bool) -> Iterator[None]:
+        """Enclose a write that yields to the event loop, and reject the other kind until it has finished."""
+        is_unclaimed = self._check_kind(key, ephemeral=ephemeral)
+        self._in_flight[key, ephemeral] += 1
+        try:
+            yield
+        finally:
+            self._in_flight[key, ephemeral] -= 1
+            if not self._in_flight[key, ephemeral]:
+                del self._in_flight[key, ephemeral]
+        if is_unclaimed:
+            self._claim_service(key, ephemeral=ephemeral)
 
-        Raises:
-            Problem: 409 ``conflict`` if the service is of the other kind.
-        """
-        known = self.is_ephemeral_service(key)
-        if known is not None and known is not ephemeral:
-            kinds = ("ephemeral", "persistent")
+    def _check_kind(self, key: ServiceKey, *, ephemeral: bool) -> bool:
+        """Raise 409 ``conflict`` if a service is of the other kind, and return whether it is unclaimed."""
+        known, other = self.is_ephemeral_service(key), not ephemeral
+        if known is other or (self._in_flight and (key, other) in self._in_flight):
+            kinds = ("persistent", "ephemeral")
             raise Problem(
                 "conflict",
-                f"Current service {grouped_service_name(key)} is {kinds[not known]} service, "
-                f"can't register {kinds[known]} instance.",
+                f"Current service {grouped_service_name(key)} is {kinds[other]} service, "
+                f"can't register {kinds[ephemeral]} instance.",
                 field="ephemeral",
-                accepted="true" if known else "false",
+                accepted="true" if other else "false",
             )
         return known is None
 
-    def claim_service(self, key: ServiceKey, *, ephemeral: bool) -> None:
-        """Record the kind of a service, which still applies after its last instance is gone."""
+    def _claim_service(self, key: ServiceKey, *, ephemeral: bool) -> None:
         if (service := self._find_service(key)) is not None:
             service.claimed_ephemeral = ephemeral
-
-    @contextmanager
-    def ephemeral_registration(self, key: ServiceKey) -> Iterator[None]:
-        """Claim a service as ephemeral, even if the request is canceled while its write continues."""
-        if is_unclaimed := self.check_service_kind(key, ephemeral=True):
-            self.claim_service(key, ephemeral=True)
-        try:
-            yield
-        finally:
-            if is_unclaimed:
-                self.claim_service(key, ephemeral=True)  # the write may have created the service
-
-    @contextmanager
-    def persistent_registration(self, key: ServiceKey) -> Iterator[None]:
-        """Reserve a service as persistent while an instance is being written to the store."""
-        is_unclaimed = self.check_service_kind(key, ephemeral=False)
-        self._pending_persistent[key] += 1
-        try:
-            yield
-            if is_unclaimed:
-                self.claim_service(key, ephemeral=False)
-        finally:
-            self._pending_persistent[key] -= 1
-            if not self._pending_persistent[key]:
-                del self._pending_persistent[key]

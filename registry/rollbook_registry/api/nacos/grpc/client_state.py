@@ -363,10 +363,12 @@ class NacosConnection:
             )
             write.add_done_callback(self._forget_write)
             await asyncio.shield(write)
-        elif entries or former:
-            self.check_entry_limit(key, len(entries))
-            self._write_entries(key, entries)
-            self._remember_entries(key, entries)
+        elif entries:
+            self._context.service_persistence.register_immediately(
+                key, lambda: self._publish_immediately(key, entries)
+            )
+        elif former:
+            self._publish_immediately(key, entries)
 
     def restrict_services(self, can_write: ServiceFilter) -> None:
         """Withhold the instances that the client may no longer register, and restore those that it may.
@@ -394,8 +396,18 @@ class NacosConnection:
     ) -> None:
         if earlier is not None:
             await asyncio.wait((earlier,))
-        if not self.is_closed and (entries or key in self.published_entries):
+        if self.is_closed:
+            return
+        if entries:
+            with self._context.service_persistence.reserve_service(key, ephemeral=True):
+                await run_paced(self._publish_in_steps(key, entries))
+        elif key in self.published_entries:
             await run_paced(self._publish_in_steps(key, entries))
+
+    def _publish_immediately(self, key: ServiceKey, entries: Sequence[Entry]) -> None:
+        self.check_entry_limit(key, len(entries))
+        self._write_entries(key, entries)
+        self._remember_entries(key, entries)
 
     def _publish_in_steps(self, key: ServiceKey, entries: Sequence[Entry]) -> Steps[None]:
         """Add the new instances first, and then remove the ones that are no longer wanted."""

@@ -5,7 +5,6 @@ They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -26,7 +25,7 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook.model import Entry, EntryRef
+    from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
@@ -76,7 +75,7 @@ class NamingRequestHandlers:
         entries = []
         if request.type == REGISTER:
             entries.append(_to_instance_input(_read_instance(request), ephemeral=True).to_checked_entry(key))
-        await self._publish_entries(connection, key, entries)
+        await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
 
     async def handle_persistent_instance_request(
@@ -87,7 +86,7 @@ class NamingRequestHandlers:
         entry = _to_instance_input(_read_instance(request), ephemeral=False).to_checked_entry(key)
         _check_instance_type(request)
         if request.type == REGISTER:
-            with self._context.service_persistence.persistent_registration(key):
+            with self._context.service_persistence.reserve_service(key, ephemeral=False):
                 await self._context.record_writer.write_persistent_entry(entry)
         else:
             ref = self._find_persistent_ref(entry.ref)
@@ -121,14 +120,8 @@ class NamingRequestHandlers:
             entry = _to_instance_input(instance, ephemeral=True).to_checked_entry(key)
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
-        await self._publish_entries(connection, key, entries)
+        await connection.publish_service_entries(key, entries)
         return messages.BatchInstanceResponse(type=request.type)
-
-    async def _publish_entries(
-        self, connection: NacosConnection, key: ServiceKey, entries: list[Entry]
-    ) -> None:
-        with self._context.service_persistence.ephemeral_registration(key) if entries else nullcontext():
-            await connection.publish_service_entries(key, entries)
 
     async def handle_service_query(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest

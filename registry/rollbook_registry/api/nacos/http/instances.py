@@ -151,15 +151,16 @@ class InstanceHandlers:
         return lambda _, __, ___: ok if self._record_heartbeat(heartbeat) else _UNKNOWN_INSTANCE_V3
 
     def _register_ephemeral(self, entry: Entry, *, interned: bool = False, client: str = "") -> None:
-        key = entry.service_key
-        is_unclaimed = self._service_persistence.check_service_kind(key, ephemeral=True)
-        self._registry.register_http_instance(http_lease_id(entry), entry, interned=interned, client=client)
-        if is_unclaimed:
-            self._service_persistence.claim_service(key, ephemeral=True)
+        self._service_persistence.register_immediately(
+            entry.service_key,
+            lambda: self._registry.register_http_instance(
+                http_lease_id(entry), entry, interned=interned, client=client
+            ),
+        )
 
     async def register_persistent_instance(self, request: RequestContext) -> None:
         entry = read_instance_entry(request.parameters)
-        with self._service_persistence.persistent_registration(entry.service_key):
+        with self._service_persistence.reserve_service(entry.service_key, ephemeral=False):
             await self._record_writer.write_persistent_entry(entry)
 
     def deregister_entry(self, entry: Entry, codec: V1Codec, client: str) -> HttpReply | None:

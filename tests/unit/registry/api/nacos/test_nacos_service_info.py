@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import time
@@ -10,12 +9,12 @@ import time
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.registry.catalog import ORDERS, a_ref, an_entry, key_of
+from tests.support.registry.catalog import ORDERS, an_entry, key_of
 from tests.support.registry.servers import make_api_context
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
-from rollbook.model.records import PersistentInstance, ServiceSettings
+from rollbook.model.records import ServiceSettings
 from rollbook_registry.api.http.services import list_cache
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
@@ -30,7 +29,7 @@ from rollbook_registry.api.nacos.service_info import (
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.record_kinds import PersistentInstanceChange, ServiceSettingsChange
+from rollbook_registry.naming.record_kinds import ServiceSettingsChange
 
 HTTP = ServiceInfoQuery(NacosTransport.HTTP)
 
@@ -108,28 +107,6 @@ def test_cluster_filter_and_cluster_name():
 # --- persistence -------------------------------------------------------------------------------------------
 
 
-def test_service_keeps_its_persistence_while_it_exists():
-    registry = make_registry()
-    persistence = ServicePersistence(registry)
-    assert persistence.is_ephemeral_service(ORDERS) is None
-    assert persistence.check_service_kind(ORDERS, ephemeral=True)
-    register(registry, an_entry())
-    persistence.claim_service(ORDERS, ephemeral=True)
-    assert not persistence.check_service_kind(ORDERS, ephemeral=True)
-    deregister(registry, an_entry())
-    with pytest.raises(Problem, match="orders is ephemeral service, can't register persistent instance"):
-        persistence.check_service_kind(ORDERS, ephemeral=False)
-    registry.apply(lambda c, _: c.instance_lists.remove_empty_service(ORDERS))
-    with persistence.persistent_registration(ORDERS):
-        apply_records(
-            registry, PersistentInstanceChange(a_ref(), PersistentInstance(entry=an_entry(ephemeral=False)))
-        )
-    assert persistence.is_ephemeral_service(ORDERS) is False
-    apply_records(registry, PersistentInstanceChange(a_ref(), None))
-    with pytest.raises(Problem, match="is persistent service, can't register ephemeral instance"):
-        persistence.check_service_kind(ORDERS, ephemeral=True)
-
-
 def test_settings_determine_whether_an_empty_service_is_persistent():
     registry = make_registry()
     persistence = ServicePersistence(registry)
@@ -139,31 +116,40 @@ def test_settings_determine_whether_an_empty_service_is_persistent():
     assert persistence.is_ephemeral_service(ORDERS) is None
 
 
-def test_an_ephemeral_registration_in_flight_blocks_persistent_instances():
+@pytest.mark.parametrize("ephemeral", [True, False])
+def test_a_write_in_flight_blocks_the_other_kind_without_claiming_the_service(ephemeral):
+    registry = make_registry()
+    persistence = ServicePersistence(registry)
+    with persistence.reserve_service(ORDERS, ephemeral=ephemeral):
+        with (
+            pytest.raises(Problem, match="can't register"),
+            persistence.reserve_service(ORDERS, ephemeral=not ephemeral),
+        ):
+            pass
+        assert persistence.is_ephemeral_service(ORDERS) is None
+
+
+def test_a_persistent_write_in_flight_blocks_an_immediate_registration():
+    registry = make_registry()
+    persistence = ServicePersistence(registry)
+    with (
+        persistence.reserve_service(ORDERS, ephemeral=False),
+        pytest.raises(Problem, match="is persistent service"),
+    ):
+        persistence.register_immediately(ORDERS, lambda: register(registry, an_entry()))
+    assert registry.catalog.get_service(ORDERS) is None
+
+
+@pytest.mark.parametrize("ephemeral", [True, False])
+def test_a_write_claims_the_service_even_if_an_overlapping_write_fails(ephemeral):
     registry = make_registry()
     persistence = ServicePersistence(registry)
     apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings()))
-    with persistence.ephemeral_registration(ORDERS), pytest.raises(Problem, match="is ephemeral service"):
-        persistence.check_service_kind(ORDERS, ephemeral=False)
-
-
-def test_a_canceled_registration_claims_the_service_that_it_created():
-    registry = make_registry()
-    persistence = ServicePersistence(registry)
-    with contextlib.suppress(asyncio.CancelledError), persistence.ephemeral_registration(ORDERS):
-        register(registry, an_entry())
-        raise asyncio.CancelledError
-    deregister(registry, an_entry())
-    assert persistence.is_ephemeral_service(ORDERS) is True
-
-
-def test_a_failed_store_write_does_not_determine_the_kind_of_a_service():
-    registry = make_registry()
-    persistence = ServicePersistence(registry)
-    apply_records(registry, ServiceSettingsChange(ORDERS, ServiceSettings()))
-    with pytest.raises(Problem, match="the disk is full"), persistence.persistent_registration(ORDERS):
+    with contextlib.suppress(Problem), persistence.reserve_service(ORDERS, ephemeral=ephemeral):
+        with persistence.reserve_service(ORDERS, ephemeral=ephemeral):
+            pass
         raise Problem("store_unavailable", "the disk is full")
-    assert persistence.is_ephemeral_service(ORDERS) is None
+    assert persistence.is_ephemeral_service(ORDERS) is ephemeral
 
 
 # --- lastRefTime -------------------------------------------------------------------------------------------
