@@ -42,7 +42,7 @@ async def test_a_change_is_pushed_to_the_page(registry, page):
 
 
 async def test_a_store_failure_appears_and_disappears_without_a_reload(registry, page, tmp_path):
-    store = registry.server._record_store
+    store = registry.server.record_store
     await page.goto(registry.url)
     moved = store.path.rename(tmp_path / "moved")
     persistent = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False}

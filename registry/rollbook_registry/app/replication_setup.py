@@ -12,53 +12,54 @@ from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.tls import get_served_fingerprint
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aiohttp import web
 
-    from rollbook_registry.app.settings import RegistrySettings
-    from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.app.components import RegistryComponents
     from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
-    from rollbook_registry.replication.core.hybrid_clock import HybridClock
-    from rollbook_registry.runtime.metrics import MetricsRegistry
-    from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 
 
 def make_replication(
-    settings: RegistrySettings,
-    registry: Registry,
-    metrics: MetricsRegistry,
-    clock: HybridClock,
+    parts: RegistryComponents,
     saved: LoadedState,
+    *,
+    highest_time: Callable[[], int],
+    on_isolated: Callable[[], None],
 ) -> Replication:
+    settings, registry = parts.settings, parts.registry
     return Replication(
         registry,
         expected_replicas=frozenset(settings.peer_addresses),
         config=settings.distro_config,
         hide_share=settings.self_preservation_share,
         rng=random.Random(),  # noqa: S311  # not used for security
-        clock=clock,
-        metrics=metrics,
+        clock=parts.time,
+        highest_time=highest_time,
+        metrics=parts.metrics,
         saved=(
             SavedReplicaState(saved.writes, saved.pods, saved.header.streams, saved.removals.apply_removals)
             if saved.header is not None
             else None
         ),
+        describe_listeners=parts.configs.describe_clients,
+        describe_subscribers=registry.subscriptions.describe_subscribers,
+        describe_client=parts.describe_client,
+        describe_deliveries=parts.configs.deliveries.describe_pods,
+        list_rejections=parts.api.metrics.rejections.list_rejections,
+        assign_health_checks=parts.instance_checks.assign_health_checks,
+        on_isolated=on_isolated,
     )
 
 
-def connect_replicas(
-    settings: RegistrySettings,
-    registry: Registry,
-    replication: Replication,
-    monitor: ConnectionMonitor,
-    *,
-    uses_tls: bool,
-) -> PeerConnections:
+def connect_replicas(parts: RegistryComponents, replication: Replication) -> PeerConnections:
     """Set up the peer connection manager without opening any connections yet."""
+    settings, registry = parts.settings, parts.registry
     if settings.peer_secret_file is None:
         raise LookupError("--peer-secret-file is required for replication")
 
     def set_unlimited_addresses(addresses: frozenset[str]) -> None:
-        monitor.limiter.unlimited_addresses = addresses
+        parts.connection_monitor.limiter.unlimited_addresses = addresses
 
     peers = PeerConnections(
         ordinal=settings.replica_ordinal,
@@ -69,10 +70,13 @@ def connect_replicas(
         max_unsent_bytes=settings.max_peer_unsent,
         clock=registry.now,
         replication=replication,
-        tls=PeerTlsConfig(settings.tls_required, get_served_fingerprint) if uses_tls else None,
+        tls=PeerTlsConfig(settings.tls_required, get_served_fingerprint)
+        if parts.certificates is not None
+        else None,
         on_addresses_resolved=set_unlimited_addresses,
         limit_request_bytes=_limit_request_bytes,
     )
+    # This is a true cycle: the connections deliver messages to the replicator, which sends through them.
     replication.use_connections(peers)
     return peers
 

@@ -97,9 +97,10 @@ class LoginService:
         has_configs: Callable[[], bool] = lambda: False,
         is_store_local: bool = False,
         is_data_dir_temporary: bool = False,
+        external_series: str = "",
     ) -> None:
         self.login_required = login_required
-        self.external_series = ""
+        self.external_series = external_series
         """A digest of the single sign-on settings, if any. Changing it revokes single sign-on tokens."""
         self._records = records
         self._record_service = record_service

@@ -36,7 +36,7 @@ class InitialSync:
         self.removed_services: dict[ServiceKey, None] = {}
         self._started = started
         self._duration = duration
-        self.on_complete: Callable[[], None] = lambda: None
+        self.completion_listeners: list[Callable[[], None]] = []
         self.ends_by_time = True
         """Whether the initial sync ends after ``duration``. If false, replication decides when."""
         self.conditions: list[Callable[[], bool]] = []
@@ -53,7 +53,8 @@ class InitialSync:
         self.recently_ended_pods.clear()
         self.removed_services.clear()
         log.info("settled", services=len(self._catalog.services), leases=self._catalog.lease_count)
-        self.on_complete()
+        for listener in self.completion_listeners:
+            listener()
 
     def remember_ended_pods(self, event: PodsEnded) -> None:
         if not self._subscriptions.initial_sync_complete:

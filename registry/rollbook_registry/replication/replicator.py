@@ -100,8 +100,13 @@ class Replication:
 
     Attributes:
         ready: Set once this replica can serve clients.
+
+    Args:
+        highest_time: Returns the time to report to peers, which is never behind a timestamp already issued.
+        describe_listeners: Like the next four arguments, reports on this replica's clients when a peer asks.
+        assign_health_checks: Receives this replica's share of the health checks whenever a replica starts
+            serving or is lost.
         on_isolated: Called when this replica has had no quorum for ``isolation_timeout``.
-        on_serving_replicas_changed: Called when a replica starts serving or is lost.
     """
 
     def __init__(
@@ -113,8 +118,16 @@ class Replication:
         hide_share: float,
         rng: random.Random,
         clock: HybridClock,
+        highest_time: Callable[[], int],
         metrics: MetricsRegistry,
         saved: SavedReplicaState | None,
+        describe_listeners: Callable[[ConfigKey, int], ListeningReport],
+        describe_subscribers: Callable[[ServiceKey, int], SubscriberReport],
+        describe_client: Callable[[str, int], ClientReport],
+        describe_deliveries: Callable[[], PodDeliveries],
+        list_rejections: Callable[[], list[Rejection]],
+        assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
+        on_isolated: Callable[[], None],
     ) -> None:
         self._registry = registry
         self._config = config
@@ -122,8 +135,8 @@ class Replication:
         self._pods: list[PodRecord] = []
         self._send_scheduled = False
         self._connections: PeerConnections | None = None
-        self.on_isolated: Callable[[], None] = lambda: None
-        self.on_serving_replicas_changed: Callable[[], None] = lambda: None
+        self._assign_health_checks = assign_health_checks
+        self._on_isolated = on_isolated
         self._serving: set[int] = set()
         self._log_throttle = LogThrottle(registry.now)
         self._message_received = asyncio.Event()
@@ -144,7 +157,13 @@ class Replication:
             )
         )
         self._protocol.on_peer_time = clock.merge_peer_time
-        self._protocol.anti_entropy.hybrid_time = clock.read_milliseconds
+        self._protocol.anti_entropy.hybrid_time = highest_time
+        queries = self._protocol.client_queries
+        queries.describe_listeners = describe_listeners
+        queries.describe_subscribers = describe_subscribers
+        queries.describe_client = describe_client
+        queries.describe_deliveries = describe_deliveries
+        queries.list_rejections = list_rejections
         self._event_counter = StaticCounter(
             "rollbook_cluster_turns",
             "Replication events, by event name",
@@ -173,9 +192,6 @@ class Replication:
     def use_connections(self, peers: PeerConnections) -> None:
         self._connections = peers
 
-    def use_hybrid_time(self, time: Callable[[], int]) -> None:
-        self._protocol.anti_entropy.hybrid_time = time
-
     @property
     def ordinal(self) -> int:
         return self._protocol.ordinal
@@ -188,7 +204,7 @@ class Replication:
     def serving_replicas(self) -> set[int]:
         return self._protocol.membership.serving_replicas(self._registry.now())
 
-    def share_health_checks(self) -> Callable[[EntryRef], bool]:
+    def _share_health_checks(self) -> Callable[[EntryRef], bool]:
         """Return a predicate that selects the persistent instances that this replica should check.
 
         The predicate is valid until the set of serving replicas changes.
@@ -306,7 +322,7 @@ class Replication:
             self._registry.now()
         ):
             # Redirect clients only if another replica may be running. Otherwise they have nowhere to go.
-            self.on_isolated()
+            self._on_isolated()
 
     def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None:
         self._run_protocol_step(
@@ -428,23 +444,6 @@ class Replication:
         others = sorted(membership.expected_replicas - {membership.ordinal})
         return {ordinal: query.reports.get(ordinal) for ordinal in others}
 
-    def answer_client_queries(
-        self,
-        *,
-        describe_listeners: Callable[[ConfigKey, int], ListeningReport],
-        describe_subscribers: Callable[[ServiceKey, int], SubscriberReport],
-        describe_client: Callable[[str, int], ClientReport],
-        describe_deliveries: Callable[[], PodDeliveries],
-        list_rejections: Callable[[], list[Rejection]],
-    ) -> None:
-        """Set the functions that produce this replica's reports when a peer asks about its clients."""
-        queries = self._protocol.client_queries
-        queries.describe_listeners = describe_listeners
-        queries.describe_subscribers = describe_subscribers
-        queries.describe_client = describe_client
-        queries.describe_deliveries = describe_deliveries
-        queries.list_rejections = list_rejections
-
     # --- connection events -------------------------------------------------------------------------------
 
     def on_peer_connected(self, ordinal: int) -> None:
@@ -494,7 +493,7 @@ class Replication:
             serving = self.serving_replicas()
             if serving != self._serving:
                 self._serving = serving
-                self.on_serving_replicas_changed()
+                self._assign_health_checks(self._share_health_checks())
 
     async def leave_cluster(self) -> None:
         """Wait up to :data:`LEAVE_TIMEOUT` for peers to receive all our writes, then announce shutdown."""

@@ -51,7 +51,7 @@ class Race:
     @contextlib.contextmanager
     def interrupted_by(self, method, path, body=None):
         """Send the rival's request between the registry's checks and its next commit."""
-        store = self.registry.server._record_store
+        store = self.registry.server.record_store
 
         async def write_after_rival(*arguments, **options):
             del store.write_batch

@@ -22,7 +22,7 @@ async def publish(server, text):
     while True:
         with contextlib.suppress(Problem):
             return await server.configs.writer.publish(KEY, text, author=ALICE)
-        await server._record_store.wait_until_current()
+        await server.record_store.wait_until_current()
 
 
 @pytest.mark.slow

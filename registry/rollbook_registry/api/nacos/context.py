@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
-from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
 
@@ -87,12 +87,8 @@ class NacosContext(ApiContext):
         api: ApiContext,
         record_writer: RecordWriter,
         configs: ConfigCenter,
-        *,
-        clock: Callable[[], int],
-        floor: int,
+        ref_times: LastRefTimes,
     ) -> Self:
-        """Create the context. ``clock`` and ``floor`` are passed to :class:`LastRefTimes`."""
-        times = LastRefTimes(clock, floor=floor)
         return cls(
             registry=api.registry,
             settings=api.settings,
@@ -100,8 +96,8 @@ class NacosContext(ApiContext):
             service_access=api.service_access,
             record_writer=record_writer,
             configs=configs,
-            ref_times=times,
-            service_info_cache=ServiceInfoCache(api, times),
+            ref_times=ref_times,
+            service_info_cache=ServiceInfoCache(api, ref_times),
             service_persistence=ServicePersistence(api.registry),
         )
 

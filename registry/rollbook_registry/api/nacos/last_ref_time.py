@@ -32,15 +32,19 @@ class LastRefTimes:
     Args:
         clock: Returns the hybrid time in milliseconds.
         floor: The highest timestamp that this registry could have issued before it restarted.
-
-    Attributes:
         reserve_time: Persists an upper bound for the given timestamp and returns that bound. Timestamps up to
             the bound can be issued without another write.
     """
 
-    def __init__(self, clock: Callable[[], int], *, floor: int = 0) -> None:
+    def __init__(
+        self,
+        clock: Callable[[], int],
+        *,
+        floor: int = 0,
+        reserve_time: Callable[[int], int] = lambda time: time,
+    ) -> None:
         self._clock = clock
-        self.reserve_time: Callable[[int], int] = lambda time: time
+        self._reserve_time = reserve_time
         self._reserved_until = 0
         self._floor = floor
         """The highest timestamp issued before the restart, or for a service that has since been removed."""
@@ -66,7 +70,7 @@ class LastRefTimes:
         if at > self.highest_time:
             self.highest_time = at
             if at > self._reserved_until:
-                self._reserved_until = self.reserve_time(at)
+                self._reserved_until = self._reserve_time(at)
         return at
 
     def forget_ref_time(self, key: ServiceKey) -> None:

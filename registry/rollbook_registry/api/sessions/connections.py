@@ -117,6 +117,7 @@ class SessionServer:
         self._timers: TimerWheel[SessionConnection] = TimerWheel(time.monotonic(), tick=self._check_interval)
         self._overdue_acks: dict[tuple[Subscriber, ServiceKey], float] = {}
         registry.listeners[PodsEnded].append(self._announce_ended_pods)
+        registry.initial_sync.completion_listeners.append(self.announce_initial_sync)
         registry.subscriptions.on_pending = self._schedule_push
 
     def routes(self) -> list[Route]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.discovery.subscriptions.access_changes import RestrictedSubscribers
 from rollbook_registry.discovery.subscriptions.delivery import ListDelivery
@@ -43,6 +43,18 @@ keeps serving for 6 seconds after it was taken out of service.
 """
 
 
+class UdpSource(NamedTuple):
+    """Subscriptions that are served over UDP, which `Subscriptions` only includes in its reports.
+
+    Attributes:
+        services: A live view of the services that have subscribers.
+        describe: Returns the subscriptions for a service or for a client address.
+    """
+
+    services: Collection[ServiceKey]
+    describe: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]]
+
+
 class Subscriptions:
     """Tracks all subscriptions and decides which frames to send.
 
@@ -67,11 +79,7 @@ class Subscriptions:
         self._get_service = get_service
         self._wall = wall
         self.on_pending: Callable[[], None] = lambda: None
-        self.describe_udp_subscriptions: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]] = (
-            lambda *_: ()
-        )
-        """Returns the UDP subscriptions for a service or for a client address."""
-        self.udp_services: Collection[ServiceKey] = ()
+        self.udp_sources: list[UdpSource] = []
         self.initial_sync_complete = False
         """Mirrors the flag of `ListFrames`. It is not a property because every lookup reads it."""
         self._flush_requested = False
@@ -106,8 +114,7 @@ class Subscriptions:
         )
         reporter = SubscriberReporter(
             self._topics,
-            # The attribute is replaced when the UDP socket opens, so it must be looked up on every call.
-            describe_udp_subscriptions=lambda key, ip: self.describe_udp_subscriptions(key, ip),  # noqa: PLW0108
+            describe_udp_subscriptions=self._describe_udp_subscriptions,
             get_service=get_service,
             clock=clock,
         )
@@ -140,7 +147,11 @@ class Subscriptions:
         return self._patterns.pattern_count
 
     def list_subscribed_services(self) -> list[ServiceKey]:
-        return [*self._topics, *(key for key in self.udp_services if key not in self._topics)]
+        over_udp = (key for source in self.udp_sources for key in source.services)
+        return [*self._topics, *(key for key in over_udp if key not in self._topics)]
+
+    def _describe_udp_subscriptions(self, key: ServiceKey | None, ip: str) -> Iterable[ClientSubscription]:
+        return (found for source in self.udp_sources for found in source.describe(key, ip))
 
     # --- subscribing -----------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
 from rollbook_registry.api.http.services import diagnostics
-from rollbook_registry.app import server
+from rollbook_registry.app import components
 
 pytestmark = pytest.mark.slow
 
@@ -133,7 +133,7 @@ async def test_offline_warns_when_the_canary_takes_over(rollbook, percent):
 
 @pytest.mark.parametrize("is_temporary", [False, True])
 async def test_registry_without_a_volume_causes_warnings(cli, start, monkeypatch, is_temporary):
-    monkeypatch.setattr(server, "is_on_empty_dir", lambda _: is_temporary)
+    monkeypatch.setattr(components, "is_on_empty_dir", lambda _: is_temporary)
     registry = await start()
     rollbook = await prepare(cli, registry)
     async with visitor(registry) as browser:

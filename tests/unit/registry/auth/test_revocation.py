@@ -165,7 +165,8 @@ async def test_a_revocation_ends_every_kind_of_connection(registry, stack, kind)
     assert list(server.nacos_context.iter_subscriptions()) == []
     entry = Entry(service="pushed", ip="10.0.0.2", port=80)
     registry.core.register_http_instance(http_lease_id(entry), entry)
-    await until(lambda: not registry.core.subscriptions.udp_services)
+    (udp,) = registry.core.subscriptions.udp_sources
+    await until(lambda: not udp.services)
     with pytest.raises(BlockingIOError):
         ann.udp.recv(65536)
     assert len(server.revocations) == 0

@@ -121,7 +121,7 @@ async def test_fast_path_and_aiohttp_return_the_same_publish_response(registry, 
     ],
 )
 async def test_publish_completes_after_the_client_disconnects(registry, connect, monkeypatch, request_):
-    store, begun, gone = registry.server._record_store, asyncio.Event(), asyncio.Event()
+    store, begun, gone = registry.server.record_store, asyncio.Event(), asyncio.Event()
     write = store.write_batch
 
     async def write_later(*changes, **options):

@@ -181,7 +181,7 @@ async def test_logout_warns_if_the_session_cannot_be_revoked(registry, person, m
         raise Problem("store_unavailable", "the disk is full")
 
     await person.log_in("ann", PASSWORD)
-    monkeypatch.setattr(registry.server._record_store, "write_batch", fail)
+    monkeypatch.setattr(registry.server.record_store, "write_batch", fail)
     await log_out(person)
     assert "the session could not be revoked" in person.text
     assert "rollbook-login" not in cookies(person)

@@ -96,7 +96,7 @@ def test_stalled_time_does_not_count_toward_heartbeat_timeouts(make_registry, ti
 def test_initial_sync_completes_when_all_publishers_had_time_to_reconnect(make_registry, time):
     registry = make_registry()
     sync_times = []
-    registry.initial_sync.on_complete = lambda: sync_times.append(time.now)
+    registry.initial_sync.completion_listeners.append(lambda: sync_times.append(time.now))
     advance(registry, time, 29.75)
     assert not registry.subscriptions.initial_sync_complete
     advance(registry, time, 10.0)

@@ -127,7 +127,7 @@ async def open_udp(registry):
             host=chosen.host,
             port=chosen.udp_port,
             limits=chosen.udp_limits,
-            meter=registry.server._udp_metrics,
+            meter=registry.server.udp_metrics,
         )
 
         def on_change(event):

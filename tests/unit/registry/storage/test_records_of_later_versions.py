@@ -36,10 +36,10 @@ async def test_a_patch_keeps_unknown_fields(registry):
     entry = {"service": "orders", "ip": "10.0.0.1", "port": 8080, "ephemeral": False, "shard": 7}
     check = {"type": "none", "grpc": {"service": "up"}}
     later = {"entry": entry, "check": check, "maintenance": "sunday"}
-    await registry.server._record_store.write_batch([KeyChange(DEFINED, json.dumps(later).encode())])
+    await registry.server.record_store.write_batch([KeyChange(DEFINED, json.dumps(later).encode())])
     status, body, _ = await registry.request("PATCH", INSTANCE, json={"weight": 2.0})
     assert status == 200, body
-    assert json.loads(await registry.server._record_store.read_value(DEFINED)) == {
+    assert json.loads(await registry.server.record_store.read_value(DEFINED)) == {
         **later,
         "entry": {**entry, "weight": 2.0},
     }
@@ -47,8 +47,8 @@ async def test_a_patch_keeps_unknown_fields(registry):
 
 async def test_taking_an_instance_offline_keeps_unknown_fields(registry):
     later = {"weight": 0.5, "until": "2030-01-01", "at": 1.0}
-    await registry.server._record_store.write_batch([KeyChange(OVERRIDDEN, json.dumps(later).encode())])
+    await registry.server.record_store.write_batch([KeyChange(OVERRIDDEN, json.dumps(later).encode())])
     status, body, _ = await registry.request("POST", f"{INSTANCE}/offline")
     assert status == 200, body
-    found = json.loads(await registry.server._record_store.read_value(OVERRIDDEN))
+    found = json.loads(await registry.server.record_store.read_value(OVERRIDDEN))
     assert (found["enabled"], found["weight"], found["until"]) == (False, 0.5, "2030-01-01")

@@ -104,7 +104,7 @@ def quiet():
 
 @pytest.mark.usefixtures("quiet")
 async def test_a_failing_store_is_reported_until_it_recovers(registry, tmp_path):
-    store = registry.server._record_store
+    store = registry.server.record_store
     moved = store.path.rename(tmp_path / "moved")
     assert (await registry.request("POST", INSTANCES, json=PERSISTENT))[0] == 503
 
@@ -126,7 +126,7 @@ async def test_a_failing_store_is_reported_until_it_recovers(registry, tmp_path)
 
 @pytest.mark.usefixtures("quiet")
 async def test_a_failing_copy_of_etcd_is_reported_as_a_warning(registry, monkeypatch):
-    monkeypatch.setattr(type(registry.server._record_store), "copy_failure", StoreOutcome.DISK_FULL)
+    monkeypatch.setattr(type(registry.server.record_store), "copy_failure", StoreOutcome.DISK_FULL)
     metrics, findings, page = await inspect(registry)
     assert "\nrollbook_store_copy_failing 1.0" in metrics
     assert (findings["store"]["level"], findings["local copy of etcd"]["level"]) == ("ok", "warning")

@@ -164,7 +164,7 @@ async def test_patch_preserves_omitted_fields(registry, application):
         assert (status, body["term"]) == (200, 0)
         assert (instance["weight"], instance["enabled"], instance["metadata"]) == expected
     ref = EntryRef(service="orders", ip="127.0.0.1", port=port)
-    assert registry.server._checker._instances[ref].target.path == "/up"
+    assert registry.server.checker._instances[ref].target.path == "/up"
 
 
 @pytest.mark.slow
@@ -257,7 +257,7 @@ async def test_check_results_survive_a_restart_until_checks_contradict_them(star
     with contextlib.closing(sqlite3.connect(tmp_path / "rulings.db")) as store, store:
         store.execute("DELETE FROM records WHERE key LIKE '%:1:DEFAULT'")
     second = await start()
-    instance_checks, checker = second.server.instance_checks, second.server._checker
+    instance_checks, checker = second.server.instance_checks, second.server.checker
     assert instance_checks.find_last_verdict(ref) is False
     assert (await get_only_instance(second))["healthy"] is False
     assert await get_merge_rules(second, f"127.0.0.1:{application.port}") == ["check_failed", "verdict"]
@@ -1068,8 +1068,8 @@ async def test_deleting_an_instance_during_its_check_discards_the_result(registr
         held = await checks.get()
         assert (await registry.request("DELETE", path))[0] == 204
         held.close()
-        await until(lambda: registry.server._checker.in_flight == 0)
-        assert registry.server._checker.checked_instances == 0
+        await until(lambda: registry.server.checker.in_flight == 0)
+        assert registry.server.checker.checked_instances == 0
         assert registry.catalog.get_service(ORDERS).instances == {}
         # When it is written again, it starts as healthy.
         again = await write_instance(registry, ip="127.0.0.1", port=port, check=check)
@@ -1089,7 +1089,7 @@ async def test_replacing_an_instance_during_its_check_applies_the_new_check(regi
     async with server:
         fields = {"ip": "127.0.0.1", "port": application.port}
         await write_instance(registry, **fields, check={"type": "http", "port": old, **FAST_CHECK})
-        await until(lambda: registry.server._checker.in_flight == 1)
+        await until(lambda: registry.server.checker.in_flight == 1)
         await write_instance(registry, **fields, check=FAST_CHECK)
         slow.set()
         ref = EntryRef(service="orders", **fields)

@@ -67,8 +67,7 @@ async def test_time_is_reserved_on_disk_before_use(reserve, tmp_path):
     clock = [1_000_000]
     reserved = await reserve()
     assert reserved.floor == 0
-    times = LastRefTimes(lambda: clock[0])
-    times.reserve_time = reserved.reserve_time
+    times = LastRefTimes(lambda: clock[0], reserve_time=reserved.reserve_time)
     for number, passed in enumerate(
         [
             0,
@@ -93,8 +92,7 @@ async def test_disk_is_written_once_per_half_range(reserve, monkeypatch):
     write = reserved._write_range_end
     monkeypatch.setattr(reserved, "_write_range_end", lambda until: (written.append(until), write(until)))
     clock = [1_000_000]
-    times = LastRefTimes(lambda: clock[0])
-    times.reserve_time = reserved.reserve_time
+    times = LastRefTimes(lambda: clock[0], reserve_time=reserved.reserve_time)
     for number in range(1, 3 * RESERVED_MILLISECONDS // 100):
         clock[0] += 100
         times.last_ref_time(ORDERS, number)

@@ -189,7 +189,7 @@ async def test_a_failed_write_is_logged_once_and_retried(start, file, logs):
 async def test_a_dismissal_waits_for_the_disk_only_until_the_timeout(start, monkeypatch):
     registry, disk_responds = await start(), threading.Event()
     monkeypatch.setattr(ReplaceableFile, "save_bytes", lambda *_: disk_responds.wait())
-    registry.server._outage_file._timeout = 0.05
+    registry.server.outage_file._timeout = 0.05
     try:
         lose_service(registry, "orders")
         async with asyncio.timeout(30):

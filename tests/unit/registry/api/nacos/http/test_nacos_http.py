@@ -600,9 +600,9 @@ async def test_metadata_batch_changes_persistent_instances(nacos):
 async def test_metadata_batch_is_committed_together(registry, nacos):
     for port in range(1, 41):
         await nacos.ok("POST", "/ns/instance", **(INSTANCE | {"port": port}))
-    before = registry.server._record_store.commit_count
+    before = registry.server.record_store.commit_count
     assert len((await nacos.ok("PUT", BATCH, serviceName="orders", metadata="a=1"))["updated"]) == 40
-    assert registry.server._record_store.commit_count - before <= 10
+    assert registry.server.record_store.commit_count - before <= 10
 
 
 @pytest.mark.parametrize("instances", ["", "[]", "null"])
@@ -883,7 +883,7 @@ async def test_cluster_has_its_own_check_and_metadata(registry, nacos, nacos2):
         assert await nacos.ok("PUT", "/ns/cluster", **(CLUSTER | http | other_port)) == "ok"
         definitions = registry.catalog.durable_records.persistent_instances
         (ref,) = (ref for ref in definitions if ref.cluster == "C1")
-        target = registry.server._checker._instances[ref].target
+        target = registry.server.checker._instances[ref].target
         assert (target.type, target.host, target.port, target.path) == ("http", "127.0.0.1", port, "/up")
         await until(lambda: registry.server.instance_checks.find_last_verdict(ref) is False)
         assert await healthy() == {"C1": False, "C2": True}

@@ -1,0 +1,105 @@
+"""Connects the handlers of the native API and the console to the registry's components."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_registry.api.http.accounts.roles import RolesApi
+from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
+from rollbook_registry.api.http.accounts.users import UsersApi
+from rollbook_registry.api.http.configs.clients import ConfigClientsApi
+from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
+from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
+from rollbook_registry.api.http.declarations.old_names import add_old_paths
+from rollbook_registry.api.http.declarations.openapi import add_openapi_route
+from rollbook_registry.api.http.installation import InstallationApi
+from rollbook_registry.api.http.metrics_and_probes import MonitoringApi
+from rollbook_registry.api.http.records.authorization import RecordAuthorizer
+from rollbook_registry.api.http.records.namespaces import NamespacesApi
+from rollbook_registry.api.http.records.overrides import OverridesApi
+from rollbook_registry.api.http.records.persistent_instances import PersistentInstancesApi
+from rollbook_registry.api.http.records.service_settings import ServiceSettingsApi
+from rollbook_registry.api.http.services.diagnostics import DiagnosticsApi
+from rollbook_registry.api.http.services.instances import InstancesApi
+from rollbook_registry.api.http.services.namespace_instances import NamespaceInstancesApi
+from rollbook_registry.api.http.services.outages import OutagesApi
+from rollbook_registry.api.http.services.prometheus_targets import PrometheusDiscoveryApi
+from rollbook_registry.api.http.services.quota_check import QuotaCheckApi
+from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY
+from rollbook_registry.api.http.serving.service_access import protect_routes
+from rollbook_registry.console.framework.context import ConsoleContext
+from rollbook_registry.console.lazy_loading import CONSOLE_PATH_SEGMENTS, ConsoleEntrance
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.app.components import RegistryComponents
+    from rollbook_registry.replication.replicator import Replication
+
+
+def make_api_routes(parts: RegistryComponents, replication: Replication | None) -> list[Route]:
+    """Return the routes of the native API, with their old paths and the checks of service permissions."""
+    authorizer = RecordAuthorizer(parts.api, parts.service_access)
+    records, writer = parts.record_service, parts.record_writer
+    persistent = PersistentInstancesApi(parts.api, authorizer, records, writer)
+    monitoring = MonitoringApi(parts.metrics, parts.availability, replication, is_healthy=parts.is_healthy)
+    routes = [
+        *InstancesApi(parts.api, persistent, parts.long_polls).routes(),
+        *persistent.routes(),
+        *OverridesApi(parts.api, authorizer, records, writer).routes(),
+        *ServiceSettingsApi(parts.api, authorizer, records, writer).routes(),
+        *NamespacesApi(parts.api, authorizer, records, writer, parts.configs).routes(),
+        *QuotaCheckApi(parts.record_writer).routes(),
+        *RolesApi(
+            parts.roles,
+            parts.configs.access,
+            parts.service_access,
+            parts.auth_records,
+            parts.settings.privileged_accounts,
+        ).routes(),
+        *UsersApi(parts.logins.users, parts.roles).routes(),
+        *UserSessionsApi(parts.user_sessions).routes(),
+        *ConfigsApi(parts.configs, parts.long_polls).routes(),
+        *ConfigVersionsApi(parts.configs).routes(),
+        *ConfigClientsApi(parts.configs, replication).routes(),
+        *DiagnosticsApi(parts.api, replication, parts.record_store).routes(),
+        *InstallationApi(parts.api, parts.configs, parts.logins, records, parts.record_store).routes(),
+        *OutagesApi(parts.registry, parts.service_access, parts.outage_file).routes(),
+        *PrometheusDiscoveryApi(parts.registry).routes(),
+        *NamespaceInstancesApi(parts.api).routes(),
+        *parts.sessions.routes(),
+        *monitoring.routes(),
+    ]
+    return protect_routes(add_openapi_route([*add_old_paths(routes)]), parts.service_access)
+
+
+def add_console(
+    application: web.Application,
+    parts: RegistryComponents,
+    replication: Replication | None,
+    routes: list[Route],
+) -> None:
+    console = ConsoleEntrance(
+        ConsoleContext(
+            describe_client=parts.describe_client,
+            registry=parts.registry,
+            settings=parts.settings,
+            metrics=parts.api.metrics,
+            service_access=parts.service_access,
+            has_temporary_records=parts.api.has_temporary_records,
+            dashboard_links=parts.settings.dashboard_links,
+            replication=replication,
+            store=parts.record_store,
+            configs=parts.configs,
+            auth_records=parts.auth_records,
+            logins=parts.logins,
+            user_sessions=parts.user_sessions,
+            roles=parts.roles,
+            long_polls=parts.long_polls,
+            api_routes=routes,
+        )
+    )
+    application.add_routes(console.routes())
+    for segment in CONSOLE_PATH_SEGMENTS:
+        application[ERROR_ENCODERS_KEY][segment] = console.make_error_response
