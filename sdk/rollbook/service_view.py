@@ -1,12 +1,4 @@
-"""A subscriber's copy of one service's instance list, maintained from snapshots and deltas.
-
-Each delta is verified against the registry's digest before it is applied. On a mismatch, the session requests
-a new snapshot.
-
-During initial sync, the registry's list may lack instances whose publishers have not reconnected yet. The
-view *retains* those instances, so that a registry restart never empties the list. They are stored separately
-and are excluded from the digest.
-"""
+"""A subscriber's copy of one service's instance list, maintained from snapshots and deltas."""
 
 from __future__ import annotations
 
@@ -43,6 +35,18 @@ class RevisionMismatchError(Exception):
 
 
 class ServiceView:
+    """The instances and settings of one service, as of the last message from the registry.
+
+    A delta is applied only if it continues the current revision and results in the digest that the registry
+    sent. Otherwise the view stays unchanged and the session requests a snapshot, so a lost or misapplied
+    message cannot leave the list wrong unnoticed.
+
+    During initial sync, the registry's list may lack instances whose publishers have not reconnected yet. The
+    view *retains* those instances, so that a registry restart never empties the list. They are stored
+    separately and excluded from the digest, which must match the registry's own list. A retained instance is
+    dropped when the registry lists its address, reports that its pod is gone, or completes the sync.
+    """
+
     def __init__(self, service: ServiceKey) -> None:
         self.service = service
         self.revision = ""

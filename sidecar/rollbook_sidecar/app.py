@@ -52,6 +52,16 @@ OUTAGE_WARNING_DELAY: Final = 5.0
 
 
 class Sidecar:
+    """Owns the registry client, the components that share it, and the order in which they start and stop.
+
+    Saved instance lists are restored and the ports are opened before the client connects, so the application
+    can start while the registry is down. On exit, the client closes before the lists are saved and the lookup
+    port closes.
+
+    If a background task fails, the whole sidecar stops, because a restart is better than a sidecar that looks
+    healthy but has stopped part of its work. Configurations and xDS are loaded only if they are used.
+    """
+
     def __init__(self, settings: SidecarSettings) -> None:
         rng = random.Random()  # noqa: S311
         self.settings = settings

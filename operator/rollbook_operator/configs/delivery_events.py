@@ -83,6 +83,14 @@ class _PodHistory:
 
 
 class DeliveryEvents:
+    """Remembers the last Event of each active pod, so that polling records changes instead of every result.
+
+    The history is kept only in memory, so a restarted operator reports a lasting problem again. A pod is
+    reported as disconnected only if it has appeared in an earlier response and has since been missing for
+    ``MIN_ABSENCE``. A failed poll or a silent replica restarts that period, because the pod may be connected
+    to a replica that did not respond.
+    """
+
     def __init__(self, pods: Mapping[str, TrackedPod], event_recorder: EventRecorder) -> None:
         self._pods = pods
         self._event_recorder = event_recorder

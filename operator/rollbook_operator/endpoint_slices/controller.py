@@ -1,13 +1,5 @@
 """Keeps the EndpointSlices of annotated Services in sync with the registry.
 
-The controller is level-triggered. A change to a Service, to one of its slices, or to its instances starts a
-task for that Service, which compares the slices with the instances until nothing is left to do. A Service
-whose writes fail therefore delays no other Service.
-
-The watch is the only source of the cached slices. After writing, a task waits until the watch has reported
-its writes, because a plan based on the older state would create the same slices again. Updates and deletions
-are conditional on the resource version, which protects a slice that another controller has taken over.
-
 Nothing is written until the slices, the Services, and the pods have been listed. While the registry is
 unreachable or in its initial sync, its list is outdated or incomplete. The controller then corrects the list
 with what the operator knows about pods, and removes no other endpoint merely because it is missing.
@@ -96,6 +88,19 @@ class _TrackedService:
 
 
 class SliceController:
+    """Owns the cached Services and slices, and a subscription to each service that they expose.
+
+    The controller is level-triggered. A change to a Service, to one of its slices, or to its instances starts
+    a task for that Service, which compares the slices with the instances until nothing is left to do. Each
+    Service has at most one task, so its syncs never overlap, and a Service whose writes fail delays no other
+    Service.
+
+    The watch is the only source of the cached slices. After writing, a task waits until the watch has
+    reported its writes, because a plan based on the older state would create the same slices again. Updates
+    and deletions are conditional on the resource version, which protects a slice that another controller has
+    taken over.
+    """
+
     def __init__(
         self,
         kube: KubeApi,

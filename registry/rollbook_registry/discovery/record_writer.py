@@ -67,6 +67,14 @@ _SETTINGS_LIMIT: Final = (
 
 
 class RecordWriter:
+    """Checks each write of a service discovery record before it is sent to the store.
+
+    It never changes the catalog, which learns of a record only when the store reports the commit. Because
+    other requests run in the meantime, this class owns the set of new instances and services that are still
+    in flight, and counts them toward the quotas. The set is local, so it does not cover concurrent writes
+    through other replicas.
+    """
+
     def __init__(
         self,
         registry: Registry,

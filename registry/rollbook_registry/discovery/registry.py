@@ -1,9 +1,4 @@
-"""The registry's core, which connects the catalog to its clock, lease expiry, and subscriptions.
-
-Every change goes through :meth:`Registry.apply` or one of its fast paths for plain HTTP clients. These
-methods run a catalog command and then dispatch the resulting events synchronously. Subscriptions, expiry,
-snapshots, replication, logs, and metrics therefore see each change before any other code runs.
-"""
+"""The registry's core, which connects the catalog to its clock, lease expiry, and subscriptions."""
 
 from __future__ import annotations
 
@@ -106,6 +101,21 @@ _INFO_REASONS: Final = {
 
 
 class Registry:
+    """Owns one replica's catalog and the parts that react to it, such as expiry and subscriptions.
+
+    The catalog has no clock and calls nobody, so this class supplies the time and delivers the events. Run
+    commands through :meth:`apply`. The methods for plain HTTP clients and :meth:`maintenance_steps` call the
+    catalog directly, but they deliver its events in the same way.
+
+    Events are dispatched synchronously, even if the command raises an error. No other task can therefore see
+    a change that the ``listeners`` have not received, which is what keeps subscribers, replicas, and
+    snapshots consistent without locks. In exchange, a listener must be quick, and must queue any slow work
+    for later.
+
+    Higher layers attach themselves through ``listeners``, ``commit_listeners``, and ``other_replicas``, so
+    this class imports none of them. It does not check permissions. The APIs do that before they call it.
+    """
+
     def __init__(
         self,
         settings: DiscoverySettings,

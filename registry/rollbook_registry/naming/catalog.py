@@ -1,12 +1,4 @@
-"""The catalog, which assembles the state in ``state/`` and the commands that change it.
-
-Callers run a command on the part that implements it, as in ``catalog.registrations.renew_lease(...)``. Each
-part receives only the parts below it and never the catalog itself, so the parts form no reference cycles.
-
-Each command validates its input completely before it changes anything, so a rejected command has no effect.
-Commands take the current time from a clock that excludes process stalls, and they queue events for the caller
-to collect with :meth:`Catalog.take_events`.
-"""
+"""The catalog, which assembles the state in ``state/`` and the commands that change it."""
 
 from __future__ import annotations
 
@@ -49,6 +41,21 @@ FENCE_CLEANUP_INTERVAL: Final = 60.0
 
 
 class Catalog:
+    """Holds a replica's view of all leases, and the instances and services that result from them.
+
+    Callers run a command on the part that implements it, as in ``catalog.registrations.renew_lease(...)``.
+    Each part receives only the parts below it and never the catalog itself, so the parts form no reference
+    cycles, and each constructor shows what its commands can change.
+
+    Instance lists are derived data. Commands change leases and durable records, and the affected lists are
+    updated before the command returns. A registration is validated completely before anything changes, so a
+    rejected registration has no effect.
+
+    The catalog notifies nobody. Commands receive the current time from a clock that excludes process stalls,
+    and they queue events, which the caller must collect after each command with :meth:`take_combined_events`
+    or :meth:`take_events`. This lets a simulation drive the same code as the server.
+    """
+
     def __init__(
         self,
         timings: ExpiryTimings,

@@ -128,6 +128,14 @@ class ExpiryCommands:
 
 
 class LeaseExpiry:
+    """Connects the timer wheel and self-preservation to the catalog's expiry commands.
+
+    A timer is only a reminder to check a lease. The commands decide from the lease's last heartbeat, and they
+    check again before they remove anything, so an outdated timer or a heartbeat between two steps cannot
+    remove a live instance. All overdue leases are collected before any is removed, because self-preservation
+    must see the full extent of a failure.
+    """
+
     def __init__(
         self, commands: ExpiryCommands, timers: TimerWheel[LeaseId], self_preservation: SelfPreservation
     ) -> None:

@@ -201,6 +201,13 @@ class NamespaceUsage(NamedTuple):
 
 
 class ServiceIndex:
+    """Owns the services, and the totals that would otherwise require a scan of the whole catalog.
+
+    Add, change, and remove services only through this class, which keeps the instance count, the counts per
+    namespace, and the combined digest in step with them. A namespace appears in the index only while it
+    contains a service.
+    """
+
     def __init__(self) -> None:
         self._namespaces: dict[str, dict[ServiceKey, Service]] = {}
         self.namespace_counts: dict[str, NamespaceCounts] = {}

@@ -35,6 +35,16 @@ CONFIRMATION_RETRY_INTERVAL: Final = 0.5
 
 
 class RecordService:
+    """Translates between typed records and the keys and bytes of a store.
+
+    It holds no copy of the records. Each layer keeps its own copy through ``listeners``. Updates use
+    compare-and-swap on the stored bytes instead of a lock, because other replicas write to the same store.
+    The function that is passed to :meth:`update_record` can therefore run more than once.
+
+    A record that cannot be decoded is logged, listed in ``unreadable_keys``, and does not keep the other
+    records from loading.
+    """
+
     def __init__(self, store: RecordStore, codec: RecordCodec) -> None:
         self._store = store
         self._codec = codec

@@ -54,6 +54,14 @@ def draw_backoff(attempt: int, rng: random.Random) -> float:
 
 
 class RegistryConnection:
+    """Performs the network I/O and the waiting for a `SessionState`, which does neither.
+
+    It owns the socket and the order of the addresses, but none of the registrations or subscriptions. Those
+    stay in the session, which outlives every connection, so this class can discard a failed connection along
+    with its unsent frames. The token and the TLS context are requested again for each attempt, so rotated
+    credentials take effect without a restart.
+    """
+
     def __init__(
         self,
         session: SessionState,

@@ -77,6 +77,13 @@ class ConfigLookups(Protocol):
 
 
 class LookupApi:
+    """Routes the application's requests, independently of the HTTP server that received them.
+
+    A lookup of a cached service returns its response synchronously. Only a request that must wait returns an
+    awaitable, so the common case needs no task. The instance lists belong to `ServiceCache`. This class
+    stores only parsed URLs, and discards all of them when there are too many.
+    """
+
     def __init__(
         self,
         cache: ServiceCache,

@@ -73,7 +73,17 @@ class CachedService:
 
 
 class ServiceCache:
-    """An LRU cache of subscribed services."""
+    """Owns the sidecar's subscriptions, and the latest snapshot and the load balancer of each service.
+
+    Snapshots are replaced and never updated in place, so a reader can keep using one while the list changes.
+    They remain available during a registry outage. A service gets its first snapshot only when its list is
+    known to be meaningful, because an empty list from a registry in initial sync would look like a service
+    without instances.
+
+    At ``max_services``, the least recently used service is unsubscribed, unless it is pinned or a request is
+    waiting for it. Revisions consist of ``run_id`` and a local counter, so a revision from before a restart
+    of the sidecar never matches a new list.
+    """
 
     def __init__(
         self,

@@ -1,9 +1,4 @@
-"""Keeps the application's entries registered.
-
-The registry client already handles reconnecting, heartbeats and re-registration. :class:`Registrar` adds the
-rest: it applies health check results, retries rejected entries with backoff, and deregisters the application
-permanently when the pod terminates.
-"""
+"""Keeps the application's entries registered until its pod terminates."""
 
 from __future__ import annotations
 
@@ -49,6 +44,17 @@ def find_heartbeat_interval(settings: SidecarSettings) -> float | None:
 
 
 class Registrar:
+    """Owns the entries that the application should have, and the state of their registration.
+
+    The registry client already handles reconnecting, heartbeats, and registering again. This class adds the
+    policy: it applies the results of health checks, and retries rejected entries with backoff, because a
+    quota or a permission can change.
+
+    The states ``left`` (the sidecar has deregistered) and ``dismissed`` (the registry reports that the pod is
+    terminating or gone) are final. A late health check or retry can therefore never send traffic back to a
+    pod that is shutting down.
+    """
+
     def __init__(
         self,
         client: Client,

@@ -98,6 +98,15 @@ SESSION_ENCODINGS: Final = {
 
 
 class SessionServer:
+    """Owns the open sessions of one replica, from admission to shutdown.
+
+    Each connection is registered for revocation and for the idle check when it opens, and removed from both
+    when it closes. Timers are not moved when a message arrives, which keeps heartbeats cheap. Instead, a
+    timer that fires is set again from the time of the last message.
+
+    The server also schedules pushes, so that the subscriptions need no access to the event loop.
+    """
+
     def __init__(
         self, context: ApiContext, revocations: Revocations, configs: ConfigCenter | None = None
     ) -> None:

@@ -39,6 +39,14 @@ class _SessionStatus(NamedTuple):
 
 
 class Deliveries:
+    """Keeps the latest status of each session, and decides when it counts as a problem.
+
+    A session is represented by its most urgent file. A failure counts immediately, but a pending write or
+    reload counts only after ``LATE_AFTER``, because every normal delivery passes through those states.
+    Reporting the same state again does not restart that delay, so frequent changes cannot hide a stuck
+    reload.
+    """
+
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._sessions: dict[object, _SessionStatus] = {}

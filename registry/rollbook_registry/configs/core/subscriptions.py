@@ -1,10 +1,4 @@
-"""Tracks the clients that watch configurations, and notifies them of changes.
-
-For each subscription, the registry remembers the MD5 hash that it last sent and the hash that the client last
-confirmed. A change starts a notification round, which compares every listener of that configuration with the
-current catalog. Rounds are spread over several event loop iterations, so a large fan-out does not block other
-requests. Changes made during a round are coalesced into one further round.
-"""
+"""Tracks the clients that watch configurations, and notifies them of changes."""
 
 from __future__ import annotations
 
@@ -27,6 +21,19 @@ if TYPE_CHECKING:
 
 
 class ConfigSubscriptions:
+    """Owns the listeners of each configuration, for all protocols, and the rounds that notify them.
+
+    For each subscription, it records the MD5 hash that was last sent and the hash that the client last
+    confirmed. The first decides whether a notification is needed, and the second shows whether the client is
+    up to date.
+
+    A change starts a round, which compares every listener of that configuration with the catalog. Rounds are
+    spread over several event loop iterations, so a large fan-out does not block other requests, and changes
+    made during a round are coalesced into one further round. The content and the client's permission are
+    looked up when the notification is sent. A client can therefore skip versions, and it receives no content
+    after its permission is revoked.
+    """
+
     def __init__(
         self,
         catalog: ConfigCatalog,

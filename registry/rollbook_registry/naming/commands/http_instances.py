@@ -26,6 +26,15 @@ if TYPE_CHECKING:
 
 
 class HttpInstanceCommands:
+    """Registers and renews instances whose clients have no session that ties them to one replica.
+
+    A command takes the lease over if another replica owns it, instead of rejecting the client as it would
+    reject an outdated session. Forwarding heartbeats to the right replica is the job of ``replication/``.
+
+    A new lease for an endpoint that nobody else has registered has nothing to be merged with, so it takes the
+    shortcut in `SingleEntryCommands`.
+    """
+
     def __init__(
         self,
         groups: EntryGroups,

@@ -50,6 +50,17 @@ def _lease_ended_problem(id_: LeaseId) -> Problem:
 
 
 class RegistrationCommands:
+    """Decides whether a publisher can change a lease, and then applies the change.
+
+    A session's lease outlives its connection, so a client that reconnects in time keeps its instances and
+    subscribers see no change. Attaching starts a new term and replaces the ``holder``. After that, the old
+    connection can neither renew the lease nor detach it.
+
+    If an entry expires or another client removes it, heartbeats fail with ``lease_ended`` until the publisher
+    attaches again. Heartbeats usually carry no entries, so the publisher could not otherwise learn that it
+    must register again.
+    """
+
     def __init__(
         self,
         timings: ExpiryTimings,

@@ -48,6 +48,16 @@ class ReplicationResult(StrEnum):
 
 
 class ReplicatedWriteCommands:
+    """Keeps this replica's copies of leases in step with their owners.
+
+    The caller must pass each origin's writes in order, because writes from a lease's current owner are
+    applied without comparing versions. Another replica can take the lease over only with a whole record. If
+    this replica loses one of its own leases in that way, it announces the handover to its peers.
+
+    Quotas are not checked here. The owner has already accepted the write, so rejecting it would only make the
+    replicas disagree.
+    """
+
     def __init__(
         self,
         events: list[Event],

@@ -1,8 +1,4 @@
-"""Adds, changes, and removes the entries of leases.
-
-Each operation updates the lease and the entry's group together, queues an event, and records the change for
-replication.
-"""
+"""The operations that add, change, and remove the entries of leases."""
 
 from __future__ import annotations
 
@@ -24,6 +20,18 @@ _NOT_ENDED_REASONS: Final = {EventReason.HIDDEN, EventReason.RESTORED}
 
 
 class EntryTable:
+    """Keeps each entry in its lease and in its group at the same time.
+
+    Expiry and replication find an entry through its lease, whereas merging finds it through its group.
+    Storing or removing an entry here updates both, along with the lease's ``silent_count`` and ``down`` set.
+    It also queues the event and records the change for replication, so that no command has to remember these
+    steps.
+
+    The table owns the counter that orders registrations. The counter also advances past the order of each
+    replicated entry, so a registration ranks after all those that this replica has seen, without relying on
+    synchronized clocks.
+    """
+
     def __init__(
         self,
         timings: ExpiryTimings,

@@ -19,6 +19,13 @@ if TYPE_CHECKING:
 
 
 class InstanceLists:
+    """Turns the results of merging into new versions of services.
+
+    It compares a group's instances before and after the merge and publishes only the differences, so a change
+    that callers cannot see causes no push. All services take their versions from one counter. A service that
+    is removed and created again therefore never repeats a version that a subscriber may still have.
+    """
+
     def __init__(
         self,
         timings: ExpiryTimings,

@@ -34,6 +34,19 @@ if TYPE_CHECKING:
 
 
 class LeaseTable:
+    """Owns every lease that this replica knows, including the copies of other replicas' leases.
+
+    A lease's ``origin`` is the replica that owns it. Only the owner schedules its expiry and replicates its
+    writes, so a replica must call :meth:`acquire_lease` before it writes to another replica's lease on behalf
+    of a client. Acquiring a lease starts a higher term, which lets replicas and commands recognize outdated
+    writes and heartbeats. A lease that is created again continues from its last term, as long as
+    `EndedLeases` remembers it.
+
+    Changes accumulate until :meth:`commit_command` merges the affected groups and emits the events for
+    subscribers, replicas, and snapshots. Subscribers therefore never see the intermediate states of a
+    command, and a command that changes many entries of a service produces only one new version.
+    """
+
     def __init__(
         self,
         ordinal: int,

@@ -72,6 +72,13 @@ corrupted entry as the end of the data.
 
 
 class SqliteStore(RecordStore):
+    """Owns the queue between the event loop and the database thread, and the deadline of each job.
+
+    A job that times out or is canceled is withdrawn if it is still in the queue. Once the thread has taken a
+    write, it cannot be stopped, which is why an error distinguishes between "nothing was written" and "may
+    still be committed". The queue is bounded, so a hung disk causes errors instead of exhausting memory.
+    """
+
     def __init__(
         self,
         path: Path,

@@ -154,6 +154,14 @@ class InstanceChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class InstancesApi:
+    """Serves each request either through aiohttp or through the fast path, with the same result.
+
+    For lookups, registrations, and heartbeats, both variants call the same synchronous method, so they cannot
+    drift apart. A ``make_*_handler`` method parses the URL once and returns a handler that the fast path
+    reuses. That handler returns ``None`` to pass a request to aiohttp, for example if the request must wait
+    for the store or for a change.
+    """
+
     def __init__(
         self, context: ApiContext, persistent_api: PersistentInstancesApi, long_polls: LongPolls
     ) -> None:

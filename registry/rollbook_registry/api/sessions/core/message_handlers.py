@@ -93,6 +93,16 @@ class _PendingBarrier:
 
 
 class RegistrySession:
+    """The registry's side of one connection: its identity, its barriers, and its hold on a lease.
+
+    The session does not own the lease, which stays in the catalog after the connection closes so that the
+    client can resume it. The session object serves as the lease's ``holder``. Once a newer session has
+    attached, delayed registrations on this one are rejected instead of overwriting newer data.
+
+    A rejected message is answered with ``Refused`` and leaves the session open. A registry holds a session
+    for every sidecar, so the class uses slots and creates rarely used state on demand.
+    """
+
     __slots__ = (
         "_access",
         "_backlog",
