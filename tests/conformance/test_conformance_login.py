@@ -8,7 +8,7 @@ import contextlib
 import pytest
 import pytest_asyncio
 
-from sdks import GRPC, KINDS, SdkError, entry, until
+from sdks import GRPC, KINDS, SdkError, entry, retry_until_success, until
 
 ADMIN = {"username": "nacos", "password": "correct horse"}
 TOKEN_SECONDS = 10
@@ -23,16 +23,6 @@ async def secured_registry(start_registry, tmp_path):
         "--nacos-auth", "true", "--nacos-admin-password-file", str(secret),
         "--nacos-token-ttl", f"{TOKEN_SECONDS}s",
     )  # fmt: skip
-
-
-async def retry_until_success(call, *arguments):
-    """Retry a call until it succeeds. Clients detect an invalidated token only when a request fails."""
-    async with asyncio.timeout(90):
-        while True:
-            with contextlib.suppress(SdkError):
-                await call(*arguments)
-                return
-            await asyncio.sleep(0.5)
 
 
 async def test_clients_keep_working_after_their_first_token_expires(secured_registry, service):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from functools import partial
 
-from sdks import GRPC, KINDS, entry
+from sdks import GRPC, KINDS, entry, until
 
 TIMES = ("--beat-interval", "2s", "--unhealthy-after", "8s", "--remove-after", "16s")
 
@@ -29,7 +30,9 @@ async def test_discovery_works_across_replicas_and_survives_a_replica_crash(repl
     received = {kind: len(client.seen(service)) for kind, client in clients.items()}
 
     await three.all[0].stop(kill=True)
-    await asyncio.sleep(20)
+    for survivor in three.all[1:]:
+        # Until the killed replica's leases expire, they would hide a client's failure to register again.
+        await until(partial(survivor.ask, "GET", "/cluster"), lambda seen: "0" not in seen[1]["streams"], 120)
     await three.wait_for_instances_on_all(service, all_healthy)
     for kind, client in clients.items():
         for seen in client.seen(service)[received[kind] :]:

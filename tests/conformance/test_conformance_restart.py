@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
 from rollbook import Client, Entry
-from sdks import KINDS, entry
+from sdks import KINDS, entry, until
 
 RECOVERY_TIMEOUT = 75.0
 """Seconds to wait for clients to register again. nacos-sdk-python checks only every 30 seconds."""
@@ -43,7 +42,7 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
                 lists.append(instances)  # noqa: PERF401  # the loop runs until it is canceled
 
         watching = asyncio.create_task(watch())
-        restarted = time.monotonic()
+        leases = await registry.read_gauge("rollbook_leases")
         await registry.stop(kill=how == "SIGKILL")
         await registry.start()
         # Healthy instances of connected clients stay registered.
@@ -53,8 +52,8 @@ async def test_clients_restore_all_instances_after_a_restart(start_registry, ser
             RECOVERY_TIMEOUT,
         )
         # They remain registered even after the state restored from before the restart has expired.
-        settled = asyncio.sleep(max(0.0, 34 - (time.monotonic() - restarted)))
-        await settled
+        await until(lambda: registry.read_gauge("rollbook_settled"), bool)
+        await until(lambda: registry.read_gauge("rollbook_leases"), lambda count: count <= leases)
         seen = await registry.wait_for_native_instances(
             service,
             lambda seen: sorted(i["port"] for i in seen if i["healthy"]) == all_ports,

@@ -12,7 +12,7 @@ from tests.support.kubernetes.rollbook_processes import Application, Sidecar
 
 from rollbook import Client
 from rollbook.model import Entry
-from sdks import GRPC, entry, until
+from sdks import GRPC, entry, retry_until_success, until
 
 ADMIN = {"username": "nacos", "password": "correct horse"}
 ALICE = {"username": "alice", "password": "another horse"}
@@ -65,8 +65,8 @@ async def start_clients(client_pool, service, servers, login):
 
     async def start(port, kind, server):
         client = await client_pool.start_client(kind, server=server, request_timeout_ms=30_000, **login)
-        await client.subscribe(service)
-        await client.register(service, entry(port))
+        await retry_until_success(client.subscribe, service)
+        await retry_until_success(client.register, service, entry(port))
         return client
 
     clients = await asyncio.gather(

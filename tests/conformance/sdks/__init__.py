@@ -1,7 +1,15 @@
 """A harness that runs and controls the official Nacos clients as subprocesses."""
 
 from sdks.builds import BUILDS, GRPC_BUILDS, BuildError, MissingError
-from sdks.client_process import ClientExitedError, ReceivedList, Sdk, SdkError, addresses, entry
+from sdks.client_process import (
+    ClientExitedError,
+    ReceivedList,
+    Sdk,
+    SdkError,
+    addresses,
+    entry,
+    retry_until_success,
+)
 from sdks.faulty_proxy import FaultyProxy
 from sdks.registry_process import Registry, Replicas, until
 
@@ -22,6 +30,7 @@ __all__ = [
     "SdkError",
     "addresses",
     "entry",
+    "retry_until_success",
     "until",
 ]
 

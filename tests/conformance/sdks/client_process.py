@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from sdks.builds import BUILDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
     from pathlib import Path
 
 TIMEOUT = 60.0
@@ -70,6 +70,20 @@ def entry(port: int, **fields: Any) -> dict[str, Any]:
         "metadata": {},
         **fields,
     }
+
+
+async def retry_until_success(call: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
+    """Retry a call until the client has a valid token.
+
+    A client starts without a token if its first login times out on a busy machine, and it detects an
+    invalidated token only when a request fails. In both cases, it logs in again in the background.
+    """
+    async with asyncio.timeout(90):
+        while True:
+            with contextlib.suppress(SdkError):
+                await call(*arguments)
+                return
+            await asyncio.sleep(0.5)
 
 
 class Sdk:

@@ -105,6 +105,10 @@ class Registry:
             return response.status, json.loads(text)
         return response.status, text
 
+    async def read_gauge(self, name: str) -> float:
+        _, text = await self.ask("GET", "/metrics")
+        return float(text.partition(f"\n{name} ")[2].split()[0])
+
     async def native_instances(self, service: str, **query: Any) -> list[dict[str, Any]]:
         """Return a service's instances from the native API."""
         status, body = await self.ask("GET", f"/services/{service}", **query)
