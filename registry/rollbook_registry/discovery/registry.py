@@ -256,7 +256,11 @@ class Registry:
             self._dispatch_events()
 
     def register_http_instance(
-        self, lease: LeaseId, entry: Entry, *, interned: bool = False, client: str = ""
+        self,
+        lease: LeaseId,
+        entry: Entry,
+        client: str = "",
+        interned: bool = False,  # noqa: FBT001, FBT002  # forwarding keywords would slow down the hot path
     ) -> int:
         """Register an instance for a plain HTTP client, bypassing :meth:`apply` to avoid a closure."""
         try:

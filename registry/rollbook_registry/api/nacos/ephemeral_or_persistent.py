@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVarTuple
 
 from rollbook.errors import Problem
 from rollbook_registry.api.nacos.service_names import grouped_service_name
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.registry import Registry
+
+Ts = TypeVarTuple("Ts")
 
 
 class ServicePersistence:
@@ -50,10 +52,10 @@ class ServicePersistence:
             return settings.ephemeral
         return service.claimed_ephemeral
 
-    def register_immediately(self, key: ServiceKey, write: Callable[[], object]) -> None:
+    def register_immediately(self, key: ServiceKey, write: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Run a synchronous write of ephemeral instances, without the cost of :meth:`reserve_service`."""
         is_unclaimed = self._check_kind(key, ephemeral=True)
-        write()
+        write(*arguments)
         if is_unclaimed:
             self._claim_service(key, ephemeral=True)
 

@@ -1,9 +1,4 @@
-"""The index of leases, and the operations that start, take over, renew, and end a lease.
-
-Changes accumulate until ``commit_command`` merges the affected groups and emits the events for subscribers,
-replicas, and snapshots. Leases, groups, and services are therefore consistent with each other at the end of
-every command.
-"""
+"""The index of leases, and the operations that start, take over, renew, and end a lease."""
 
 from __future__ import annotations
 

@@ -365,7 +365,7 @@ class NacosConnection:
             await asyncio.shield(write)
         elif entries:
             self._context.service_persistence.register_immediately(
-                key, lambda: self._publish_immediately(key, entries)
+                key, self._publish_immediately, key, entries
             )
         elif former:
             self._publish_immediately(key, entries)

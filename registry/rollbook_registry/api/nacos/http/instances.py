@@ -153,9 +153,11 @@ class InstanceHandlers:
     def _register_ephemeral(self, entry: Entry, *, interned: bool = False, client: str = "") -> None:
         self._service_persistence.register_immediately(
             entry.service_key,
-            lambda: self._registry.register_http_instance(
-                http_lease_id(entry), entry, interned=interned, client=client
-            ),
+            self._registry.register_http_instance,
+            http_lease_id(entry),
+            entry,
+            client,
+            interned,
         )
 
     async def register_persistent_instance(self, request: RequestContext) -> None:
