@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from rollbook.model.config_details import MAX_SEARCH_TAG_LENGTH
 from rollbook.model.configs import ConfigKey, compute_md5
-from rollbook_bridge.configs.core.copy_rules import HANDOVER, Policy, Step, Version, plan_config
+from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN, HANDOVER, Policy, Step, Version, plan_config
 from rollbook_bridge.configs.core.deletion_safety import is_mass_deletion
 from rollbook_bridge.configs.core.write_delays import HANDOVER_TIME, MAX_NODE_LAG, SETTLE_TIME, WriteGuard
 from rollbook_bridge.configs.core.write_limit import MAX_WRITES, STABLE_TIME, WriteLimit
@@ -20,8 +21,112 @@ def make_version(text, **fields):
     return Version(text.encode(), compute_md5(text.encode()), **fields)
 
 
+COPY = make_version("1", source=IMPORTING.source)
+LONGEST_TAG = "x" * MAX_SEARCH_TAG_LENGTH
+
+
 def summarize(steps):
     return [(step.direction, step.action, step.version and step.version.content.decode()) for step in steps]
+
+
+@pytest.mark.parametrize(
+    ("local", "remote", "expected"),
+    [
+        (None, make_version("1"), [("create", "")]),
+        (COPY, None, [("delete", "")]),
+        (COPY, make_version("1"), []),
+        (COPY, make_version("1", type="yaml"), [("update", "")]),
+        (COPY, make_version("2"), [("overwrite", "")]),
+        (make_version("1"), None, []),
+        (make_version("1"), make_version("2"), [("skip", "conflict")]),
+        (make_version("1"), make_version("1"), [("adopt", "")]),
+        (make_version("1"), make_version("1", author=IMPORTING.tag), [("adopt", HANDOVER)]),
+        (make_version("1", source="configmap:shop/app"), None, []),
+        (make_version("1", source="configmap:shop/app"), make_version("1"), []),
+    ],
+)
+def test_an_import_changes_only_its_own_copies_and_identical_content(local, remote, expected):
+    assert [(step.action, step.reason) for step in plan_config(KEY, local, remote, [], IMPORTING)] == expected
+
+
+def test_adopting_a_former_copy_is_a_handover():
+    [step] = plan_config(KEY, make_version("1"), make_version("1"), [make_version("1"), COPY], IMPORTING)
+
+    assert (step.action, step.reason) == ("adopt", HANDOVER)
+
+
+@pytest.mark.parametrize(
+    ("remote", "changed"),
+    [
+        ({}, {}),
+        ({"description": "", "app": "", "tags": ()}, {"description": "", "app": "", "tags": ()}),
+        ({"tags": ("x", IMPORTING.tag)}, {"tags": ("x",)}),
+        ({"tags": (LONGEST_TAG, LONGEST_TAG + "x")}, {"tags": (LONGEST_TAG,)}),
+        ({"tags": tuple("uvwxyz")}, {"tags": tuple("uvwxy")}),
+        pytest.param({"tags": (*"abcd", IMPORTING.tag)}, {}, id="an older bridge replaced the last tag"),
+    ],
+)
+def test_an_import_takes_the_metadata_that_is_known_and_fits(remote, changed):
+    local = COPY._replace(description="local", app="local", tags=tuple("abcde"))
+
+    [step] = plan_config(KEY, local, make_version("2", **remote), [], IMPORTING)
+
+    assert step.version == local._replace(content=b"2", md5=compute_md5(b"2"), **changed)
+
+
+@pytest.mark.parametrize(
+    ("tags", "sources", "outcome"),
+    [
+        ((EXPORTING.tag,), [], "source_missing"),
+        ((), [], "remote_only"),
+        ((), [""], "remote_only"),
+        ((), ["", ""], "remote_only"),
+        ((), ["", COPY.source], "remote_only"),
+        ((), ["", "", COPY.source], "delete"),
+    ],
+)
+def test_an_export_deletes_only_copies_and_former_originals(tags, sources, outcome):
+    history = [make_version("1", source=source) for source in sources]
+
+    [step] = plan_config(KEY, None, make_version("1", tags=tags), history, EXPORTING)
+
+    assert (step.reason or step.action) == outcome
+
+
+@pytest.mark.parametrize(
+    ("local", "remote", "is_updated"),
+    [
+        ({"description": "new"}, {"description": "old"}, True),
+        ({"tags": ("new",)}, {"tags": ()}, True),
+        ({"encrypted_data_key": "key"}, {}, True),
+        ({"description": "new", "tags": ("new",)}, {}, False),
+        ({}, {"description": "x" * 200, "tags": tuple("abcdef")}, False),
+    ],
+)
+def test_an_export_updates_metadata_only_if_it_is_known_to_differ(local, remote, is_updated):
+    steps = plan_config(KEY, make_version("1", **local), make_version("1", **remote), [], EXPORTING)
+
+    assert [step.action for step in steps] == ["update"] * is_updated
+
+
+@pytest.mark.parametrize(
+    ("data_key", "plaintext", "expected"),
+    [("new", "", ("overwrite", "new")), ("", "old", ("overwrite", "")), ("", "1", ("skip", None))],
+)
+def test_new_content_is_never_exported_with_the_old_data_key(data_key, plaintext, expected):
+    local = make_version("1", encrypted_data_key=data_key)
+    plaintext_md5 = plaintext and make_version(plaintext).md5
+    remote = make_version("x", encrypted_data_key="old", plaintext_md5=plaintext_md5, author=EXPORTING.tag)
+
+    [step] = plan_config(KEY, local, remote, [], EXPORTING)
+
+    assert (step.action, step.version and step.version.encrypted_data_key) == expected
+
+
+def test_a_reversal_keeps_a_copy_whose_original_is_gone():
+    [step] = plan_config(KEY, COPY, None, [], EXPORTING)
+
+    assert (step.action, step.version, step.writes_remote) == ("detach", make_version("1"), False)
 
 
 def test_a_reversal_first_takes_over_the_last_remote_change():
@@ -56,7 +161,8 @@ def test_metadata_that_does_not_fit_into_nacos_survives_a_round_trip():
     ("text", "author", "changed_at", "action"),
     [
         ("old", "", 50, "overwrite"),
-        ("old", "", 150, "skip"),
+        ("old", "", 100 + CLOCK_MARGIN, "overwrite"),
+        ("old", "", 101 + CLOCK_MARGIN, "skip"),
         ("old", EXPORTING.tag, 150, "overwrite"),
         ("hotfix", "", 50, "skip"),
         ("hotfix", "", 150, "skip"),
@@ -143,6 +249,32 @@ def test_a_bridge_that_only_imports_services_does_not_write_remote_mappings():
     steps = plan_config(MAPPING, make_version("a"), make_version("b"), [], policy)
 
     assert summarize(steps) == [("import", "merge", "a,b")]
+
+
+@pytest.mark.parametrize(
+    ("local", "remote", "expected"),
+    [
+        (None, make_version("b,"), [("import", "merge", "b")]),
+        (make_version("a"), make_version("b"), [("import", "merge", "a,b"), ("export", "merge", "b,a")]),
+    ],
+)
+def test_a_bridge_that_copies_configurations_merges_mappings_in_both_directions(local, remote, expected):
+    policy = IMPORTING._replace(service_directions=frozenset())
+
+    assert summarize(plan_config(MAPPING, local, remote, [], policy)) == expected
+
+
+@pytest.mark.parametrize(("group", "text"), [("shop", '{"services":{}}'), ("0f" * 16, "a: 1")])
+def test_a_configuration_that_only_resembles_dubbo_metadata_is_imported_as_usual(group, text):
+    [step] = plan_config(KEY._replace(group=group), None, make_version(text), [], IMPORTING)
+
+    assert step.version.source == IMPORTING.source
+
+
+def test_a_name_that_rollbook_would_reject_is_skipped():
+    [step] = plan_config(KEY._replace(data_id="a b"), None, make_version("1"), [], IMPORTING)
+
+    assert (step.action, step.reason) == ("skip", "rejected")
 
 
 def test_other_content_in_the_mapping_group_is_not_merged():

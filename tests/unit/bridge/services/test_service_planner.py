@@ -166,6 +166,49 @@ def test_only_a_usable_copy_is_listed_next_to_the_registration_of_a_killed_proce
         assert exports(listing(killed), unusable) == imports(listing(unusable), killed) == []
 
 
+@pytest.mark.parametrize(
+    ("origin", "listed", "source", "is_imported"),
+    [
+        ("north", {}, {}, False),
+        ("west", {}, {}, True),
+        ("zenith", {}, {}, True),
+        ("north", {"healthy": False}, {}, True),
+        ("north", {"enabled": False}, {}, True),
+        ("zenith", {}, {"healthy": False}, False),
+        ("west", {}, {"healthy": False}, True),
+        ("north", {"healthy": False}, {"healthy": False}, False),
+        ("zenith", {"healthy": False}, {"healthy": False}, True),
+    ],
+)
+def test_a_usable_copy_wins_and_then_the_origin_that_sorts_first(origin, listed, source, is_imported):
+    selected = imports(listing(make(1, **source)), imported(1, origin, **listed))
+    assert selected == ([imported(1, **source)] if is_imported else [])
+
+
+@pytest.mark.parametrize(
+    ("export", "is_imported"),
+    [(exported(1, "west"), False), (exported(1, "west", healthy=False), True), (exported(1, "zenith"), True)],
+)
+def test_an_instance_that_the_remote_bridge_exports_is_not_also_imported(export, is_imported):
+    assert imports(listing(make(1)), export) == ([imported(1)] if is_imported else [])
+
+
+@pytest.mark.parametrize(
+    ("worse", "better"),
+    [
+        ({"enabled": False, "weight": 2.0}, {"healthy": False}),
+        ({"healthy": False, "weight": 2.0}, {}),
+        ({"metadata": {"v": "2"}}, {"weight": 2.0}),
+        ({"metadata": {"v": "1"}}, {"metadata": {"v": "2"}}),
+    ],
+)
+def test_versions_of_an_instance_rank_by_enabled_health_weight_and_metadata(worse, better):
+    first = make(1, **worse)
+    second = msgspec.structs.replace(make(1, **better), key=f"{first.key}~1f")
+    expected = imports(listing(make(1, **better)))
+    assert imports(listing(first, second)) == imports(listing(second, first)) == expected
+
+
 def test_replicas_choose_the_same_version_of_an_instance_that_is_listed_twice():
     versions = [make(1, owner="old", healthy=False), make(1, owner="new"), make(1, owner="x", weight=0.5)]
     assert exports(listing(), *versions) == exports(listing(), *reversed(versions)) == [exported(1)]
@@ -181,6 +224,16 @@ def test_nacos_sync_copy_does_not_resurrect_its_original():
     remote = listing(make(1, metadata=NACOS_SYNC))
     assert imports(remote, make(1)) == exports(remote, make(1)) == []
     assert imports(remote) == []
+
+
+def test_a_copy_from_nacos_sync_is_an_echo_only_until_it_disappears():
+    forwarded = make(1, metadata=NACOS_SYNC)
+    remote = listing(forwarded)
+    assert imports(remote, make(1)) == []
+    remote.update([])
+    assert imports(remote) == []
+    remote.update([forwarded])
+    assert imports(remote) == imports(remote, imported(1)) == imports(remote) == [imported(1)]
 
 
 def test_the_bridge_takes_over_when_a_copy_from_nacos_sync_turns_unhealthy():
@@ -202,6 +255,31 @@ def test_instances_are_retained_after_reconnecting_until_seen_or_expired():
     assert imports(remote) == [imported(2)]
     remote.expire(45)
     assert imports(remote) == []
+
+
+def test_copies_are_neither_retained_nor_taken_for_a_returning_instance():
+    remote = listing(make(1), exported(2))
+    remote.retain(until=45)
+    remote.update([exported(1, "north")])
+    assert imports(remote) == [imported(1)]
+    remote.update([make(1)])
+    remote.update([])
+    assert remote.is_empty
+
+
+def test_retained_instances_expire_even_if_the_remote_side_never_answers():
+    remote = listing(make(1))
+    remote.retain(until=45)
+    assert not remote.is_empty
+    remote.expire(45)
+    assert (imports(remote), remote.is_empty) == ([], True)
+
+
+def test_drift_lists_missing_doubled_and_stray_copies():
+    missing, doubled, stray = (make(n, "east") for n in (1, 2, 3))
+    target = [doubled, make(2, "east", weight=2.0), stray, make(4, "east", enabled=False)]
+    drift = find_drift(by_key(missing, doubled), target, "east")
+    assert drift == ([missing.key], [doubled.key], by_key(make(3, "east", enabled=False)))
 
 
 def test_drift_ignores_overrides_and_the_copies_of_other_origins():
