@@ -34,6 +34,32 @@ _LONG_GAP: Final = re.compile(rf"[{_BLANKS}](?<![{_BLANKS}]{{2}})[{_BLANKS}]{{{M
 _TAG_DIRECTIVE: Final = re.compile(rf"%TAG(?<![^{LINE_BREAKS}\ufeff]%TAG)[ \t].*")
 _POSSIBLE_ANCHOR: Final = re.compile(rf"""[&*](?<![^\s\[{{,:?].)[^\s{FALSE_SPACES}\[\]{{}},:"'\\]+""")
 
+_REASONS: Final = (
+    ("mapping values are not allowed", "unexpected colon; check the indentation, or quote the value"),
+    ("(sequence entries|mapping keys) are not allowed", "a list or mapping must start on a new line"),
+    ("simple key", "expected a key that is followed by a colon and a space"),
+    (
+        "quoted scalar.*(escape|hexdecimal)",
+        "invalid escape sequence; double the backslash, or use single quotes",
+    ),
+    ("quoted scalar", "the quotation mark is never closed"),
+    ("flow sequence", "expected a comma or a closing ]"),
+    ("flow mapping", "expected a comma or a closing }"),
+    ("flow node", "expected a value or a closing bracket"),
+    ("block mapping", "expected a key; check the indentation and the quotation marks"),
+    ("block collection", "expected a list item; check the indentation and the quotation marks"),
+    ("block scalar", "a block that starts with | or > has an invalid header or indentation"),
+    ("cannot start any token", "a value that starts with this character must be quoted"),
+    ("an alias|an anchor", "invalid alias or anchor; quote a value that starts with * or &"),
+    ("directive", "invalid directive; quote a value that starts with %"),
+    (r"\btag\b", "invalid tag; quote a value that starts with !"),
+    ("block node", "a value that starts with this character must be quoted"),
+    ("tab character", "tabs cannot be used for indentation"),
+    ("document start", "unexpected content after the end of the document; check the indentation"),
+)
+"""A pattern for the messages of both libyaml and PyYAML's own parser, and the reason to report instead."""
+_UNKNOWN_REASON: Final = "unexpected content"
+
 
 def prepare_source(text: str) -> str:
     """Return the YAML for PyYAML to read, in which every character keeps its position.
@@ -124,7 +150,10 @@ def _convert_error(text: str, error: yaml.MarkedYAMLError) -> ContentError:
     if error.context_mark is not None and (offset >= len(text) or "simple key" in (error.context or "")):
         # Point to the unclosed bracket or the key without a colon, not to where the parser gave up.
         offset = error.context_mark.index
-    reason = "tabs cannot be used for indentation" if text.startswith("\t", offset) else ""
+    if text.startswith("\t", offset):
+        return make_syntax_error(text, offset, "YAML", "tabs cannot be used for indentation")
+    message = f"{error.context}: {error.problem}"
+    reason = next((reason for clue, reason in _REASONS if re.search(clue, message)), _UNKNOWN_REASON)
     return make_syntax_error(text, offset, "YAML", reason)
 
 
