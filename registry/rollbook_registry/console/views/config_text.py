@@ -15,6 +15,7 @@ from markupsafe import Markup, escape
 
 from rollbook_common.configs.text_diff import make_unified_diff, match_lines
 from rollbook_registry.console.text.highlighting import highlight_lines
+from rollbook_registry.console.text.line_changes import Span, count_equal, find_changes, mark_spans
 from rollbook_registry.console.text.secret_masking import find_secrets, mask_secrets, mask_spans
 from rollbook_registry.console.text.translation import format_quantity, gettext
 
@@ -41,7 +42,7 @@ class DiffLine(NamedTuple):
 
     Attributes:
         old: The line's number on the old side, or 0 if it is not on that side. ``new`` is its counterpart.
-        html: The highlighted form of ``text``, if there is one.
+        html: ``text`` with syntax highlighting and marks for its changed parts, if it has either.
         secret: ``masked`` or ``revealed`` if the line contains a secret.
     """
 
@@ -100,8 +101,8 @@ def compare_texts(
                 text=line.text[0] + text, html=html and line.text[0] + html, secret=secret
             )
     shown, size = [], 0
-    for line, short in zip(lines, _shorten_lines([line.text for line in lines]), strict=True):
-        text = _show_hidden_characters(short)
+    for line in _show_changes(lines):
+        text = _show_hidden_characters(line.text)
         size += len(text)
         if size > MAX_DIFF_CHARACTERS:
             break
@@ -146,31 +147,42 @@ def _show_hidden_characters(text: str) -> str:
     )
 
 
-def _shorten_lines(lines: list[str]) -> Iterator[str]:
-    """Cut each long line down to the part where it starts to differ from the line that it replaces."""
-    starts = [1] * len(lines)
+def _pair_lines(lines: list[DiffLine]) -> Iterator[tuple[int, int]]:
+    """Yield the index of each removed line and of the added line that replaces it."""
     removed: deque[int] = deque()
     for n, line in enumerate(lines):
-        if line[0] == "-":
+        if line.tone == "removed":
             removed.append(n)
-        elif line[0] == "+" and removed:
-            old = removed.popleft()
-            pairs = zip(lines[old][1:], line[1:], strict=False)
-            equal = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
-            starts[old] = starts[n] = 1 + max(0, equal - _CONTEXT_CHARACTERS)
-        elif line[0] != "\\":
+        elif line.tone == "added" and removed:
+            yield removed.popleft(), n
+        elif line.text[0] != "\\":
             removed.clear()
-    for line, start in zip(lines, starts, strict=True):
-        if len(line) <= MAX_LINE_CHARACTERS:
-            yield line
-        else:
-            end = start + MAX_LINE_CHARACTERS
-            yield (
-                line[0]
-                + _describe_omission(start - 1)
-                + line[start:end]
-                + _describe_omission(len(line) - end)
+
+
+def _show_changes(lines: list[DiffLine]) -> Iterator[DiffLine]:
+    """Mark the changes within lines, and cut each long line down to the part where it starts to differ.
+
+    The lines must already be masked, so that the position of a mark reveals nothing about a secret.
+    """
+    changes: dict[int, tuple[int, list[Span]]] = {}
+    for old, new in _pair_lines(lines):
+        before, after = lines[old].text[1:], lines[new].text[1:]
+        skipped = max(0, count_equal(before, after) - _CONTEXT_CHARACTERS)
+        removed, added = find_changes(before, after)
+        changes[old], changes[new] = (skipped, removed), (skipped, added)
+    for n, line in enumerate(lines):
+        skipped, spans = changes.get(n, (0, []))
+        text, shift = line.text, 1
+        if len(text) > MAX_LINE_CHARACTERS:
+            end = skipped + MAX_LINE_CHARACTERS
+            head = text[0] + _describe_omission(skipped)
+            text = head + text[1 + skipped : 1 + end] + _describe_omission(len(text) - 1 - end)
+            spans, shift = (
+                [(start, min(stop, end)) for start, stop in spans if start < end],
+                len(head) - skipped,
             )
+        spans = [(start + shift, stop + shift) for start, stop in spans]
+        yield line._replace(text=text, html=mark_spans(line.html or text, spans) if spans else line.html)
 
 
 def _describe_omission(count: int) -> str:
