@@ -6,6 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.configs import ConfigKey
+from rollbook.phrases import gettext_noop
 
 if TYPE_CHECKING:
     from rollbook.model.config_responses import PodDeliveries
@@ -48,5 +49,5 @@ def group_problems(report: PodDeliveries) -> list[UndeliveredConfig]:
 def describe_state(state: str, md5: str) -> str:
     """Return the label that the console and the CLI show for a client that has confirmed ``md5``."""
     if state == OUTDATED:
-        return "out of date" if md5 else "not received"
-    return "up to date" if state == DELIVERED else state.replace("_", " ")
+        return gettext_noop("out of date") if md5 else gettext_noop("not received")
+    return gettext_noop("up to date") if state == DELIVERED else state.replace("_", " ")

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import structlog
 
+from rollbook.phrases import gettext_noop
 from rollbook_common.api.rejections import PROBE_SERVICE, Rejection
 from rollbook_common.program.log_throttle import LogThrottle
 
@@ -33,7 +34,7 @@ FORGET_AFTER: Final = 600.0
 
 _MAX_TEXT_LENGTH: Final = 300
 
-_RAISE_LIMIT: Final = "Raise the limit, or find out why clients need more than it allows."
+_RAISE_LIMIT: Final = gettext_noop("Raise the limit, or find out why clients need more than it allows.")
 _LIMITS_WITHOUT_CHART_VALUE: Final = (
     "--max-barriers --max-connections --max-connections-per-address --max-deferred --max-entries "
     "--max-instances --max-long-polls --max-metadata-bytes --max-nacos-connections --max-nacos-updates "
@@ -42,31 +43,45 @@ _LIMITS_WITHOUT_CHART_VALUE: Final = (
 )
 
 SETTINGS: Final = {
-    "--configs": ("configs.enabled", "Set it to true if these clients need configurations."),
+    "--configs": ("configs.enabled", gettext_noop("Set it to true if these clients need configurations.")),
     "--anonymous-configs": (
         "configs.anonymousAccess",
-        "Give these clients credentials, or set it to read or write. Dubbo needs write access.",
+        gettext_noop("Give these clients credentials, or set it to read or write. Dubbo needs write access."),
     ),
     "--nacos-auth": (
         "registry.nacos.auth",
-        "Give these clients a username and password. Logins are required if this is true or --auth is users.",
+        gettext_noop(
+            "Give these clients a username and password. Logins are required if this is true or --auth "
+            "is users."
+        ),
     ),
     "--nacos-http": (
         "registry.nacos.http",
-        "Set it to true, along with --nacos (registry.nacos.enabled), if these clients need the Nacos API.",
+        gettext_noop(
+            "Set it to true, along with --nacos (registry.nacos.enabled), if these clients need the "
+            "Nacos API."
+        ),
     ),
     "--tls-required": (
         "tls.required",
-        "Enable TLS in these clients, or set it to false while you migrate them.",
+        gettext_noop("Enable TLS in these clients, or set it to false while you migrate them."),
     ),
     "--kubernetes-namespaces": (
         "kubernetesNamespaces",
-        "Add a rule for these clients, or move them to a namespace that they are allowed to use.",
+        gettext_noop(
+            "Add a rule for these clients, or move them to a namespace that they are allowed to use."
+        ),
     ),
-    "--service-roles": ("registry.serviceRoles", "Give these clients a role that covers their services."),
+    "--service-roles": (
+        "registry.serviceRoles",
+        gettext_noop("Give these clients a role that covers their services."),
+    ),
     "--grpc-port": (
         "registry.service",
-        "Port 9848 needs TCP forwarding. Switch the proxy or service mesh in front of it from HTTP/2 to TCP.",
+        gettext_noop(
+            "Port 9848 needs TCP forwarding. Switch the proxy or service mesh in front of it from "
+            "HTTP/2 to TCP."
+        ),
     ),
     "--max-configs": ("configs.maxCount", _RAISE_LIMIT),
     "--max-config-bytes": ("configs.maxSize", _RAISE_LIMIT),

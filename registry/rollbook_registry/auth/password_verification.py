@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.login_throttle import LoginThrottle
 from rollbook_registry.auth.core.user_records import check_username
@@ -132,9 +133,9 @@ class PasswordChecker:
         log.info("login_failed", username=self.name_for_log(username), peer=peer)
         return Problem(
             "unauthenticated",
-            "invalid username or password",
+            Phrase("invalid username or password"),
             field="username, password",
-            accepted="a valid username and password",
+            accepted=Phrase("a valid username and password"),
         )
 
 
@@ -160,7 +161,10 @@ class PasswordHasher:
     async def acquire_hashing_slot(self) -> AsyncIterator[None]:
         """Wait for a hashing slot. Callers must hold one to use `hash_password` or `verify_password`."""
         if self._waiting >= self._max_waiting:
-            raise Problem("registry_full", f"too many pending logins (limit: {self._max_waiting}); try again")
+            raise Problem(
+                "registry_full",
+                Phrase("too many pending logins (limit: %(limit)s); try again", limit=self._max_waiting),
+            )
         self._waiting += 1
         try:
             await self._slots.acquire()

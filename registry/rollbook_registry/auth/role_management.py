@@ -12,6 +12,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
@@ -46,12 +47,12 @@ class RoleService:
         if not self._has_logins and not self._has_service_accounts:
             raise Problem(
                 "conflict",
-                "roles have no effect while authentication is off (--auth none)",
+                Phrase("roles have no effect while authentication is off (--auth none)"),
                 field="--auth",
                 accepted="kubernetes or users, unless --nacos-auth is true",
             )
         permissions.check_has_administrators(identity, "roles")
-        permissions.check_is_administrator(identity, "manage roles")
+        permissions.check_is_administrator(identity, gettext_noop("manage roles"))
 
     async def list_roles(self, *, by: ClientIdentity) -> Mapping[str, RoleRecord]:
         """Return all roles, sorted by name."""
@@ -93,7 +94,7 @@ class RoleService:
         roles = await self.list_roles(by=by)
         for name in names:
             if check_role_name(name, field) not in roles and name not in BUILT_IN_ROLES:
-                raise Problem("not_found", f"role {name} does not exist", field=field)
+                raise Problem("not_found", Phrase("role %(name)s does not exist", name=name), field=field)
 
     async def set_membership(self, name: str, username: str, *, is_member: bool, by: ClientIdentity) -> None:
         """Add a user to a role or remove the user from it, preserving concurrent changes to the role."""
@@ -116,29 +117,35 @@ class RoleService:
         check_role_limits(role)
         check_role(role)
         if before is None and len(self._records.roles) >= MAX_ROLES:
-            raise Problem("limit_reached", f"cannot create more than {MAX_ROLES} roles", field="role")
+            raise Problem(
+                "limit_reached",
+                Phrase("cannot create more than %(limit)s roles", limit=MAX_ROLES),
+                field="role",
+            )
         known = before or RoleRecord()
         if role.users != known.users and not self._has_logins:
-            raise _make_no_effect_error("users", "password authentication is off (see --nacos-auth)")
+            raise _make_no_effect_error("users", Phrase("password authentication is off (see --nacos-auth)"))
         for field in ("service_accounts", "kubernetes_namespaces"):
             if getattr(role, field) != getattr(known, field) and not self._has_service_accounts:
-                raise _make_no_effect_error(field, "pods are only authenticated with --auth kubernetes")
+                raise _make_no_effect_error(
+                    field, Phrase("pods are only authenticated with --auth kubernetes")
+                )
         for n, user in enumerate(role.users):
             if user not in self._records.users and user not in known.users:
                 raise Problem(
                     "conflict",
-                    f"user {user} does not exist",
+                    Phrase("user %(user)s does not exist", user=user),
                     field=f"users[{n}]",
-                    accepted="the name of an existing user (create the user first)",
+                    accepted=Phrase("the name of an existing user (create the user first)"),
                 )
 
 
-def _make_no_effect_error(field: str, reason: str) -> Problem:
+def _make_no_effect_error(field: str, reason: Phrase) -> Problem:
     return Problem(
         "conflict",
-        f"{field} would have no effect: {reason}",
+        Phrase("%(field)s would have no effect: %(reason)s", field=field, reason=reason),
         field=field,
-        accepted="unset or an empty list",
+        accepted=Phrase("unset or an empty list"),
     )
 
 

@@ -9,6 +9,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import password_rules, permissions
 from rollbook_registry.auth.core.user_records import (
     User,
@@ -137,7 +138,7 @@ class UserService:
         if not self.login_required:
             raise Problem(
                 "conflict",
-                "cannot manage users while password authentication is off",
+                Phrase("cannot manage users while password authentication is off"),
                 field="--auth",
                 accepted="users, unless --nacos-auth is true",
             )
@@ -161,7 +162,9 @@ class UserService:
     async def _create_first_user(self, username: str, password: str) -> None:
         if not self.has_no_users():
             raise Problem(
-                "conflict", "users already exist; ask an administrator to create an account", field="username"
+                "conflict",
+                Phrase("users already exist; ask an administrator to create an account"),
+                field="username",
             )
         await self._create_user_record(username, password_rules.check_new_password(password), admin=True)
 
@@ -169,7 +172,11 @@ class UserService:
         if username in self._records.users:  # fail early, before the expensive hash
             raise _make_user_exists_error(username)
         if len(self._records.users) >= MAX_USERS:
-            raise Problem("limit_reached", f"cannot create more than {MAX_USERS} users", field="username")
+            raise Problem(
+                "limit_reached",
+                Phrase("cannot create more than %(limit)s users", limit=MAX_USERS),
+                field="username",
+            )
         created = UserChange(username, await self._make_user_record(password, admin=admin))
 
         def create(current: UserChange) -> UserChange:
@@ -227,10 +234,13 @@ class UserService:
         ):
             raise Problem(
                 "conflict",
-                f"cannot delete or demote {username}, the last administrator; make another user an "
-                "administrator first",
+                Phrase(
+                    "cannot delete or demote %(username)s, the last administrator; make another user an "
+                    "administrator first",
+                    username=username,
+                ),
                 field="username",
-                accepted="a user other than the last administrator",
+                accepted=Phrase("a user other than the last administrator"),
             )
 
     async def _run_user_change(self, change: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -244,18 +254,18 @@ class UserService:
 def _make_user_exists_error(username: str) -> Problem:
     return Problem(
         "conflict",
-        f"user {username} already exists",
+        Phrase("user %(username)s already exists", username=username),
         field="username",
-        accepted="a username that is not taken",
+        accepted=Phrase("a username that is not taken"),
     )
 
 
 def _make_unknown_user_error(username: str) -> Problem:
     return Problem(
         "not_found",
-        f"user {username} does not exist",
+        Phrase("user %(username)s does not exist", username=username),
         field="username",
-        accepted="the name of an existing user",
+        accepted=Phrase("the name of an existing user"),
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import check_namespace
+from rollbook.phrases import gettext_noop
 from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.console.framework.action_form import (
     Action,
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
 NAMESPACES_PATH: Final = "/console/namespaces"
 
-_CHANGE: Final = "change a namespace"
+_CHANGE: Final = gettext_noop("change a namespace")
 
 
 class NamespaceRow(NamedTuple):

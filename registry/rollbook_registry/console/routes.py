@@ -14,6 +14,7 @@ from aiohttp import web
 
 from rollbook import __version__
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.api.http.serving.middleware import (
     AUTHENTICATOR_KEY,
     IDENTITY_KEY,
@@ -179,7 +180,7 @@ class Console:
             allowed.add(page.method)
         if allowed:
             raise web.HTTPMethodNotAllowed(request.method, allowed)
-        raise Problem("not_found", f"page not found: {request.path}")
+        raise Problem("not_found", Phrase("page not found: %(path)s", path=request.path))
 
     async def _identify_viewer(self, request: web.Request) -> ClientIdentity:
         if "Authorization" not in request.headers:
@@ -225,7 +226,7 @@ class Console:
     async def _send_static_file(self, request: PageRequest) -> web.Response:
         file = self._renderer.static_files.get(request.path["name"])
         if file is None:
-            raise Problem("not_found", f"file not found: {request.path['name']}")
+            raise Problem("not_found", Phrase("file not found: %(path)s", path=request.path["name"]))
         # A versioned URL contains a hash of the content, so the response can be cached indefinitely.
         is_versioned = request.http.query.get("v") == file.version
         return web.Response(

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey
+from rollbook.phrases import gettext_noop
 from rollbook_common.api.outages import Outage, SubscribedService
 from rollbook_registry.naming.events import EventReason, ServiceChanged
 from rollbook_registry.naming.service_filter import any_service
@@ -55,13 +56,13 @@ LOSS_REASONS: Final = {
 }
 
 _EXPLANATIONS: Final = {
-    "expired": "its last instance stopped sending heartbeats",
-    "disconnected": "its last instance disconnected without deregistering",
-    "pod_gone": "its last pod ended without deregistering",
-    "replica_lost": "its last instance did not reconnect after a registry replica was lost",
-    "no_instances": "it has subscribers but no instances",
-    "unhealthy": "it has subscribers but no healthy instance",
-    "disabled": "it has subscribers, but all its healthy instances are offline",
+    "expired": gettext_noop("its last instance stopped sending heartbeats"),
+    "disconnected": gettext_noop("its last instance disconnected without deregistering"),
+    "pod_gone": gettext_noop("its last pod ended without deregistering"),
+    "replica_lost": gettext_noop("its last instance did not reconnect after a registry replica was lost"),
+    "no_instances": gettext_noop("it has subscribers but no instances"),
+    "unhealthy": gettext_noop("it has subscribers but no healthy instance"),
+    "disabled": gettext_noop("it has subscribers, but all its healthy instances are offline"),
 }
 
 

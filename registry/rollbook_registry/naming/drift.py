@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
+from rollbook.phrases import gettext_noop
 from rollbook_common.api.responses import DriftingPod
 from rollbook_registry.naming.service_filter import ServiceFilter, any_service
 
@@ -21,9 +22,11 @@ class DriftKind(StrEnum):
 
 
 _DRIFT_EXPLANATIONS: Final = {
-    DriftKind.SILENT: "the pod is ready but is not sending heartbeats",
-    DriftKind.ZOMBIE: "the pod is confirmed gone, but requests are still being made on its behalf",
-    DriftKind.STUCK: "the pod has been terminating for too long",
+    DriftKind.SILENT: gettext_noop("the pod is ready but is not sending heartbeats"),
+    DriftKind.ZOMBIE: gettext_noop(
+        "the pod is confirmed gone, but requests are still being made on its behalf"
+    ),
+    DriftKind.STUCK: gettext_noop("the pod has been terminating for too long"),
 }
 
 

@@ -14,6 +14,7 @@ import msgspec
 
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered
 
@@ -29,21 +30,24 @@ NOTICE_INTERVAL: Final = 5.0
 """The maximum number of seconds between an event and the notice that names its author."""
 
 ADDRESS_AUTHOR_PREFIX: Final = "a client at "
-"""With ``--auth none``, authors are identified by their IP addresses, which are shown to every reader."""
+"""With ``--auth none``, authors are identified by their IP addresses, which are shown to every reader.
+
+Replicas exchange authors as text, so this prefix is part of their protocol and must not be reworded.
+"""
 
 REMOVAL_REASONS: Final = {
-    EventReason.DEREGISTERED: "its publisher deregistered it",
-    EventReason.RELEASED: "its publisher shut down",
-    EventReason.DETACHED: "its publisher disconnected without deregistering it",
-    EventReason.FORCED: "an administrator removed it",
-    EventReason.EXPIRED: "its heartbeats stopped",
-    EventReason.POD_CLOSED: "its pod was terminating",
-    EventReason.POD_FENCED: "its pod was gone",
-    EventReason.ADDRESS_FENCED: "the pod at its address was gone",
-    EventReason.SUPERSEDED: "a newer publisher replaced it",
-    EventReason.HIDDEN: "its publisher did not reconnect after a registry replica was lost",
-    EventReason.OVERRULED: "its registration ended while this replica was restarting",
-    EventReason.UNDEFINED: "its persistent registration was deleted",
+    EventReason.DEREGISTERED: gettext_noop("its publisher deregistered it"),
+    EventReason.RELEASED: gettext_noop("its publisher shut down"),
+    EventReason.DETACHED: gettext_noop("its publisher disconnected without deregistering it"),
+    EventReason.FORCED: gettext_noop("an administrator removed it"),
+    EventReason.EXPIRED: gettext_noop("its heartbeats stopped"),
+    EventReason.POD_CLOSED: gettext_noop("its pod was terminating"),
+    EventReason.POD_FENCED: gettext_noop("its pod was gone"),
+    EventReason.ADDRESS_FENCED: gettext_noop("the pod at its address was gone"),
+    EventReason.SUPERSEDED: gettext_noop("a newer publisher replaced it"),
+    EventReason.HIDDEN: gettext_noop("its publisher did not reconnect after a registry replica was lost"),
+    EventReason.OVERRULED: gettext_noop("its registration ended while this replica was restarting"),
+    EventReason.UNDEFINED: gettext_noop("its persistent registration was deleted"),
 }
 
 _ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
@@ -77,8 +81,15 @@ class PastEvent(msgspec.Struct, gc=False):
     by: str = ""
     action: str = ""
 
-    def describe_removal(self) -> str:
-        return f"{self.by} removed it" if self.by else REMOVAL_REASONS[self.reason]
+    def describe_author(self) -> str | Phrase:
+        """Return the author's name, or a phrase for an author who is known only by address."""
+        address = self.by.removeprefix(ADDRESS_AUTHOR_PREFIX)
+        return self.by if address == self.by else Phrase("a client at %(address)s", address=address)
+
+    def describe_removal(self, *, with_author: bool = True) -> Phrase:
+        if self.by and with_author:
+            return Phrase("%(author)s removed it", author=self.describe_author())
+        return Phrase(REMOVAL_REASONS[self.reason])
 
     @property
     def ref(self) -> EntryRef:

@@ -6,11 +6,12 @@ each decision.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import xxhash
 
 from rollbook.model.digest import format_digest
+from rollbook.phrases import Phrase
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_common.nacos_client.copy_marks import get_origin
@@ -32,7 +33,56 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook_registry.naming.catalog import Catalog
 
-_UNHEALTHY_AT_ORIGIN: Final = "the registry that it was imported from reports it as unhealthy"
+_UNHEALTHY_AT_ORIGIN: Final = Phrase("the registry that it was imported from reports it as unhealthy")
+
+
+class Explanation(NamedTuple):
+    """The API's explanation of an instance, along with its reasons in a form that the console can translate.
+
+    Attributes:
+        reasons: The parts of ``response.because``. For a listed instance, the first one is about liveness.
+        entry_reasons: The ``because`` of each of ``response.entries``.
+    """
+
+    response: InstanceExplanation
+    reasons: list[str | Phrase]
+    entry_reasons: list[Phrase]
+
+
+def explain_with_reasons(
+    catalog: Catalog,
+    ref: EntryRef,
+    now: float,
+    events: Iterable[PastEvent] = (),
+    *,
+    with_authors: bool = False,
+) -> Explanation:
+    """Explain an instance's state. ``events`` are the past events at its address, newest first."""
+    ref = complete_ref(catalog, ref)
+    group = catalog.groups.get(group_key(ref))
+    decisions = list(apply_merge_rules(group.entries)) if group is not None else []
+    override = catalog.durable_records.overrides.get(ref)
+    listed = find_listed_instance(catalog, ref)
+    pod = catalog.pods.pod_state(ref.owner) if ref.owner else ""
+    overridden_by = "" if override is None else describe_override_creator(override, with_name=with_authors)
+    listed_first = sorted(decisions, key=lambda d: d.instance is None)
+    if listed is None:
+        state, reasons = "not listed", _list_reasons_for_absence(ref, decisions, pod, events)
+    else:
+        state = "healthy" if listed.healthy else "unhealthy"
+        reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by)
+    response = InstanceExplanation(
+        instance=listed,
+        because=f"it is {state}: {'; '.join(map(str, reasons))}",
+        pod=pod,
+        entries=[_explain_entry(catalog, d, now) for d in listed_first],
+        override=None
+        if override is None
+        else OverrideExplanation(
+            enabled=override.enabled, weight=override.weight, reason=override.reason, at=override.at
+        ),
+    )
+    return Explanation(response, reasons, [_describe_decision(d) for d in listed_first])
 
 
 def explain_instance(
@@ -43,26 +93,7 @@ def explain_instance(
     *,
     with_authors: bool = False,
 ) -> InstanceExplanation:
-    """Explain an instance's state. ``events`` are the past events at its address, newest first."""
-    ref = complete_ref(catalog, ref)
-    group = catalog.groups.get(group_key(ref))
-    decisions = list(apply_merge_rules(group.entries)) if group is not None else []
-    override = catalog.durable_records.overrides.get(ref)
-    listed = find_listed_instance(catalog, ref)
-    pod = catalog.pods.pod_state(ref.owner) if ref.owner else ""
-    overridden_by = "" if override is None else describe_override_creator(override, with_name=with_authors)
-    listed_first = sorted(decisions, key=lambda d: d.instance is None)
-    return InstanceExplanation(
-        instance=listed,
-        because=_summarize_explanation(ref, listed, decisions, pod, overridden_by, events),
-        pod=pod,
-        entries=[_explain_entry(catalog, d, now) for d in listed_first],
-        override=None
-        if override is None
-        else OverrideExplanation(
-            enabled=override.enabled, weight=override.weight, reason=override.reason, at=override.at
-        ),
-    )
+    return explain_with_reasons(catalog, ref, now, events, with_authors=with_authors).response
 
 
 def find_listed_instance(catalog: Catalog, ref: EntryRef) -> Instance | None:
@@ -97,11 +128,7 @@ def _explain_entry(catalog: Catalog, decision: MergeDecision, now: float) -> Ent
         replica=lease.origin,
         term=lease.term,
         rule=decision.rule.name.lower(),
-        because=_UNHEALTHY_AT_ORIGIN
-        if decision.rule is MergeRule.APPLICATION_DOWN
-        and decision.instance
-        and _is_imported(decision.instance)
-        else decision.rule.value,
+        because=str(_describe_decision(decision)),
         shown=decision.instance is not None,
         cluster=entry.cluster,
         service=entry.service,
@@ -122,70 +149,80 @@ def _explain_entry(catalog: Catalog, decision: MergeDecision, now: float) -> Ent
     )
 
 
-def _summarize_explanation(
-    ref: EntryRef,
-    listed: Instance | None,
-    decisions: list[MergeDecision],
-    pod: str,
-    overridden_by: str,
-    events: Iterable[PastEvent],
-) -> str:
-    """Summarize an instance's state in the form ``it is STATE: REASON; REASON``.
+def _list_reasons_for_absence(
+    ref: EntryRef, decisions: list[MergeDecision], pod: str, events: Iterable[PastEvent]
+) -> list[str | Phrase]:
+    if pod == "fenced":
+        return [Phrase("its pod is confirmed gone, so its registrations are rejected")]
+    if pod:
+        return [Phrase("its pod is terminating, so its registrations are rejected")]
+    endpoint = (ref.service_key, ref.ip, ref.port)
+    rules = dict.fromkeys(
+        d.rule
+        for d in decisions
+        if (d.lease_entry.ref.service_key, d.lease_entry.ref.ip, d.lease_entry.ref.port) == endpoint
+    )
+    exclusions = dict.fromkeys(
+        d.lease_entry.entry.metadata[NOT_LISTED_KEY] for d in decisions if is_pod_exclusion(d.lease_entry)
+    )
+    reasons: list[str | Phrase] = [*(rule.reason for rule in rules), *exclusions]
+    return reasons if any(reasons) else [_explain_absence(events)]
 
-    The console parses this string, so the prefix and the separators must stay as they are.
-    """
-    if listed is None:
-        if pod:
-            state = "confirmed gone" if pod == "fenced" else "terminating"
-            return f"it is not listed: its pod is {state}, so its registrations are rejected"
-        endpoint = (ref.service_key, ref.ip, ref.port)
-        reasons = [
-            d.rule.value.removeprefix("not listed: ")
-            for d in decisions
-            if (d.lease_entry.ref.service_key, d.lease_entry.ref.ip, d.lease_entry.ref.port) == endpoint
-        ]
-        reasons += [
-            d.lease_entry.entry.metadata[NOT_LISTED_KEY] for d in decisions if is_pod_exclusion(d.lease_entry)
-        ]
-        known = "; ".join(dict.fromkeys(reasons))
-        return f"it is not listed: {known or _explain_absence(events)}"
-    rule = _describe_rule(ref, listed, decisions)
-    parts = [f"it is {'healthy' if listed.healthy else 'unhealthy'}: {rule}"]
+
+def _list_reasons_for_state(
+    ref: EntryRef, listed: Instance, decisions: list[MergeDecision], overridden_by: str | Phrase
+) -> list[str | Phrase]:
+    reasons = [_describe_rule(ref, listed, decisions)]
     if not listed.ready:
-        parts.append("its pod is not ready")
+        reasons.append(Phrase("its pod is not ready"))
     if not listed.enabled:
-        parts.append("it is disabled")
+        reasons.append(Phrase("it is disabled"))
     if overridden_by:
-        parts.append(f"an override set by {overridden_by} takes precedence over its registered settings")
+        reasons.append(
+            Phrase(
+                "an override set by %(author)s takes precedence over its registered settings",
+                author=overridden_by,
+            )
+        )
     if origin := get_origin(listed):
-        parts.append(f"it was imported from {origin}")
-    return "; ".join(parts)
+        reasons.append(Phrase("it was imported from %(name)s", name=origin))
+    return reasons
 
 
-def _describe_rule(ref: EntryRef, listed: Instance, decisions: list[MergeDecision]) -> str:
+def _describe_rule(ref: EntryRef, listed: Instance, decisions: list[MergeDecision]) -> str | Phrase:
     """Describe the merge rule that decided an instance's health, with the reason for a failed check."""
-    rule = next((d.rule.value for d in decisions if d.listing_key == (ref.service_key, listed.key)), "")
+    rule = next((d.rule for d in decisions if d.listing_key == (ref.service_key, listed.key)), None)
+    if rule is None:
+        return ""
     entries, failure = [d.lease_entry for d in decisions], ""
-    if rule == MergeRule.APPLICATION_DOWN and _is_imported(listed):
+    if rule is MergeRule.APPLICATION_DOWN and _is_imported(listed):
         return _UNHEALTHY_AT_ORIGIN
-    if rule == MergeRule.CHECK_FAILED:
+    if rule is MergeRule.CHECK_FAILED:
         failure = _find_check_failure(entries)
     elif rule in {MergeRule.APPLICATION_DOWN, MergeRule.UNPROVEN, MergeRule.UNPROBED}:
         failure = next((e.failure for e in entries if e.failure and e.ref.port == listed.port), "")
-        rule = MergeRule.APPLICATION_DOWN.value if failure else rule
-    return f"{rule} ({failure.replace(';', ',')})" if failure else rule
+        rule = MergeRule.APPLICATION_DOWN if failure else rule
+    if failure:
+        return Phrase("%(reason)s (%(failure)s)", reason=rule.describe(), failure=failure.replace(";", ","))
+    return rule.describe()
+
+
+def _describe_decision(decision: MergeDecision) -> Phrase:
+    if decision.rule is MergeRule.APPLICATION_DOWN and decision.instance and _is_imported(decision.instance):
+        return _UNHEALTHY_AT_ORIGIN
+    return decision.rule.describe()
 
 
 def _is_imported(instance: Instance) -> bool:
     return not instance.owner and bool(get_origin(instance))
 
 
-def _explain_absence(events: Iterable[PastEvent]) -> str:
+def _explain_absence(events: Iterable[PastEvent]) -> Phrase:
     for event in events:
         if event.reason in REMOVAL_REASONS:
-            return f"it was removed because {event.describe_removal()}"
+            return Phrase("it was removed because %(reason)s", reason=event.describe_removal())
     # The instance may have existed earlier, because the history is bounded and is lost on restart.
-    return "it is not registered now, and the registry has no recent record of its removal"
+    return Phrase("it is not registered now, and the registry has no recent record of its removal")
 
 
 def _find_check_failure(check_results: list[LeaseEntry]) -> str:

@@ -35,6 +35,7 @@ import xxhash
 from rollbook.model import EntryRef, Instance
 from rollbook.model.digest import format_digest
 from rollbook.model.identifiers import InstanceKey, ServiceKey, format_instance_key
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
@@ -55,34 +56,52 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
 ListedInstances = tuple[ListedInstance, ...]
 
 
+_NOT_LISTED = "not listed: "
+
+
 class MergeRule(StrEnum):
     """The merge rule that applied to an entry.
 
     The API exposes each member's name as a code and its value as an explanation for users.
     """
 
-    BEATS = "its heartbeats and health check are passing"
-    SILENT = "its publisher has stopped sending heartbeats"
-    APPLICATION_DOWN = "its heartbeats are arriving, but its health check is failing"
-    UNPROVEN = "its publisher has not reported a passing health check yet"
-    PROBED = "its sidecar has not run a health check yet, but its readiness probe is passing"
-    UNPROBED = "its sidecar has not run a health check yet, and its readiness probe is missing or failing"
-    POD_ANSWERS = "its sidecar is sending heartbeats for the pod, but does not check this port"
-    POD_SILENT = "its sidecar has stopped sending heartbeats and does not check this port"
-    OPERATOR_ONLY = "it is registered only by the operator"
-    UNCONFIRMED = "it is registered only by the operator, which has stopped sending heartbeats"
-    DEFINED = "it is a persistent instance with no health check result"
-    CHECKED = "the registry's last health check passed"
-    CHECK_FAILED = "the registry's last health check failed"
-    BEATS_REQUIRED = "not listed: its sidecar is not sending heartbeats"
-    NOT_LISTED = "not listed: the operator has excluded its pod from all services"
-    NOT_NAMED = "not listed: the operator registered its pod with a different address"
-    PUBLISHER = "this entry reports the health of a pod that the operator registered"
-    OLDER = "not listed: a newer entry for the same instance takes precedence"
-    EQUAL = "not listed: an identical entry is already registered"
-    ORPHAN = "not listed: its replica is unreachable, and another publisher has registered the same instance"
-    RECREATED = "not listed: it is an imported copy, and a persistent instance takes precedence"
-    VERDICT = "this entry holds the result of a health check"
+    BEATS = gettext_noop("its heartbeats and health check are passing")
+    SILENT = gettext_noop("its publisher has stopped sending heartbeats")
+    APPLICATION_DOWN = gettext_noop("its heartbeats are arriving, but its health check is failing")
+    UNPROVEN = gettext_noop("its publisher has not reported a passing health check yet")
+    PROBED = gettext_noop("its sidecar has not run a health check yet, but its readiness probe is passing")
+    UNPROBED = gettext_noop(
+        "its sidecar has not run a health check yet, and its readiness probe is missing or failing"
+    )
+    POD_ANSWERS = gettext_noop("its sidecar is sending heartbeats for the pod, but does not check this port")
+    POD_SILENT = gettext_noop("its sidecar has stopped sending heartbeats and does not check this port")
+    OPERATOR_ONLY = gettext_noop("it is registered only by the operator")
+    UNCONFIRMED = gettext_noop("it is registered only by the operator, which has stopped sending heartbeats")
+    DEFINED = gettext_noop("it is a persistent instance with no health check result")
+    CHECKED = gettext_noop("the registry's last health check passed")
+    CHECK_FAILED = gettext_noop("the registry's last health check failed")
+    BEATS_REQUIRED = _NOT_LISTED + gettext_noop("its sidecar is not sending heartbeats")
+    NOT_LISTED = _NOT_LISTED + gettext_noop("the operator has excluded its pod from all services")
+    NOT_NAMED = _NOT_LISTED + gettext_noop("the operator registered its pod with a different address")
+    PUBLISHER = gettext_noop("this entry reports the health of a pod that the operator registered")
+    OLDER = _NOT_LISTED + gettext_noop("a newer entry for the same instance takes precedence")
+    EQUAL = _NOT_LISTED + gettext_noop("an identical entry is already registered")
+    ORPHAN = _NOT_LISTED + gettext_noop(
+        "its replica is unreachable, and another publisher has registered the same instance"
+    )
+    RECREATED = _NOT_LISTED + gettext_noop(
+        "it is an imported copy, and a persistent instance takes precedence"
+    )
+    VERDICT = gettext_noop("this entry holds the result of a health check")
+
+    @property
+    def reason(self) -> Phrase:
+        """The explanation without the note that the entry is not listed."""
+        return Phrase(self.value.removeprefix(_NOT_LISTED))
+
+    def describe(self) -> Phrase:
+        is_hidden = self.value.startswith(_NOT_LISTED)
+        return Phrase("not listed: %(reason)s", reason=self.reason) if is_hidden else self.reason
 
 
 _SILENT_RULES = {MergeRule.BEATS_REQUIRED, MergeRule.SILENT, MergeRule.POD_SILENT}

@@ -17,6 +17,7 @@ from rollbook.model.records import (
     PersistentInstance,
     ServiceSettings,
 )
+from rollbook.phrases import Phrase
 from rollbook_registry.naming.record_kinds import Namespace
 
 if TYPE_CHECKING:
@@ -30,9 +31,10 @@ OPERATOR_CREATOR: Final = "operator"
 POD_CREATOR: Final = "pod"
 
 _CREATOR_DESCRIPTIONS: Final = {
-    ANONYMOUS_CREATOR: "a Nacos client",
-    ADMINISTRATOR_CREATOR: "an administrator",
-    OPERATOR_CREATOR: "an administrator",  # a person who ran the CLI in the operator's pod
+    ANONYMOUS_CREATOR: Phrase("a Nacos client"),
+    POD_CREATOR: Phrase("a pod"),
+    ADMINISTRATOR_CREATOR: Phrase("an administrator"),
+    OPERATOR_CREATOR: Phrase("an administrator"),  # a person who ran the CLI in the operator's pod
 }
 
 CreatedRecord = PersistentInstance | ServiceSettings | Namespace
@@ -82,7 +84,7 @@ def has_administrator_values(override: Override) -> bool:
     )
 
 
-def describe_override_creator(override: Override, *, with_name: bool = False) -> str:
+def describe_override_creator(override: Override, *, with_name: bool = False) -> str | Phrase:
     """Describe the author. Anonymous readers can see the kind of author, but not the name."""
     role, author = override_creator_role(override), get_override_author(override)
     if with_name and author and role != ANONYMOUS_CREATOR:

@@ -11,6 +11,7 @@ import msgspec
 from rollbook.errors import bad_value
 from rollbook.model.limits import check_fraction
 from rollbook.model.traffic_split import Subset, check_split
+from rollbook.phrases import Phrase
 
 MAX_STRATEGY_NAME_LENGTH: Final = 63
 
@@ -73,12 +74,17 @@ def check_balancing(balancing: Balancing, field: str = "") -> Balancing:
         raise bad_value(
             f"{field}strategy",
             strategy,
-            f"a name of up to {MAX_STRATEGY_NAME_LENGTH} lowercase letters, digits or hyphens",
+            Phrase(
+                "a name of up to %(limit)s lowercase letters, digits or hyphens",
+                limit=MAX_STRATEGY_NAME_LENGTH,
+            ),
         )
     check_fraction(balancing.prefer_zone, f"{field}prefer_zone")
     if slow is not None and not (math.isfinite(slow) and 0 <= slow <= MAX_SLOW_START_SECONDS):
         raise bad_value(
-            f"{field}slow_start", slow, f"a number of seconds between 0 and {MAX_SLOW_START_SECONDS:g}"
+            f"{field}slow_start",
+            slow,
+            Phrase("a number of seconds between 0 and %(limit)s", limit=f"{MAX_SLOW_START_SECONDS:g}"),
         )
     if balancing.split:
         check_split(balancing.split, f"{field}split")

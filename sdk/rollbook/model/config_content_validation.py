@@ -6,6 +6,7 @@ import codecs
 
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook.phrases import Phrase
 
 
 def check_config_content(content: bytes, field: str = "content") -> bytes:
@@ -16,9 +17,14 @@ def check_config_content(content: bytes, field: str = "content") -> bytes:
     if len(content) > MAX_CONFIG_BYTES:
         raise Problem(
             "too_large",
-            f"{field} is {len(content)} bytes, which exceeds the limit of {MAX_CONFIG_BYTES} bytes",
+            Phrase(
+                "%(field)s is %(count)s bytes, which exceeds the limit of %(limit)s bytes",
+                field=field,
+                count=len(content),
+                limit=MAX_CONFIG_BYTES,
+            ),
             field=field,
-            accepted=f"at most {MAX_CONFIG_BYTES} bytes of UTF-8",
+            accepted=Phrase("at most %(limit)s bytes of UTF-8", limit=MAX_CONFIG_BYTES),
         )
     try:
         text = content.decode()
@@ -28,15 +34,24 @@ def check_config_content(content: bytes, field: str = "content") -> bytes:
         line = content.count(b"\n", 0, error.start) + 1
         raise Problem(
             "bad_value",
-            f"{field} is not valid UTF-8 at line {line}: it was saved in {encoding}; save it as UTF-8",
+            Phrase(
+                "%(field)s is not valid UTF-8 at line %(line)s: it was saved in %(encoding)s; save it"
+                " as UTF-8",
+                field=field,
+                line=line,
+                encoding=encoding,
+            ),
             field=field,
-            accepted="UTF-8 text",
+            accepted=Phrase("UTF-8 text"),
         ) from None
     if not text.strip():
         raise Problem(
             "bad_value",
-            f"{field} must not be blank, because Nacos clients treat a blank configuration as missing",
+            Phrase(
+                "%(field)s must not be blank, because Nacos clients treat a blank configuration as missing",
+                field=field,
+            ),
             field=field,
-            accepted="a string with at least one non-whitespace character",
+            accepted=Phrase("a string with at least one non-whitespace character"),
         )
     return content

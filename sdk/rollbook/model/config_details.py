@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rollbook.errors import bad_value
 from rollbook.model.configs import CONFIG_TYPES
 from rollbook.model.limits import MAX_DESCRIPTION_LENGTH, check_length
+from rollbook.phrases import Phrase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -30,7 +31,7 @@ _ENCRYPTED_DATA_KEY: Final = re.compile(ENCRYPTED_DATA_KEY_REGEX)
 def check_config_details(details: Mapping[str, Any], prefix: str = "") -> None:
     """Validate the details that are present and not ``None``. ``prefix`` precedes field names in errors."""
     if (type_ := details.get("type")) is not None and type_ not in CONFIG_TYPES:
-        raise bad_value(f"{prefix}type", type_, f"one of {', '.join(CONFIG_TYPES)}")
+        raise bad_value(f"{prefix}type", type_, Phrase("one of %(choices)s", choices=", ".join(CONFIG_TYPES)))
     for name, limit in MAX_DETAIL_LENGTHS.items():
         check_length(details.get(name) or "", f"{prefix}{name}", limit)
     check_encrypted_data_key(details.get("encrypted_data_key") or "", f"{prefix}encrypted_data_key")
@@ -41,8 +42,12 @@ def check_config_details(details: Mapping[str, Any], prefix: str = "") -> None:
         raise bad_value(
             f"{prefix}tags",
             tags,
-            f"a list of at most {MAX_TAGS} tags, each 1 to {MAX_SEARCH_TAG_LENGTH} characters long and "
-            "without commas",
+            Phrase(
+                "a list of at most %(limit)s tags, each 1 to %(max_search_tag_length)s characters "
+                "long and without commas",
+                limit=MAX_TAGS,
+                max_search_tag_length=MAX_SEARCH_TAG_LENGTH,
+            ),
         )
 
 

@@ -16,6 +16,7 @@ from rollbook.model.identifiers import (
     check_data_id,
     check_namespace,
 )
+from rollbook.phrases import Phrase
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -91,7 +92,11 @@ def check_config_tag(value: str, field: str = "tag") -> str:
 def check_gray_ips(ips: Sequence[str], field: str = "ips") -> tuple[str, ...]:
     """Validate the client addresses of a gray release, and return them in canonical form."""
     if len(ips) > MAX_GRAY_IPS:
-        raise bad_size(field, f"{len(ips)} items", f"a list of at most {MAX_GRAY_IPS} items")
+        raise bad_size(
+            field,
+            Phrase("%(count)s items", count=len(ips)),
+            Phrase("a list of at most %(limit)s items", limit=MAX_GRAY_IPS),
+        )
     return tuple(check_client_ip(ip, field) for ip in ips)
 
 

@@ -16,6 +16,7 @@ import unicodedata
 from typing import Final, NamedTuple, NewType
 
 from rollbook.errors import bad_value
+from rollbook.phrases import Phrase
 
 LeaseId = NewType("LeaseId", str)
 """Identifies a client's lease. Each process generates a random ID."""
@@ -99,14 +100,20 @@ def intern_service_key(namespace: str, group: str, name: str) -> ServiceKey:
 @functools.lru_cache(maxsize=1024)
 def check_namespace(value: str, field: str = "namespace") -> str:
     if len(value) > MAX_NAMESPACE_LENGTH or not _NAMESPACE.fullmatch(value):
-        raise bad_value(field, value, f"1 to {MAX_NAMESPACE_LENGTH} letters, digits, '-' or '_'")
+        raise bad_value(
+            field, value, Phrase("1 to %(limit)s letters, digits, '-' or '_'", limit=MAX_NAMESPACE_LENGTH)
+        )
     return value
 
 
 @functools.lru_cache(maxsize=1024)
 def check_group(value: str, field: str = "group") -> str:
     if len(value) > MAX_NAMESPACE_LENGTH or not _GROUP.fullmatch(value):
-        raise bad_value(field, value, f"1 to {MAX_NAMESPACE_LENGTH} letters, digits, '-', '_', '.' or ':'")
+        raise bad_value(
+            field,
+            value,
+            Phrase("1 to %(limit)s letters, digits, '-', '_', '.' or ':'", limit=MAX_NAMESPACE_LENGTH),
+        )
     return value
 
 
@@ -117,7 +124,10 @@ def check_service(value: str, field: str = "service") -> str:
         raise bad_value(
             field,
             value,
-            f"1 to {MAX_NAME_LENGTH} characters without whitespace, '/' or '@@', and not '.' or '..'",
+            Phrase(
+                "1 to %(limit)s characters without whitespace, '/' or '@@', and not '.' or '..'",
+                limit=MAX_NAME_LENGTH,
+            ),
         )
     return value
 
@@ -125,7 +135,9 @@ def check_service(value: str, field: str = "service") -> str:
 @functools.lru_cache(maxsize=1024)
 def check_cluster(value: str, field: str = "cluster") -> str:
     if len(value) > MAX_CLUSTER_LENGTH or not _CLUSTER.fullmatch(value):
-        raise bad_value(field, value, f"1 to {MAX_CLUSTER_LENGTH} letters, digits or '-'")
+        raise bad_value(
+            field, value, Phrase("1 to %(limit)s letters, digits or '-'", limit=MAX_CLUSTER_LENGTH)
+        )
     return value
 
 
@@ -166,7 +178,12 @@ def _normalize_ip(value: str, field: str) -> str:
         ):
             return value.lower()
         raise bad_value(
-            field, value, f"an IPv4 or IPv6 address, or a host name of at most {MAX_HOST_LENGTH} characters"
+            field,
+            value,
+            Phrase(
+                "an IPv4 or IPv6 address, or a host name of at most %(limit)s characters",
+                limit=MAX_HOST_LENGTH,
+            ),
         ) from None
     if "%" in value and not re.fullmatch(f"[^%]+{ZONE_REGEX}", value):
         raise bad_value(
@@ -189,7 +206,11 @@ def is_loopback_host(host: str) -> bool:
 
 def check_port(value: int, field: str = "port", *, least: int = 1) -> int:
     if not least <= value <= MAX_PORT:
-        raise bad_value(field, value, f"an integer between {least} and {MAX_PORT}")
+        raise bad_value(
+            field,
+            value,
+            Phrase("an integer between %(minimum)s and %(limit)s", minimum=least, limit=MAX_PORT),
+        )
     return value
 
 
@@ -201,7 +222,9 @@ def check_id(value: str, field: str) -> str:
 
 def check_owner(value: str, field: str = "owner") -> str:
     if len(value) > MAX_ID_LENGTH or not _OWNER.fullmatch(value):
-        raise bad_value(field, value, f"1 to {MAX_ID_LENGTH} letters, digits, '.', '_' or '-'")
+        raise bad_value(
+            field, value, Phrase("1 to %(limit)s letters, digits, '.', '_' or '-'", limit=MAX_ID_LENGTH)
+        )
     return value
 
 
@@ -294,8 +317,10 @@ def _check_config_name(value: str, field: str, max_length: int) -> str:
     # Exports also use both names as file names.
     if len(value) <= max_length and value not in {".", ".."} and _DATA_ID.fullmatch(value):
         return value
-    accepted = f"1 to {max_length} letters, digits, '-', '_', '.' or ':', and not '.' or '..'"
+    accepted = Phrase(
+        "1 to %(limit)s letters, digits, '-', '_', '.' or ':', and not '.' or '..'", limit=max_length
+    )
     if not unicodedata.is_normalized("NFC", value[:max_length]):
         # Such a name looks valid, and is easily copied from a file name on macOS.
-        accepted += ", with accented letters in composed form (Unicode NFC)"
+        accepted = Phrase("%(name)s, with accented letters in composed form (Unicode NFC)", name=accepted)
     raise bad_value(field, value, accepted)

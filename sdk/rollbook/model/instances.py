@@ -20,6 +20,7 @@ from rollbook.model.identifiers import (
     InstanceKey,
     ServiceKey,
 )
+from rollbook.phrases import Phrase
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -237,13 +238,19 @@ def check_metadata(metadata: dict[str, str], field: str = "metadata") -> None:
         del metadata[RESOURCE_METADATA_KEY]
     if len(metadata) > limits.MAX_METADATA_PAIRS:
         raise bad_size(
-            field, f"{len(metadata)} pairs", f"at most {limits.MAX_METADATA_PAIRS} key-value pairs"
+            field,
+            Phrase("%(count)s pairs", count=len(metadata)),
+            Phrase("at most %(limit)s key-value pairs", limit=limits.MAX_METADATA_PAIRS),
         )
     characters = sum(map(len, metadata)) + sum(map(len, metadata.values()))
     if characters * _MAX_UTF8_BYTES > limits.MAX_METADATA_BYTES:
         size = sum(len(k.encode()) + len(v.encode()) for k, v in metadata.items())
         if size > limits.MAX_METADATA_BYTES:
-            raise bad_size(field, f"{size} bytes", f"at most {limits.MAX_METADATA_BYTES} bytes")
+            raise bad_size(
+                field,
+                Phrase("%(size)s bytes", size=size),
+                Phrase("at most %(limit)s bytes", limit=limits.MAX_METADATA_BYTES),
+            )
     if _TIMING_KEY_SET.isdisjoint(metadata):
         return
     for key in TIMING_KEYS:
@@ -270,7 +277,9 @@ def read_timing_ms(metadata: dict[str, str], key: str, field: str = "metadata") 
 def check_weight(weight: float, field: str = "weight") -> float:
     """Return the weight if it is valid, or raise ``bad_value``."""
     if not 0 <= weight <= limits.MAX_WEIGHT:  # This comparison also rejects NaN.
-        raise bad_value(field, weight, f"a number between 0 and {limits.MAX_WEIGHT:g}")
+        raise bad_value(
+            field, weight, Phrase("a number between 0 and %(limit)s", limit=f"{limits.MAX_WEIGHT:g}")
+        )
     return weight
 
 
@@ -298,7 +307,11 @@ def _check_entry_fields(entry: Entry, least_port: int) -> str:
     if entry.owner:
         identifiers.check_owner(entry.owner)
     if len(entry.instance_id) > identifiers.MAX_ID_LENGTH:
-        raise bad_value("instance_id", entry.instance_id, f"at most {identifiers.MAX_ID_LENGTH} characters")
+        raise bad_value(
+            "instance_id",
+            entry.instance_id,
+            Phrase("at most %(limit)s characters", limit=identifiers.MAX_ID_LENGTH),
+        )
     if len(entry.kubernetes) > MAX_KUBERNETES_LENGTH:
         raise bad_value("kubernetes", entry.kubernetes, f"at most {MAX_KUBERNETES_LENGTH} characters")
     if entry.metadata:
@@ -320,9 +333,9 @@ def check_local_entry(entry: Entry, field: str = "") -> Entry:
         # The encoder does not report which field failed, so try each field separately.
         name = next(name for name in entry.__struct_fields__ if not _is_encodable(getattr(entry, name)))
         accepted = (
-            "a string that can be encoded as UTF-8"
+            Phrase("a string that can be encoded as UTF-8")
             if isinstance(error, UnicodeEncodeError)
-            else "a value of the field's declared type"
+            else Phrase("a value of the field's declared type")
         )
         raise bad_value(f"{field}{name}", getattr(entry, name), accepted) from None
     check_entry(entry, field)

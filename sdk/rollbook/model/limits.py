@@ -6,6 +6,7 @@ from typing import Final
 
 from rollbook import selector
 from rollbook.errors import Problem, bad_value
+from rollbook.phrases import Phrase
 
 MAX_METADATA_PAIRS: Final = 1024
 """Maximum number of metadata keys. This is as many as fit in the default Nacos limit of 1,024 characters."""
@@ -53,15 +54,20 @@ def request_too_large(limit: str, accepted: str = "") -> Problem:
     The size of an encoded request means little to its sender, so ``limit`` states the rule for the field that
     can be large, such as :data:`CONTENT_LIMIT`.
     """
-    return Problem("too_large", f"the request is too large: {limit}", field="body", accepted=accepted)
+    return Problem(
+        "too_large",
+        Phrase("the request is too large: %(limit)s", limit=limit),
+        field="body",
+        accepted=accepted,
+    )
 
 
 def check_length(value: str, field: str, limit: int = MAX_DESCRIPTION_LENGTH) -> None:
     if len(value) > limit:
-        raise bad_value(field, value, f"a string of at most {limit} characters")
+        raise bad_value(field, value, Phrase("a string of at most %(limit)s characters", limit=limit))
 
 
 def check_fraction(value: float | None, field: str) -> float | None:
     if value is not None and not 0 <= value <= 1:
-        raise bad_value(field, value, "a number between 0 and 1")
+        raise bad_value(field, value, Phrase("a number between 0 and 1"))
     return value

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import msgspec
 
 from rollbook.errors import bad_value
+from rollbook.phrases import Phrase
 
 MIN_PROXY_TIMEOUT: Final = 0.1
 MAX_PROXY_TIMEOUT: Final = 24 * 3600.0
@@ -38,8 +39,18 @@ def check_proxy_settings(settings: ProxySettings, field: str = "proxy") -> Proxy
     timeout, attempts = settings.timeout, settings.attempts
     if timeout is not None and not MIN_PROXY_TIMEOUT <= timeout <= MAX_PROXY_TIMEOUT:
         raise bad_value(
-            f"{field}.timeout", timeout, f"between {MIN_PROXY_TIMEOUT:g} and {MAX_PROXY_TIMEOUT:g} seconds"
+            f"{field}.timeout",
+            timeout,
+            Phrase(
+                "between %(minimum)s and %(limit)s seconds",
+                minimum=f"{MIN_PROXY_TIMEOUT:g}",
+                limit=f"{MAX_PROXY_TIMEOUT:g}",
+            ),
         )
     if attempts is not None and not 1 <= attempts <= MAX_PROXY_ATTEMPTS:
-        raise bad_value(f"{field}.attempts", attempts, f"an integer between 1 and {MAX_PROXY_ATTEMPTS}")
+        raise bad_value(
+            f"{field}.attempts",
+            attempts,
+            Phrase("an integer between 1 and %(limit)s", limit=MAX_PROXY_ATTEMPTS),
+        )
     return settings

@@ -14,6 +14,7 @@ from rollbook.model.balancing_settings import Balancing, check_balancing
 from rollbook.model.instances import RESOURCE_METADATA_KEY as RESOURCE_METADATA_KEY  # noqa: PLC0414
 from rollbook.model.limits import check_fraction, check_length
 from rollbook.model.proxy_settings import ProxySettings, check_proxy_settings
+from rollbook.phrases import Phrase, gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -34,7 +35,7 @@ This string is stored in records and compared verbatim, so it must not be reword
 
 CheckType = Literal["tcp", "http", "https", "none"]
 CHECK_TYPES: Final[tuple[str, ...]] = get_args(CheckType)
-ACCEPTED_CHECK_TYPE: Final = "tcp, http, https, or none"
+ACCEPTED_CHECK_TYPE: Final = gettext_noop("tcp, http, https, or none")
 
 MIN_CHECK_INTERVAL: Final = 0.5
 MAX_CHECK_INTERVAL: Final = 3600.0
@@ -86,28 +87,42 @@ class Check(
 
 def validate_health_check(check: Check, field: str = "check") -> Check:
     if check.type not in CHECK_TYPES:
-        raise bad_value(f"{field}.type", check.type, ACCEPTED_CHECK_TYPE)
+        raise bad_value(f"{field}.type", check.type, Phrase(ACCEPTED_CHECK_TYPE))
     if not MIN_CHECK_INTERVAL <= check.interval <= MAX_CHECK_INTERVAL:
         raise bad_value(
             f"{field}.interval",
             check.interval,
-            f"a number of seconds between {MIN_CHECK_INTERVAL:g} and {MAX_CHECK_INTERVAL:g}",
+            Phrase(
+                "a number of seconds between %(minimum)s and %(limit)s",
+                minimum=f"{MIN_CHECK_INTERVAL:g}",
+                limit=f"{MAX_CHECK_INTERVAL:g}",
+            ),
         )
     if not (math.isfinite(check.timeout) and 0 < check.timeout <= check.interval):
         raise bad_value(
             f"{field}.timeout",
             check.timeout,
-            f"a positive number of seconds no greater than the interval ({check.interval:g})",
+            Phrase(
+                "a positive number of seconds no greater than the interval (%(interval)s)",
+                interval=f"{check.interval:g}",
+            ),
         )
     for name, value in (("failures", check.failures), ("successes", check.successes)):
         if not 1 <= value <= MAX_CHECK_THRESHOLD:
-            raise bad_value(f"{field}.{name}", value, f"an integer between 1 and {MAX_CHECK_THRESHOLD}")
+            raise bad_value(
+                f"{field}.{name}",
+                value,
+                Phrase("an integer between 1 and %(limit)s", limit=MAX_CHECK_THRESHOLD),
+            )
     if len(check.path) > MAX_CHECK_PATH_LENGTH or not _CHECK_PATH_REGEX.fullmatch(check.path):
         raise bad_value(
             f"{field}.path",
             check.path,
-            f"a path of up to {MAX_CHECK_PATH_LENGTH} printable ASCII characters that starts with '/'; "
-            "percent-encode spaces, '#' and any other characters",
+            Phrase(
+                "a path of up to %(limit)s printable ASCII characters that starts with '/'; "
+                "percent-encode spaces, '#' and any other characters",
+                limit=MAX_CHECK_PATH_LENGTH,
+            ),
         )
     if check.port is not None:
         identifiers.check_port(check.port, f"{field}.port")
@@ -139,7 +154,11 @@ class ClusterSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_
 
 def check_cluster_settings(clusters: Mapping[str, ClusterSettings], field: str = "clusters") -> None:
     if len(clusters) > MAX_CONFIGURED_CLUSTERS:
-        raise bad_size(field, f"{len(clusters)} clusters", f"at most {MAX_CONFIGURED_CLUSTERS} clusters")
+        raise bad_size(
+            field,
+            Phrase("%(count)s clusters", count=len(clusters)),
+            Phrase("at most %(limit)s clusters", limit=MAX_CONFIGURED_CLUSTERS),
+        )
     for name, cluster in clusters.items():
         identifiers.check_cluster(name, field)
         if cluster.check is not None:
@@ -218,8 +237,11 @@ def check_override(override: Override, prefix: str = "") -> None:
         check_weight(override.weight, f"{prefix}weight")
     check_metadata(override.metadata, f"{prefix}metadata")
     if override.enabled is None and override.weight is None and not override.metadata:
-        accepted = "an object with at least one of enabled, weight and metadata"
-        detail = f"an override cannot be empty: must be {accepted}; delete the override to remove it"
+        accepted = Phrase("an object with at least one of enabled, weight and metadata")
+        detail = Phrase(
+            "an override cannot be empty: must be %(accepted)s; delete the override to remove it",
+            accepted=accepted,
+        )
         raise Problem("bad_value", detail, field=prefix.removesuffix(".") or "body", accepted=accepted)
 
 

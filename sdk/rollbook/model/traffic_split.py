@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import bad_size, bad_value
+from rollbook.phrases import Phrase
 from rollbook.selector import MATCH_ALL, MAX_SELECTOR_LENGTH, SELECTOR_REGEX, parse_selector
 
 if TYPE_CHECKING:
@@ -53,18 +54,26 @@ class SubsetShare(NamedTuple):
 
 def check_split(split: Sequence[Subset], field: str = "split") -> None:
     if len(split) > MAX_SUBSETS:
-        raise bad_size(field, f"{len(split)} subsets", f"at most {MAX_SUBSETS} subsets")
+        raise bad_size(
+            field,
+            Phrase("%(count)s subsets", count=len(split)),
+            Phrase("at most %(limit)s subsets", limit=MAX_SUBSETS),
+        )
     seen = {MATCH_ALL}
     for n, subset in enumerate(split):
         selector = parse_selector(subset.selector, f"{field}[{n}].selector")
         if selector in seen:
-            accepted = "a nonempty selector that no other subset uses, such as version=v2"
+            accepted = Phrase("a nonempty selector that no other subset uses, such as version=v2")
             raise bad_value(f"{field}[{n}].selector", subset.selector, accepted)
         seen.add(selector)
         if not 0 <= subset.percent <= _PERCENT:
-            raise bad_value(f"{field}[{n}].percent", subset.percent, "a number between 0 and 100")
+            raise bad_value(f"{field}[{n}].percent", subset.percent, Phrase("a number between 0 and 100"))
     if (remainder := list_percentages(split)[-1]) < 0:
-        raise bad_size(field, f"{_PERCENT - remainder:.12g}% in total", "at most 100% in total")
+        raise bad_size(
+            field,
+            Phrase("%(percent)s%% in total", percent=f"{_PERCENT - remainder:.12g}"),
+            Phrase("at most 100% in total"),
+        )
 
 
 def list_names(split: Sequence[Subset]) -> list[str]:

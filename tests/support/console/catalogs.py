@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import io
 import sys
+from pathlib import Path
 
 from babel.messages import Catalog
 from babel.messages.extract import DEFAULT_KEYWORDS, extract_from_dir
@@ -13,6 +15,19 @@ from babel.messages.pofile import read_po, write_po
 from rollbook_registry.console.text.translation import LOCALE_DIRECTORY
 
 CATALOGS = sorted(LOCALE_DIRECTORY.glob("*/LC_MESSAGES/console.po"))
+ROOT = Path(__file__).parents[3]
+PACKAGES = ("sdk/rollbook", "common/rollbook_common", "registry/rollbook_registry")
+
+
+def find_phrases(source: str) -> list[str]:
+    """Return the literal templates of phrases and marked constants. Unlike Babel, this finds nested calls."""
+    return [
+        node.args[0].value
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call)
+        and getattr(node.func, "id", "") in {"Phrase", "gettext_noop"}
+        and isinstance(node.args[0], ast.Constant)
+    ]
 
 
 def extract_messages() -> Catalog:
@@ -21,9 +36,13 @@ def extract_messages() -> Catalog:
         LOCALE_DIRECTORY.parent,
         [("**.py", "python"), ("**.html", "jinja2.ext:babel_extract")],
         {"**.html": {"silent": "false", "newstyle_gettext": "true"}},
-        DEFAULT_KEYWORDS | {"gettext_noop": None, "ngettext_noop": (1, 2)},
+        DEFAULT_KEYWORDS | {"ngettext_noop": (1, 2)},
     ):
         messages.add(message, locations=[(path, None)])
+    for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
+        if "rollbook.phrases" in (source := path.read_text()):
+            for message in find_phrases(source):
+                messages.add(message, locations=[(path.relative_to(ROOT).as_posix(), None)])
     return messages
 
 

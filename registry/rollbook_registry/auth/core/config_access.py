@@ -14,6 +14,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook.patterns import WILDCARD
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
     POD_DEFAULTS_ROLE,
@@ -47,35 +48,44 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""
         if not self.list_grants(identity):
-            self._refuse(identity, READ, "any configuration")
+            self._refuse(identity, READ, Phrase("any configuration"))
 
     def check_writes_any(self, identity: ClientIdentity) -> None:
         """Reject a client that cannot write any configuration, so that its request need not be parsed."""
         if not any(grant.allows(WRITE) for grant, _ in self.list_grants(identity)):
-            self._refuse(identity, WRITE, "any configuration")
+            self._refuse(identity, WRITE, Phrase("any configuration"))
 
-    def check_covers_everything(self, identity: ClientIdentity, access: str, what: str) -> None:
+    def check_covers_everything(self, identity: ClientIdentity, access: str, what: str | Phrase) -> None:
         """Deny ``access`` to an unknown configuration unless one of the client's grants covers all names."""
         if not any(g.namespace == g.group == g.data_id == WILDCARD for g, _ in self.list_grants(identity)):
             self._refuse(identity, access, what)
 
-    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+    def _refuse(self, identity: ClientIdentity, access: str, what: str | Phrase) -> NoReturn:
         # Return 503 if the roles have not been loaded, because a 403 makes clients stop using their cached
         # copies.
         self._check_records_known()
         if identity.role in ANONYMOUS_ROLES:
             raise Problem(
                 "unauthenticated",
-                f"authentication is required to {access} configurations",
+                Phrase("authentication is required to %(access)s configurations", access=Phrase(access)),
                 field="Authorization",
-                accepted="a service account token or a login, unless --anonymous-configs grants access",
+                accepted=Phrase(
+                    "a service account token or a login, unless --anonymous-configs grants access"
+                ),
                 setting="--anonymous-configs",
             )
         raise Problem(
             "forbidden",
-            f"{identity.name} is not allowed to {access} {what}",
+            Phrase(
+                "%(name)s is not allowed to %(access)s %(what)s",
+                name=identity.name,
+                access=Phrase(access),
+                what=what,
+            ),
             field="dataId",
-            accepted="a configuration that the client's roles cover (ask an administrator for access)",
+            accepted=Phrase(
+                "a configuration that the client's roles cover (ask an administrator for access)"
+            ),
         )
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
@@ -87,7 +97,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
             yield EffectiveGrant(grant, "--anonymous-configs")
         if identity.role is Role.POD and POD_DEFAULTS_ROLE not in self._roles:
             for namespace in self._default_namespaces(identity.kubernetes_namespace):
-                yield EffectiveGrant(Grant(access=READ, namespace=namespace), "default of pods")
+                yield EffectiveGrant(Grant(access=READ, namespace=namespace), gettext_noop("default of pods"))
         if identity.role is Role.BRIDGE:
             # Providers on both sides write Dubbo's service name mappings, which the bridge merges.
             yield EffectiveGrant(Grant(access=WRITE, namespace=WILDCARD, group="mapping"), "--bridge-account")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
 import msgspec
 
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
+from rollbook.phrases import Phrase
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
 from rollbook_registry.auth.core import role_records
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
@@ -39,11 +40,20 @@ MAX_CACHED_GROUPS: Final = 1_000
 EVERYTHING: Final = Grant(access=role_records.WRITE, namespace=WILDCARD)
 
 
+_ROLE_SOURCE: Final = "role "
+
+
 class EffectiveGrant(NamedTuple):
     """A grant that applies to an identity, and the role or default that it comes from."""
 
     grant: Grant
     source: str
+
+
+def describe_grant_source(source: str) -> Phrase:
+    """Return the phrase for a source, which the API reports as a role, a flag, or a fixed rule."""
+    name = source.removeprefix(_ROLE_SOURCE)
+    return Phrase(source) if name == source else Phrase("role %(name)s", name=name)
 
 
 class _Names(NamedTuple):
@@ -271,9 +281,9 @@ class RoleBasedAccess(Generic[Key]):
             role = self._roles.get(name) or role_records.BUILT_IN_ROLES.get(name)
             for grant in () if role is None else self._select_grants(role):
                 if grant.namespace != SAME_NAMESPACE:
-                    yield EffectiveGrant(grant, f"role {name}")
+                    yield EffectiveGrant(grant, _ROLE_SOURCE + name)
                 elif own:
-                    yield EffectiveGrant(msgspec.structs.replace(grant, namespace=own), f"role {name}")
+                    yield EffectiveGrant(msgspec.structs.replace(grant, namespace=own), _ROLE_SOURCE + name)
 
     def _find_default_grants(self, identity: ClientIdentity) -> Iterable[EffectiveGrant]:
         raise NotImplementedError
@@ -281,5 +291,5 @@ class RoleBasedAccess(Generic[Key]):
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
         raise NotImplementedError
 
-    def _refuse(self, identity: ClientIdentity, access: str, what: str) -> NoReturn:
+    def _refuse(self, identity: ClientIdentity, access: str, what: str | Phrase) -> NoReturn:
         raise NotImplementedError

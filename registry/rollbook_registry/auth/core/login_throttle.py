@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase, gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,21 +66,38 @@ class LoginThrottle:
             (
                 (address, username),
                 self._max_failures,
-                f"with this username from {address}",  # the username may be a mistyped password
+                gettext_noop(
+                    "with this username from %(address)s"
+                ),  # the username may be a mistyped password
                 tried.count(username),
             ),
-            ((address,), self._max_failures * ADDRESS_LIMIT_FACTOR, f"from {address}", len(tried)),
+            (
+                (address,),
+                self._max_failures * ADDRESS_LIMIT_FACTOR,
+                gettext_noop("from %(address)s"),
+                len(tried),
+            ),
         ):
             failures = self._recent_failures(key, now)
             if len(failures) + others >= most:
                 again = (
-                    f"in {failures[0] + FAILURE_WINDOW - now:.0f} s" if failures and not others else "soon"
+                    Phrase("in %(seconds)s s", seconds=f"{failures[0] + FAILURE_WINDOW - now:.0f}")
+                    if failures and not others
+                    else Phrase("soon")
                 )
-                trying = f" and {others} in progress" if others else ""
+                trying = Phrase(" and %(count)s in progress", count=others) if others else ""
                 raise Problem(
                     "limit_reached",
-                    f"too many failed logins {whose}: {len(failures)} in the last {FAILURE_WINDOW:g} "
-                    f"s{trying}, with a limit of {most} (--nacos-login-failures); try again {again}",
+                    Phrase(
+                        "too many failed logins %(whose)s: %(count)s in the last %(seconds)s s%(trying)s, "
+                        "with a limit of %(limit)s (--nacos-login-failures); try again %(again)s",
+                        whose=Phrase(whose, address=address),
+                        count=len(failures),
+                        seconds=f"{FAILURE_WINDOW:g}",
+                        trying=trying,
+                        limit=most,
+                        again=again,
+                    ),
                     field="username",
                     accepted=f"at most {most} failed logins within {FAILURE_WINDOW:g} s",
                 )

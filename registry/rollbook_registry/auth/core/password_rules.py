@@ -8,6 +8,7 @@ import unicodedata
 from typing import Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.user_records import ScryptHash
 
 MIN_PASSWORD_LENGTH: Final = 8
@@ -44,28 +45,38 @@ def normalize_password(password: str, field: str = "password") -> bytes:
         try:
             data = unicodedata.normalize("NFC", password).encode()
         except UnicodeEncodeError:
-            raise _make_bad_password_error(field, "not encodable as UTF-8") from None
+            raise _make_bad_password_error(field, Phrase("not encodable as UTF-8")) from None
         if len(data) <= MAX_PASSWORD_BYTES:
             return data
-    raise _make_bad_password_error(field, "too long")
+    raise _make_bad_password_error(field, Phrase("too long"))
 
 
 def check_new_password(password: str, field: str = "password") -> bytes:
     data = normalize_password(password, field)
     if len(unicodedata.normalize("NFC", password)) < MIN_PASSWORD_LENGTH:
-        raise _make_bad_password_error(field, "too short")
+        raise _make_bad_password_error(field, Phrase("too short"))
     if any(unicodedata.category(one) == "Cc" for one in password):
-        raise _make_bad_password_error(field, "contains control characters")
+        raise _make_bad_password_error(field, Phrase("contains control characters"))
     return data
 
 
-def _make_bad_password_error(field: str, reason: str) -> Problem:
-    accepted = (
-        f"a string of at least {MIN_PASSWORD_LENGTH} characters and at most {MAX_PASSWORD_BYTES} bytes in "
-        "UTF-8, without control characters"
+def _make_bad_password_error(field: str, reason: Phrase) -> Problem:
+    accepted = Phrase(
+        "a string of at least %(minimum)s characters and at most %(limit)s bytes in UTF-8, "
+        "without control characters",
+        minimum=MIN_PASSWORD_LENGTH,
+        limit=MAX_PASSWORD_BYTES,
     )
     return Problem(
-        "bad_value", f"invalid {field} ({reason}): must be {accepted}", field=field, accepted=accepted
+        "bad_value",
+        Phrase(
+            "invalid %(field)s (%(reason)s): must be %(accepted)s",
+            field=field,
+            reason=reason,
+            accepted=accepted,
+        ),
+        field=field,
+        accepted=accepted,
     )
 
 

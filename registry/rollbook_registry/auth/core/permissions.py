@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.record_creators import (
@@ -48,7 +49,7 @@ def check_can_open_session(identity: ClientIdentity) -> None:
     if identity.role is Role.ANONYMOUS:
         raise Problem(
             "unauthenticated",
-            "authentication is required",
+            Phrase("authentication is required"),
             field="Authorization",
             accepted=(
                 "'Bearer' followed by a service account token for this registry's audience; or, if logins "
@@ -62,7 +63,7 @@ def check_can_read(identity: ClientIdentity) -> None:
     if identity.role is Role.ANONYMOUS:
         raise Problem(
             "unauthenticated",
-            "this registry requires all clients to log in (--auth users)",
+            Phrase("this registry requires all clients to log in (--auth users)"),
             field="Authorization",
             accepted=(
                 "'Basic' followed by NAME:PASSWORD in Base64, or 'Bearer' followed by the accessToken from "
@@ -76,7 +77,10 @@ def check_can_write(identity: ClientIdentity) -> None:
     if identity.role is Role.ACCOUNT:
         raise Problem(
             "forbidden",
-            f"{identity.name} is not allowed to change instances: its token is not bound to a pod",
+            Phrase(
+                "%(name)s is not allowed to change instances: its token is not bound to a pod",
+                name=identity.name,
+            ),
         )
 
 
@@ -93,8 +97,12 @@ def check_is_administrator(identity: ClientIdentity, action: str) -> None:
     if identity.role not in _ADMINISTRATOR_ROLES:
         raise Problem(
             "forbidden",
-            f"{identity.name} is not allowed to {action}: only administrators can do this "
-            "(--administrator-accounts)",
+            Phrase(
+                "%(name)s is not allowed to %(action)s: only administrators can do this "
+                "(--administrator-accounts)",
+                name=identity.name,
+                action=Phrase(action),
+            ),
         )
 
 
@@ -120,8 +128,10 @@ def check_can_change_record(identity: ClientIdentity, record: CreatedRecord | No
     if identity.role in _OWNERLESS_ROLES and record is not None and is_administrator_record(record):
         raise Problem(
             "forbidden",
-            "this record was created by an administrator or the operator, and only they can change it",
-            accepted="a request to the native API with an administrator token",
+            Phrase(
+                "this record was created by an administrator or the operator, and only they can change it"
+            ),
+            accepted=Phrase("a request to the native API with an administrator token"),
         )
 
 
@@ -130,8 +140,12 @@ def check_can_use_native_feature(identity: ClientIdentity, action: str, *, servi
     if identity.role is Role.USER and not service_roles:
         raise Problem(
             "forbidden",
-            f"{identity.name} is not allowed to {action}: only administrators can do this, unless "
-            "--service-roles is enabled and a role grants write access to the service",
+            Phrase(
+                "%(name)s is not allowed to %(action)s: only administrators can do this, unless "
+                "--service-roles is enabled and a role grants write access to the service",
+                name=identity.name,
+                action=Phrase(action),
+            ),
             setting="--service-roles",
         )
 
@@ -169,18 +183,21 @@ def check_can_change_override(
 
 def check_can_dismiss_outage(identity: ClientIdentity, *, service_roles: bool) -> None:
     if not (service_roles and identity.role is Role.USER):
-        check_is_administrator(identity, "dismiss outages")
+        check_is_administrator(identity, gettext_noop("dismiss outages"))
 
 
 def check_can_manage_namespaces(identity: ClientIdentity, *, changes_quotas: bool = False) -> None:
     if changes_quotas or identity.role is not Role.NACOS_ANONYMOUS:
         check_is_administrator(
-            identity, "change a namespace that has quotas" if changes_quotas else "change a namespace"
+            identity,
+            gettext_noop("change a namespace that has quotas")
+            if changes_quotas
+            else gettext_noop("change a namespace"),
         )
 
 
 def check_can_manage_users(identity: ClientIdentity) -> None:
-    check_is_administrator(identity, "manage users")
+    check_is_administrator(identity, gettext_noop("manage users"))
 
 
 def check_has_administrators(identity: ClientIdentity, managed: str) -> None:

@@ -28,6 +28,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import check_length
 from rollbook.patterns import WILDCARD
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNAME_PATTERN, check_username
 from rollbook_registry.storage.core.record_kind import RecordKind
 
@@ -157,7 +158,9 @@ def check_role_name(value: str, field: str = "role") -> str:
 
 def check_service_account(value: str, field: str) -> str:
     if not _SERVICE_ACCOUNT.fullmatch(value):
-        raise bad_value(field, value, "a service account in the form NAMESPACE/NAME, such as shop/orders")
+        raise bad_value(
+            field, value, Phrase("a service account in the form NAMESPACE/NAME, such as shop/orders")
+        )
     return value
 
 
@@ -168,7 +171,10 @@ def check_grant(grant: AnyGrant, prefix: str = "") -> AnyGrant:
             raise bad_value(
                 f"{prefix}{name}",
                 value,
-                f"a name of at most {max_length} characters, optionally with '*' as a wildcard",
+                Phrase(
+                    "a name of at most %(limit)s characters, optionally with '*' as a wildcard",
+                    limit=max_length,
+                ),
             )
     return grant
 
@@ -184,7 +190,7 @@ def check_role(role: RoleRecord) -> RoleRecord:
             raise bad_value(
                 f"kubernetes_namespaces[{n}]",
                 namespace,
-                "a Kubernetes namespace or pattern, such as shop, shop-*, or *",
+                Phrase("a Kubernetes namespace or pattern, such as shop, shop-*, or *"),
             )
     for n, grant in enumerate(role.grants):
         check_grant(grant, f"grants[{n}].")
@@ -204,7 +210,11 @@ def check_role_limits(role: RoleRecord) -> None:
     for field, limit in limits.items():
         count = len(getattr(role, field))
         if count > limit:
-            raise bad_size(field, f"{count} items", f"a list of at most {limit} items")
+            raise bad_size(
+                field,
+                Phrase("%(count)s items", count=count),
+                Phrase("a list of at most %(limit)s items", limit=limit),
+            )
     check_length(role.description, "description")
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey
 from rollbook.patterns import WILDCARD
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
@@ -64,7 +65,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
 
     def check_access(self, identity: ClientIdentity, key: ServiceKey, access: str) -> None:
         if self.is_enforced and not self.can_access(identity, key, access):
-            self._refuse(identity, access, f"service {key}", str(key))
+            self._refuse(identity, access, Phrase("service %(key)s", key=key), str(key))
 
     def check_can_write_record(
         self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""
@@ -84,7 +85,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         """Authorize removing an instance, taking it offline, or bringing it back online."""
         permissions.check_can_act_for_owner(identity, owner)
         if is_persistent:
-            self.check_can_use_records(identity, "change a persistent instance")
+            self.check_can_use_records(identity, gettext_noop("change a persistent instance"))
         self.check_access(identity, key, WRITE)
 
     def check_can_dismiss_outage(self, identity: ClientIdentity, key: ServiceKey) -> None:
@@ -105,25 +106,36 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
     def authorize_listing(self, identity: ClientIdentity) -> ServiceFilter:
         """Return the filter for a listing. Raise a 401 `Problem` for an anonymous client with no grants."""
         if self.is_enforced and identity.role in ANONYMOUS_ROLES and not self.list_grants(identity):
-            self._refuse(identity, READ, "services")
+            self._refuse(identity, READ, Phrase("services"))
         return self.make_filter(identity)
 
-    def _refuse(self, identity: ClientIdentity, access: str, what: str, subject: str = "") -> NoReturn:
+    def _refuse(
+        self, identity: ClientIdentity, access: str, what: str | Phrase, subject: str = ""
+    ) -> NoReturn:
         self._check_records_known()
         if identity.role in ANONYMOUS_ROLES:
             raise Problem(
                 "unauthenticated",
-                f"authentication is required to {access} {what} (--service-roles)",
+                Phrase(
+                    "authentication is required to %(access)s %(what)s (--service-roles)",
+                    access=Phrase(access),
+                    what=what,
+                ),
                 field="Authorization",
-                accepted="a service account token or a login, unless a role grants anonymous access",
+                accepted=Phrase("a service account token or a login, unless a role grants anonymous access"),
                 setting="--service-roles",
                 subject=subject,
             )
         raise Problem(
             "forbidden",
-            f"{identity.name} is not allowed to {access} {what} (--service-roles)",
+            Phrase(
+                "%(name)s is not allowed to %(access)s %(what)s (--service-roles)",
+                name=identity.name,
+                access=Phrase(access),
+                what=what,
+            ),
             field="service",
-            accepted="a service that the client's roles cover (ask an administrator for access)",
+            accepted=Phrase("a service that the client's roles cover (ask an administrator for access)"),
             setting="--service-roles",
             subject=subject,
         )
@@ -149,7 +161,9 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         # If the `pods` role covers only configurations, sidecars keep their default access to services.
         role = self._roles.get(POD_DEFAULTS_ROLE)
         if role is None or not self._select_grants(role):
-            yield EffectiveGrant(Grant(access=READ, namespace=WILDCARD), "default of pods")
+            yield EffectiveGrant(Grant(access=READ, namespace=WILDCARD), gettext_noop("default of pods"))
         if identity.role is Role.POD:
             # The namespace rules already decide where a pod can register.
-            yield EffectiveGrant(Grant(access=WRITE_ONLY, namespace=WILDCARD), "a pod's own instances")
+            yield EffectiveGrant(
+                Grant(access=WRITE_ONLY, namespace=WILDCARD), gettext_noop("a pod's own instances")
+            )

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from rollbook.errors import bad_size, bad_value
+from rollbook.phrases import Phrase
 from rollbook_registry.storage.core.record_kind import RecordKind
 
 MAX_USERNAME_LENGTH: Final = 64
@@ -86,15 +87,18 @@ def check_username(value: str, field: str = "username") -> str:
         raise bad_value(
             field,
             value,
-            f"a name of 1 to {MAX_USERNAME_LENGTH} ASCII letters, digits, '_', '.', '@', or '-' that starts "
-            "with a letter or digit",
+            Phrase(
+                "a name of 1 to %(limit)s ASCII letters, digits, '_', '.', '@', or '-' that starts "
+                "with a letter or digit",
+                limit=MAX_USERNAME_LENGTH,
+            ),
         )
     return value
 
 
 def check_key_name(value: str, field: str = "name") -> str:
     if not _KEY_NAME_REGEX.fullmatch(value):
-        raise bad_value(field, value, "a name of 1 to 64 lowercase letters, digits, or '-'")
+        raise bad_value(field, value, Phrase("a name of 1 to 64 lowercase letters, digits, or '-'"))
     return value
 
 
@@ -115,7 +119,7 @@ def check_user(user: User) -> User:
     _check_byte_length("password.salt", found.salt, _SALT_LENGTHS)
     _check_byte_length("password.hash", found.hash, _HASH_LENGTHS)
     if not user.series:
-        raise bad_value("series", user.series, "a non-empty string")
+        raise bad_value("series", user.series, Phrase("a non-empty string"))
     return user
 
 

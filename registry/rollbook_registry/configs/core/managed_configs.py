@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model.configs import BRIDGE_SOURCE_PREFIX
+from rollbook.phrases import Phrase
 
 if TYPE_CHECKING:
     from rollbook_registry.configs.core.catalog import StoredConfig
@@ -21,7 +22,11 @@ def check_managing_source(current: StoredConfig | None, author: Author) -> None:
         source = "a ConfigMap or a bridge" if author.is_write_only else current.record.source
         raise Problem(
             "forbidden",
-            f"{current.key.config} is managed by {source}; make the change there instead",
+            Phrase(
+                "%(config)s is managed by %(source)s; make the change there instead",
+                config=current.key.config,
+                source=source,
+            ),
             field="dataId",
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.configs.core.catalog import StoredConfig
 
 Condition = Callable[[StoredConfig | None], None]
@@ -15,9 +16,9 @@ def make_blind_conflict(field: str) -> Problem:
     """Report a failed precondition without the current hash, from which short content could be guessed."""
     return Problem(
         "precondition_failed",
-        "the configuration's current content does not have the expected MD5 hash",
+        Phrase("the configuration's current content does not have the expected MD5 hash"),
         field=field,
-        accepted="the MD5 hash of the current content",
+        accepted=Phrase("the MD5 hash of the current content"),
     )
 
 

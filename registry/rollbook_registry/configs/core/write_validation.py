@@ -11,6 +11,7 @@ from rollbook.errors import bad_value
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.config_details import check_config_details
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook.phrases import Phrase
 from rollbook_registry.storage.core.interface import MAX_CHANGES
 
 if TYPE_CHECKING:
@@ -28,7 +29,9 @@ _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 def check_note(note: str) -> str:
     """Validate a change note. Control characters are rejected because terminals display notes."""
     if len(note) > MAX_NOTE_LENGTH or _CONTROL_CHARACTER.search(note):
-        accepted = f"a single line of at most {MAX_NOTE_LENGTH} characters, without control characters"
+        accepted = Phrase(
+            "a single line of at most %(limit)s characters, without control characters", limit=MAX_NOTE_LENGTH
+        )
         raise bad_value("note", note, accepted)
     return note.strip()
 

@@ -9,6 +9,7 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.patterns import WILDCARD
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     MAX_GRANTS,
@@ -133,7 +134,10 @@ class RolePages:
         def make_call(values: FormValues) -> ApiCall:
             # The API would restore the permissions of a built-in role instead of removing them.
             if is_built_in(name, role) and not values.get_rows(_make_grants_field()):
-                detail = f"the built-in role {name} needs a permission; to revoke it, remove its members"
+                detail = Phrase(
+                    "the built-in role %(name)s needs a permission; to revoke it, remove its members",
+                    name=name,
+                )
                 raise Problem("bad_value", detail, field=_make_grants_field().name)
             return _make_call(name, values).if_unchanged(role)
 
@@ -171,7 +175,7 @@ class RolePages:
     async def _find_role(self, request: PageRequest, name: str) -> RoleRecord:
         role = (await self._roles.list_roles(by=request.viewer)).get(name) or BUILT_IN_ROLES.get(name)
         if role is None:
-            raise Problem("not_found", f"role {name} not found")
+            raise Problem("not_found", Phrase("role %(name)s not found", name=name))
         return role
 
 
@@ -258,13 +262,15 @@ def _read_grants(values: FormValues) -> dict[str, list[Any]]:
         try:
             for column, value in zip(table.columns, row, strict=True):
                 if column.choices and value not in column.choices:
-                    raise bad_value(column.name, value, f"one of: {', '.join(column.choices)}")
+                    raise bad_value(
+                        column.name, value, Phrase("one of: %(choices)s", choices=", ".join(column.choices))
+                    )
             check_grant(
                 msgspec.convert(grant, ServiceGrant) if kind == _SERVICES else msgspec.convert(grant, Grant)
             )
         except Problem as problem:
             cell = "name" if problem.field == name_field else problem.field
-            detail = f"permission {n + 1}: {problem.detail}"
+            detail = Phrase("permission %(number)s: %(detail)s", number=n + 1, detail=problem.detail_phrase)
             raise Problem("bad_value", detail, field=f"{table.name}.{n}.{cell}") from None
         found[field].append(grant)
     return found

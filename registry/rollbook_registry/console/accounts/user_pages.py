@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, Role
 from rollbook_registry.auth.core.role_records import BUILT_IN_ROLES, MAX_ROLES, is_built_in
@@ -142,7 +143,7 @@ class UserPages:
         name = check_username(request.path["username"])
         self._users.check_can_manage_users(request.viewer)
         if not self._users.has_user(name):
-            raise Problem("not_found", f"user {name} not found")
+            raise Problem("not_found", Phrase("user %(name)s not found", name=name))
         is_administrator, roles = self._users.is_administrator(name), self._find_roles(name)
 
         def make_call(values: FormValues) -> ApiCall:

@@ -6,6 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.history_reader import HistoryReader
@@ -84,10 +85,13 @@ class ConfigActions:
     async def open_rollback(self, request: PageRequest) -> Action:
         key, number = await self._open_config(request), request.path["version"]
         if not (number.isascii() and number.isdigit() and len(number) <= _MAX_VERSION_DIGITS):
-            raise bad_value("version", number, "a version number from the configuration's history")
+            raise bad_value("version", number, Phrase("a version number from the configuration's history"))
         old = await self._history.restore_version(HistoryKey(key, FORMAL, int(number)))
         if old is None:
-            raise Problem("not_found", f"no content found for version {number} of {key}")
+            raise Problem(
+                "not_found",
+                Phrase("no content found for version %(number)s of %(key)s", number=number, key=key),
+            )
         current = self._center.catalog.find_version(VersionKey(key))
         call = make_config_call("roll_back_config", key, query={"version": number})
         if current is None:
@@ -169,8 +173,11 @@ class ConfigActions:
     def _find_version(self, key: ConfigKey, name: str) -> StoredConfig:
         config = self._center.catalog.find_version(VersionKey(key, name))
         if config is None:
-            what = "configuration" if name == FORMAL else f"gray release {name} of"
-            raise Problem("not_found", f"{what} {key} not found")
+            if name == FORMAL:
+                raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
+            raise Problem(
+                "not_found", Phrase("gray release %(name)s of %(key)s not found", name=name, key=key)
+            )
         return config
 
     async def _compare(

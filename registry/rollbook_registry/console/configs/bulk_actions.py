@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import bad_value
 from rollbook.model.identifiers import check_namespace
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.write_validation import MAX_WRITES
 from rollbook_registry.console.configs.pages import find_selected
@@ -45,7 +46,9 @@ class ConfigSelection:
     async def open_deletion(self, request: PageRequest) -> Action:
         configs = await find_selected(self._center, request)
         if len(configs) > MAX_WRITES:
-            raise bad_value("config", len(configs), f"at most {MAX_WRITES} configurations at a time")
+            raise bad_value(
+                "config", len(configs), Phrase("at most %(limit)s configurations at a time", limit=MAX_WRITES)
+            )
         names = [config.key.config.data_id for config in configs]
         more = gettext(" and %(count)s more", count=len(names) - MAX_NAMES) if len(names) > MAX_NAMES else ""
         items = [{**config.key.config._asdict(), "md5": config.record.md5} for config in configs]
@@ -87,6 +90,6 @@ class ConfigSelection:
             raise bad_value(
                 "config",
                 "duplicate names",
-                ("a selection in which no two configurations have the same group and data ID"),
+                (Phrase("a selection in which no two configurations have the same group and data ID")),
             )
         return await self._import.show_copy(request, namespace, configs)

@@ -21,6 +21,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import BETA, CONFIG_TYPES, TAG_PREFIX, guess_config_type, make_config_key
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+from rollbook.phrases import Phrase
 from rollbook_common.configs.syntax import check_syntax
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -231,8 +232,10 @@ class ConfigEditor:
             raise Problem(
                 "not_supported",
                 (
-                    "this configuration contains a NUL character and cannot be edited in a browser. Use the "
-                    "rollbook config command instead"
+                    Phrase(
+                        "this configuration contains a NUL character and cannot be edited in a browser. Use "
+                        "the rollbook config command instead"
+                    )
                 ),
             )
         record = shown.record if shown is not None else None
@@ -301,17 +304,19 @@ class ConfigEditor:
     async def _read_draft(self, request: PageRequest, key: ConfigKey, values: FormValues) -> Draft:
         to, clients = values.get_text("to") or FORMAL, values.get_text("clients")
         if to not in {FORMAL, BETA, TAG}:
-            raise bad_value("to", to, f"one of {FORMAL}, {BETA}, {TAG}")
+            raise bad_value(
+                "to", to, Phrase("one of %(formal)s, %(beta)s, %(tag)s", formal=FORMAL, beta=BETA, tag=TAG)
+            )
         if to != TAG:
             clients = ",".join(_get_addresses(values))
         if bool(clients) is (to == FORMAL):
             raise Problem(
                 "bad_value",
-                "specific clients are selected, but the recipients are set to all clients"
+                Phrase("specific clients are selected, but the recipients are set to all clients")
                 if clients
-                else "no clients are selected for the gray release",
+                else Phrase("no clients are selected for the gray release"),
                 field="clients",
-                accepted="at least one IP address or a tag for a gray release, and none otherwise",
+                accepted=Phrase("at least one IP address or a tag for a gray release, and none otherwise"),
             )
         gray = check_gray_name(f"{TAG_PREFIX}{clients}", "clients") if to == TAG else to
         target = VersionKey(key, gray)
@@ -459,8 +464,13 @@ def _check_no_mask(content: bytes, original: bytes) -> None:
         line = content.count(b"\n", 0, content.rfind(MASK)) + 1
         raise Problem(
             "bad_value",
-            f"line {line} contains the mask {MASK.decode()} instead of a value. Reveal the secrets before "
-            "you copy content, or use the rollbook config command to publish these characters",
+            Phrase(
+                "line %(line)s contains the mask %(mask)s instead of a value. Reveal the secrets "
+                "before you copy content, or use the rollbook config command to publish these "
+                "characters",
+                line=line,
+                mask=MASK.decode(),
+            ),
             field="text",
         )
 
@@ -493,14 +503,19 @@ def _find_other_change(
         return None
     record = draft.current.record if draft.current is not None else None
     what = (
-        f"was changed by {name_author(center, record, viewer) or 'another client'} (version {record.version})"
+        Phrase(
+            "was changed by %(author)s (version %(version)s)",
+            author=name_author(center, record, viewer) or Phrase("another client"),
+            version=record.version,
+        )
         if record is not None
-        else "was deleted"
+        else Phrase("was deleted")
     )
     return Problem(
         "conflict",
-        (
-            f"this configuration {what} while you were editing it. Your draft has not been published and is "
-            "preserved below, along with a diff against the current version"
+        Phrase(
+            "this configuration %(what)s while you were editing it. Your draft has not been published and "
+            "is preserved below, along with a diff against the current version",
+            what=what,
         ),
     )

@@ -23,9 +23,9 @@ from rollbook.errors import Problem
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+from rollbook.phrases import Phrase
 from rollbook_common.program.pacing import paced
-from rollbook_common.program.wording import format_count
-from rollbook_registry.api.nacos.http.configs.zip_exports import describe_gray_releases, pack_configs
+from rollbook_registry.api.nacos.http.configs.zip_exports import pack_configs, warn_of_gray_releases
 from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     check_may_import,
     open_archive,
@@ -100,7 +100,7 @@ class ImportedConfig(NamedTuple):
     present: StoredConfig | None = None
     changed_details: Sequence[str] = ()
     lines: Sequence[DiffLine] = ()
-    refusal: str = ""
+    refusal: str | Phrase = ""
 
     def __repr__(self) -> str:
         return f"ImportedConfig({self.key})"  # the content may contain secrets
@@ -141,9 +141,9 @@ class ImportPreview(NamedTuple):
     configs: list[ImportedConfig]
     publishable: int
     step_count: int
-    skipped: list[tuple[str, str]]
+    skipped: list[tuple[str, str | Phrase]]
     skipped_count: int
-    notes: list[str]
+    notes: list[str | Phrase]
     digest: str
     embedded_file: str
     submitted: Sequence[str] = ()
@@ -205,14 +205,17 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
     ) -> web.Response:
         """Preview the result of copying configurations into a namespace."""
-        notes = describe_gray_releases(self._center, configs)
+        notes = warn_of_gray_releases(self._center, configs)
         async with self._queue.take_turn():
             data = await pack_configs(configs, MAX_EMBEDDED_BYTES)
             if data is None:
                 raise Problem(
                     "too_large",
-                    f"the selection exceeds the limit of {MAX_EMBEDDED_BYTES} compressed bytes for a copy; "
-                    "select fewer configurations, or export and import them",
+                    Phrase(
+                        "the selection exceeds the limit of %(limit)s compressed bytes for a copy; select "
+                        "fewer configurations, or export and import them",
+                        limit=MAX_EMBEDDED_BYTES,
+                    ),
                 )
             return await self._import_file(request, namespace, data, {"copies": "yes"}, notes)
 
@@ -222,11 +225,11 @@ class ConfigImport:
         namespace: str,
         data: bytes,
         texts: dict[str, str],
-        notes: Sequence[str] = (),
+        notes: Sequence[Phrase] = (),
     ) -> web.Response:
         archive = await open_archive(data, group=DEFAULT_GROUP)
         if not archive.configs and not archive.losses:
-            raise Problem("bad_value", "the zip file contains no configurations", field="file")
+            raise Problem("bad_value", Phrase("the zip file contains no configurations"), field="file")
         configs = await self._compare_all(request, namespace, archive)
         published: list[ConfigKey] = []
         problem = None
@@ -235,12 +238,14 @@ class ConfigImport:
             if reviewed != await asyncio.to_thread(_compute_digest, configs):
                 problem = Problem(
                     "conflict",
-                    "nothing was published because the file or the configurations have changed since the "
-                    "preview. Review the changes again",
+                    Phrase(
+                        "nothing was published because the file or the configurations have changed since the "
+                        "preview. Review the changes again"
+                    ),
                 )
             elif not taken:
                 problem = Problem(
-                    "bad_value", "nothing was published because no configurations were selected"
+                    "bad_value", Phrase("nothing was published because no configurations were selected")
                 )
             else:
                 published, problem = await self._publish(request, archive, taken)
@@ -288,16 +293,19 @@ class ConfigImport:
         key, access = config.key, self._center.access
         present = self._center.catalog.find_version(VersionKey(key))
         if present is not None and not access.can_read(request.viewer, key):
-            raise Problem("forbidden", f"{key} already exists, and you do not have permission to read it")
+            raise Problem(
+                "forbidden",
+                Phrase("%(key)s already exists, and you do not have permission to read it", key=key),
+            )
         if present is not None:
             changed_details = tuple(config.archived.find_changed_details(present.record))
             if present.record.md5 == config.md5 and not changed_details:
                 return None
             config = config._replace(present=present, changed_details=changed_details)
             if present.record.source:
-                return config._replace(refusal=f"managed by {present.record.source}")
+                return config._replace(refusal=Phrase("managed by %(name)s", name=present.record.source))
         if not access.can_access(request.viewer, key, WRITE):
-            return config._replace(refusal="no write permission")
+            return config._replace(refusal=Phrase("no write permission"))
         return config
 
     async def _publish(
@@ -372,11 +380,14 @@ def _find_taken(configs: list[ImportedConfig], texts: dict[str, str]) -> list[Im
 
 
 def _make_preview(
-    archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[str], data: bytes
+    archive: ConfigArchive, configs: list[ImportedConfig], notes: Sequence[Phrase], data: bytes
 ) -> ImportPreview:
     publishable = [config for config in configs if not config.refusal]
     refused = [config for config in configs if config.refusal]
-    skipped = [*archive.losses[:MAX_LISTED], *((c.name, c.refusal) for c in refused[:MAX_LISTED])]
+    skipped: list[tuple[str, str | Phrase]] = [
+        *archive.losses[:MAX_LISTED],
+        *((c.name, c.refusal) for c in refused[:MAX_LISTED]),
+    ]
     return ImportPreview(
         configs=publishable[:MAX_LISTED],
         publishable=len(publishable),
@@ -395,22 +406,26 @@ def _make_step_call(archive: ConfigArchive, step: list[ImportedConfig]) -> ApiCa
 
 def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: list[ConfigKey]) -> Problem:
     """Rewrite a batch error to report progress and name the configuration instead of its index."""
-    detail = problem.detail.removeprefix(f"{problem.field}: ")
+    detail, prefix = problem.detail_phrase, f"{problem.field}: "
+    if problem.detail.startswith(prefix):
+        detail = problem.detail.removeprefix(prefix)
     found = _NUMBERED_FIELD.match(problem.field)
-    if found is not None:
-        detail = f"{step[int(found[1])].key.data_id}: {detail}"
-    elif len(step) == 1:
-        detail = f"{step[0].key.data_id}: {detail}"
+    if found is not None or len(step) == 1:
+        data_id = step[int(found[1]) if found else 0].key.data_id
+        detail = Phrase("%(subject)s: %(detail)s", subject=data_id, detail=detail)
     if problem.code == "store_unavailable":
         # The failed batch may still have been committed. The store's message says whether that is possible.
-        written = f"confirmed as published: {len(published)}. The next batch of {len(step)} is unconfirmed"
-    else:
-        written = (
-            f"the import stopped after publishing {format_count(len(published), 'configuration')}"
-            if published
-            else ("nothing was published")
+        written = Phrase(
+            "confirmed as published: %(count)s. The next batch of %(size)s is unconfirmed",
+            count=len(published),
+            size=len(step),
         )
-    return Problem(problem.code, f"{written}: {detail}")
+    elif published:
+        count = format_quantity(len(published), "configuration")
+        written = Phrase("the import stopped after publishing %(configurations)s", configurations=count)
+    else:
+        written = Phrase("nothing was published")
+    return Problem(problem.code, Phrase("%(subject)s: %(detail)s", subject=written, detail=detail))
 
 
 def _add_differences(
@@ -441,6 +456,6 @@ def _compute_digest(configs: list[ImportedConfig]) -> str:
     for config in configs:
         before = config.present.record.md5 if config.present is not None else ""
         digest.update(
-            msgspec.json.encode([config.namespace, config.archived, config.md5, before, config.refusal])
+            msgspec.json.encode([config.namespace, config.archived, config.md5, before, str(config.refusal)])
         )
     return digest.hexdigest()

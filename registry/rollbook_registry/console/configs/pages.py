@@ -12,6 +12,7 @@ from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import CONFIG_TYPES, make_config_key
 from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
+from rollbook.phrases import Phrase
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
@@ -232,7 +233,9 @@ class ConfigPages:
             namespace = query["namespace"]
             warnings = await describe_omissions(self._center, _make_filter(query), request.viewer)
         if not namespace:
-            raise bad_value("namespace", "", "a single namespace, because an export cannot span namespaces")
+            raise bad_value(
+                "namespace", "", Phrase("a single namespace, because an export cannot span namespaces")
+            )
         return Export(found, warnings, _make_download_headers(f"configs-{namespace}.zip", "application/zip"))
 
     async def show_configs(self, request: PageRequest) -> web.Response:
@@ -265,7 +268,7 @@ class ConfigPages:
         catalog = self._center.catalog
         record, gray = catalog.find_record(VersionKey(key)), catalog.gray_versions(key)
         if record is None and not gray:
-            raise Problem("not_found", f"configuration {key} not found")
+            raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
         config = catalog.find_version(VersionKey(key))
         history = catalog.history(VersionKey(key))
         variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
@@ -312,7 +315,7 @@ class ConfigPages:
         variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
         config = self._center.catalog.find_version(VersionKey(key, variant))
         if config is None:
-            raise Problem("not_found", f"configuration {key} not found")
+            raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
         return web.Response(body=config.content, headers=_make_download_headers(key.data_id, "text/plain"))
 
     async def show_diff(self, request: PageRequest) -> web.Response:
@@ -462,10 +465,10 @@ async def find_selected(center: ConfigCenter, request: PageRequest) -> list[Stor
         center.access.check_access(request.viewer, key, READ)
         config = center.catalog.find_version(VersionKey(key))
         if config is None:
-            raise Problem("not_found", f"configuration {key} not found")
+            raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
         found.append(config)
     if not found:
-        raise bad_value("config", "", "at least one configuration selected from the list")
+        raise bad_value("config", "", Phrase("at least one configuration selected from the list"))
     return found
 
 

@@ -18,6 +18,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, read_form
@@ -197,7 +198,9 @@ def _add_or_remove_row(action: Action, values: FormValues) -> FormValues | None:
 
 def check_name_is_free(field: str, name: str, taken: Container[str]) -> None:
     if name in taken:
-        raise Problem("conflict", f"{field} {name} already exists", field=field)
+        raise Problem(
+            "conflict", Phrase("%(field)s %(name)s already exists", field=field, name=name), field=field
+        )
 
 
 def _check_version(values: FormValues, action: Action) -> None:
@@ -205,8 +208,10 @@ def _check_version(values: FormValues, action: Action) -> None:
         raise Problem(
             "conflict",
             (
-                "this record has changed since you opened the form. Nothing was written. Review the current "
-                "values, or submit the form again to overwrite them"
+                Phrase(
+                    "this record has changed since you opened the form. Nothing was written. Review the "
+                    "current values, or submit the form again to overwrite them"
+                )
             ),
             field=IF_MATCH,
         )

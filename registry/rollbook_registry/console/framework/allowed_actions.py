@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import parse_instance_key
+from rollbook.phrases import gettext_noop
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.role_records import WRITE
 
@@ -53,7 +54,7 @@ class Abilities:
 
     def check_register(self, viewer: ClientIdentity, service: ServiceKey | None = None) -> None:
         """Check for permission to register in a service or, if none is given, in at least one service."""
-        action = "register a persistent instance"
+        action = gettext_noop("register a persistent instance")
         if service is not None:
             self._access.check_can_write_record(viewer, service, action)
         elif not self._access.is_enforced or any(
@@ -65,7 +66,7 @@ class Abilities:
             permissions.check_is_administrator(viewer, action)
 
     def check_change_settings(self, viewer: ClientIdentity, service: ServiceKey) -> None:
-        self._access.check_can_write_record(viewer, service, "change a service's settings")
+        self._access.check_can_write_record(viewer, service, gettext_noop("change a service's settings"))
         permissions.check_can_change_record(viewer, self._records.service_settings.get(service))
 
     def check_override(self, viewer: ClientIdentity, ref: EntryRef, action: str) -> None:

@@ -20,6 +20,7 @@ from rollbook.model.limits import (
     METADATA_LIMIT,
     request_too_large,
 )
+from rollbook.phrases import Phrase
 from rollbook_registry.api.http.serving.middleware import read_limited_body
 from rollbook_registry.api.percent_encoding import decode_form_value
 from rollbook_registry.console.framework.api_calls import PASSWORD_PLACEHOLDER
@@ -131,12 +132,12 @@ class FormValues:
             number = float(text.replace(",", "."))
             if number == number and abs(number) != float("inf"):  # noqa: PLR0124  # rejects NaN
                 return int(number) if number == int(number) else number
-        raise bad_value(name, text, "a number")
+        raise bad_value(name, text, Phrase("a number"))
 
     def get_integer(self, name: str) -> int | None:
         number = self.get_number(name)
         if isinstance(number, float):
-            raise bad_value(name, self.get_text(name), "an integer")
+            raise bad_value(name, self.get_text(name), Phrase("an integer"))
         return number
 
     def get_lines(self, name: str) -> list[str]:
@@ -148,7 +149,7 @@ class FormValues:
         for line in self.get_lines(name):
             key, equals, value = line.partition("=")
             if not equals or not key.strip() or key.strip() in pairs:
-                raise bad_value(name, line, "one KEY=VALUE pair per line, with no duplicate keys")
+                raise bad_value(name, line, Phrase("one KEY=VALUE pair per line, with no duplicate keys"))
             pairs[key.strip()] = value.strip()
         return pairs
 

@@ -20,9 +20,17 @@ from aiohttp import web
 from rollbook.model.identifiers import format_url_host, parse_instance_key
 from rollbook_common.api.config_delivery import describe_state
 from rollbook_common.api.store_failures import get_store_advice
+from rollbook_registry.auth.core.grant_evaluation import describe_grant_source
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
-from rollbook_registry.console.text.api_phrases import translate_phrase
-from rollbook_registry.console.text.translation import LANGUAGE, LANGUAGES, format_quantity, gettext, ngettext
+from rollbook_registry.console.text.api_codes import translate_code
+from rollbook_registry.console.text.translation import (
+    LANGUAGE,
+    LANGUAGES,
+    format_quantity,
+    gettext,
+    ngettext,
+    translate,
+)
 from rollbook_registry.console.views.code_examples import make_config_examples, make_service_examples
 
 if TYPE_CHECKING:
@@ -98,14 +106,17 @@ class Renderer:
             ago=format_age,
             clock=format_clock_time,
             clock_of_day=format_clock_of_day,
+            code=translate_code,
             duration=format_duration,
+            gettext=gettext,
+            grant_source=describe_grant_source,
             iso=format_iso_time,
             namespace_title=format_namespace,
             number=format_number,
             percent=format_percent,
-            phrase=translate_phrase,
             plural=format_quantity,
             sentence=capitalize_first,
+            translate=translate,
         )
         environment.globals.update(
             client_url=make_client_url,

@@ -26,13 +26,14 @@ from urllib.parse import quote, unquote
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
+from rollbook.phrases import Phrase
 from rollbook_registry.api.http.serving.middleware import AUTHENTICATOR_KEY
 from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core import password_rules
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Login
 from rollbook_registry.auth.core.logout_records import SESSION_ID
 from rollbook_registry.auth.first_administrator import FIRST_ADMINISTRATOR
-from rollbook_registry.console.text.translation import gettext
+from rollbook_registry.console.text.translation import gettext, translate
 
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -62,7 +63,7 @@ MAX_TOKEN_LENGTH: Final = 3800
 
 _USER: Final = "user"
 _ACCOUNT: Final = "account"
-_METHOD_DISABLED: Final = "this login method is not enabled on this registry"
+_METHOD_DISABLED: Final = Phrase("this login method is not enabled on this registry")
 
 _LOCAL_PATH: Final = re.compile(r"/(?:console(?:[/?][!-\[\]-~]*)?)?")
 """Matches paths within the console. Backslashes are excluded because browsers treat them as slashes."""
@@ -103,7 +104,7 @@ class BrowserSessions:
         try:
             return await self._find_viewer(request)
         except Problem as problem:
-            request[ENDED_SESSION_KEY] = problem.detail
+            request[ENDED_SESSION_KEY] = translate(problem.detail_phrase)
             return None
 
     async def _find_viewer(self, request: web.Request) -> ClientIdentity | None:
@@ -121,7 +122,7 @@ class BrowserSessions:
             raise Problem("unauthenticated", _METHOD_DISABLED)
         # Require a session ID, because a cookie without one could not be revoked at logout.
         if not SESSION_ID.fullmatch(viewer.login.session):
-            raise Problem("unauthenticated", "this session is no longer valid; log in again")
+            raise Problem("unauthenticated", Phrase("this session is no longer valid; log in again"))
         return viewer
 
     async def _authenticate_account(self, request: web.Request, token: str) -> ClientIdentity:
@@ -130,7 +131,9 @@ class BrowserSessions:
             raise Problem("unauthenticated", _METHOD_DISABLED)
         identity = await authenticator.authenticate(f"Bearer {token}", request.remote or "")
         if identity.login.key is not None:
-            raise Problem("unauthenticated", "this is a login token, but a service account token is required")
+            raise Problem(
+                "unauthenticated", Phrase("this is a login token, but a service account token is required")
+            )
         return identity
 
     async def log_in_with_password(
@@ -150,7 +153,7 @@ class BrowserSessions:
         login = await self._logins.issue_token(identity, ttl=ttl, session=session)
         if len(login.access_token) > MAX_TOKEN_LENGTH:
             raise Problem(
-                "too_large", "your groups map to more roles than fit in a cookie (--oidc-group-roles)"
+                "too_large", Phrase("your groups map to more roles than fit in a cookie (--oidc-group-roles)")
             )
         self._set_login_cookie(request, response, login)
 
@@ -160,7 +163,7 @@ class BrowserSessions:
     async def log_in_with_token(self, request: web.Request, response: web.Response, token: str) -> None:
         with audit_attempt("login", request, method="token") as event:
             if len(token) > MAX_TOKEN_LENGTH or not _TOKEN.fullmatch(token):
-                raise bad_value("token", f"{len(token)} characters", "a service account token")
+                raise bad_value("token", f"{len(token)} characters", Phrase("a service account token"))
             identity = await self._authenticate_account(request, token)
             event.identity, event.target = identity, identity.name
         remaining = identity.expires - time.time() if identity.expires else MAX_SESSION_AGE
@@ -172,7 +175,9 @@ class BrowserSessions:
         with audit_attempt("token.create", request) as event:
             event.identity, event.target = viewer, viewer.name
             if not can_issue_token(viewer):
-                raise Problem("forbidden", "log in with a password or single sign-on to create a token")
+                raise Problem(
+                    "forbidden", Phrase("log in with a password or single sign-on to create a token")
+                )
             return await self._logins.issue_token(viewer, ttl=COMMAND_LINE_TOKEN_TTL)
 
     def lacks_users(self) -> bool:
@@ -286,8 +291,11 @@ class BrowserSessions:
             raise Problem(
                 "forbidden",
                 (
-                    "this form has expired, usually because you logged in or out after opening it. Nothing "
-                    "was changed. Make sure that cookies are enabled, then reload the page and try again"
+                    Phrase(
+                        "this form has expired, usually because you logged in or out after opening it. "
+                        "Nothing was changed. Make sure that cookies are enabled, then reload the page and "
+                        "try again"
+                    )
                 ),
                 field=FORM_TOKEN_FIELD,
             )

@@ -13,6 +13,7 @@ from rollbook.model.identifiers import (
     format_url_host,
     make_service_key,
 )
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.allowed_actions import Abilities, make_ref
 from rollbook_registry.console.framework.api_calls import make_service_call
@@ -171,7 +172,9 @@ class InstanceActions:
             holds_back_traffic=True,
             fields=(weight, metadata, dataclasses.replace(_make_reason_field(), value=override.reason)),
             make_call=make_call,
-            check_permission=lambda viewer: self._can.check_override(viewer, ref, "override an instance"),
+            check_permission=lambda viewer: self._can.check_override(
+                viewer, ref, gettext_noop("override an instance")
+            ),
             result=gettext("Override saved for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
             version=compute_version(override),
@@ -193,7 +196,9 @@ class InstanceActions:
             ),
             button=gettext("Delete override"),
             make_call=lambda _: call,
-            check_permission=lambda viewer: self._can.check_override(viewer, ref, "delete an override"),
+            check_permission=lambda viewer: self._can.check_override(
+                viewer, ref, gettext_noop("delete an override")
+            ),
             result=gettext("Override deleted for %(address)s.", address=_format_address(ref)),
             back=make_instance_url(service, ref.key),
             version=compute_version(stored),
@@ -296,7 +301,10 @@ class InstanceActions:
     def _find_instance(self, ref: EntryRef) -> Instance:
         instance = find_listed_instance(self._registry.catalog, ref)
         if instance is None:
-            raise Problem("unknown_instance", f"instance {ref.key} is not registered in {ref.service}")
+            raise Problem(
+                "unknown_instance",
+                Phrase("instance %(key)s is not registered in %(service)s", key=ref.key, service=ref.service),
+            )
         return instance
 
 

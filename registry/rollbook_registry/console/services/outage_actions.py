@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.console.framework.action_form import Action
 from rollbook_registry.console.framework.api_calls import make_service_call
 from rollbook_registry.console.services.service_pages import SERVICE_PATH, parse_service_path
-from rollbook_registry.console.text.api_phrases import translate_phrase
 from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
@@ -23,7 +23,10 @@ def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: Ac
         key = parse_service_path(request)
         outage = outages.find_outage(key)
         if outage is None:
-            raise Problem("not_found", f"{key.name} is not down, or its outage has already been dismissed")
+            raise Problem(
+                "not_found",
+                Phrase("%(name)s is not down, or its outage has already been dismissed", name=key.name),
+            )
         return Action(
             title=gettext("Dismiss the outage of %(name)s", name=key.name),
             effect=gettext(
@@ -31,7 +34,7 @@ def make_outage_pages(outages: OutageTracker, access: ServiceAccess, actions: Ac
                 "console, the CLI, metrics, and alerts for everyone, until a new outage begins. It does "
                 "not restore the service.",
                 name=key.name,
-                reason=translate_phrase(outage.because),
+                reason=gettext(outage.because),
             ),
             button=gettext("Dismiss"),
             make_call=lambda _: make_service_call("dismiss_outage", key),

@@ -36,6 +36,7 @@ from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADE
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
 from rollbook_registry.console.services.client_pages import collect_client_reports
+from rollbook_registry.console.text.translation import translate
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.instance_search import INSTANCE_HEALTH_CHOICES, InstanceSearch
 from rollbook_registry.console.views.nodes import NodeScan
@@ -53,7 +54,6 @@ from rollbook_registry.console.views.service_list import (
 )
 from rollbook_registry.console.views.subscribers import MAX_SUBSCRIBERS
 from rollbook_registry.console.views.topology import build_topology, sample_addresses
-from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
@@ -303,12 +303,7 @@ class ServicePages:
         view = SearchResults(
             found=found,
             removed=[
-                (
-                    event,
-                    event.describe_removal()
-                    if can_see_authors(request.viewer)
-                    else REMOVAL_REASONS[event.reason],
-                )
+                (event, translate(event.describe_removal(with_author=can_see_authors(request.viewer))))
                 for event in removed[:MAX_FOUND]
             ],
             more_removed=max(0, len(removed) - MAX_FOUND),

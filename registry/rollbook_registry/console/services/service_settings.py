@@ -21,6 +21,7 @@ from rollbook.model.records import (
     replace_split,
 )
 from rollbook.model.traffic_split import Subset, check_split
+from rollbook.phrases import Phrase
 from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.allowed_actions import Abilities
 from rollbook_registry.console.framework.api_calls import make_service_call
@@ -66,7 +67,7 @@ def _read_split(values: FormValues) -> tuple[Subset, ...]:
         name = f"split.{n}.percent"
         percent = FormValues({name: text.removesuffix("%")}).get_number(name)
         if percent is None:
-            raise bad_value(name, text, "a number")
+            raise bad_value(name, text, Phrase("a number"))
         split.append(Subset(selector=selector, percent=percent))
     check_split(split)
     return tuple(split)

@@ -1,7 +1,8 @@
 """Chooses the language of a request and translates the console's messages into it.
 
 Messages are written in English, with named placeholders such as ``%(service)s``. ``make translations``
-extracts them and compiles the catalogs in ``locales``. A catalog is loaded when a viewer first needs it.
+extracts them, along with the phrases that the console shares with the API (see `rollbook.phrases`), and
+compiles the catalogs in ``locales``. A catalog is loaded when a viewer first needs it.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from functools import cache
 from gettext import NullTranslations, translation
 from pathlib import Path
 from typing import Final
+
+from rollbook.phrases import Phrase
 
 ENGLISH: Final = "en"
 LANGUAGES: Final = {ENGLISH: "English", "zh-CN": "简体中文"}
@@ -46,7 +49,7 @@ def _load_catalog(language: str) -> NullTranslations:
 
 def gettext(message: str, /, **values: object) -> str:
     """Translate a message and fill in its placeholders. The result is plain text, which templates escape."""
-    text = _load_catalog(LANGUAGE.get()).gettext(message)
+    text = message and _load_catalog(LANGUAGE.get()).gettext(message)  # the empty ID is the catalog's header
     return text % values if values else text
 
 
@@ -55,9 +58,9 @@ def ngettext(singular: str, plural: str, count: int, /, **values: object) -> str
     return text % values if values else text
 
 
-def gettext_noop(message: str) -> str:
-    """Mark a constant for extraction. Pass it to `gettext` later, when the language is known."""
-    return message
+def translate(text: str | Phrase) -> str:
+    """Render a phrase in the current language. A plain string may be user text, so it is never translated."""
+    return text.render(gettext) if isinstance(text, Phrase) else text
 
 
 def ngettext_noop(singular: str, plural: str) -> tuple[str, str]:

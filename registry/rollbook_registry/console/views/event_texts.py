@@ -9,8 +9,8 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_registry.console.text.api_phrases import translate_unless_name
-from rollbook_registry.console.text.translation import gettext, gettext_noop
+from rollbook.phrases import gettext_noop
+from rollbook_registry.console.text.translation import gettext, translate
 from rollbook_registry.naming.events import EventReason
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def describe_event(event: PastEvent) -> str:
     if not event.by:
         return gettext(text)
     action = gettext(_ACTION_TEXTS.get(event.action) or _TEXTS_BEFORE_AUTHOR.get(event.reason, text))
-    return gettext("%(action)s by %(by)s", action=action, by=translate_unless_name(event.by))
+    return gettext("%(action)s by %(by)s", action=action, by=translate(event.describe_author()))
 
 
 def event_tone(reason: EventReason) -> str:

@@ -5,23 +5,23 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import format_url_host
-from rollbook_registry.console.text.api_phrases import translate_phrase, translate_unless_name
-from rollbook_registry.console.text.translation import gettext
+from rollbook_registry.console.text.translation import gettext, translate
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
-from rollbook_registry.naming.explanations import complete_ref, explain_instance
+from rollbook_registry.naming.explanations import complete_ref, explain_with_reasons
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.record_creators import describe_override_creator
 
 if TYPE_CHECKING:
-    from rollbook.model import EntryRef, Instance
+    from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.api.responses import InstanceExplanation
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.event_history import PastEvent
+    from rollbook_registry.naming.explanations import Explanation
 
 MAX_EVENTS: Final = 50
 
@@ -31,6 +31,7 @@ class InstanceView(NamedTuple):
     address: str
     key: str
     explanation: InstanceExplanation
+    entry_reasons: list[str]
     publisher: Publisher | None
     overridden_by: str
     verdict: str
@@ -49,18 +50,19 @@ def build_instance_view(
     events = [e for e in history if e.key.startswith(f"{address}:")]
     # Pods can reuse an address, so the events of this exact instance take precedence.
     own_events = [e for e in events if e.key == ref.key] or events
-    explanation = explain_instance(registry.catalog, ref, now, own_events, with_authors=with_authors)
-    instance = explanation.instance
+    explanation = explain_with_reasons(registry.catalog, ref, now, own_events, with_authors=with_authors)
+    instance = explanation.response.instance
     override = registry.catalog.durable_records.overrides.get(complete_ref(registry.catalog, ref))
     removals = (e for e in own_events if e.reason in REMOVAL_REASONS and instance is None)
-    overridden_by = translate_unless_name(
+    overridden_by = translate(
         describe_override_creator(override, with_name=with_authors) if override is not None else ""
     )
     return InstanceView(
         service=ref.service_key,
         address=address,
         key=instance.key if instance is not None else ref.key,
-        explanation=explanation,
+        explanation=explanation.response,
+        entry_reasons=[translate(reason) for reason in explanation.entry_reasons],
         publisher=describe_publisher(instance, group.entries) if instance is not None and group else None,
         overridden_by=overridden_by,
         verdict=_summarize(explanation, overridden_by),
@@ -70,13 +72,12 @@ def build_instance_view(
     )
 
 
-def _summarize(explanation: InstanceExplanation, overridden_by: str) -> str:
-    instance, override = explanation.instance, explanation.override
-    reasons = explanation.because.partition(": ")[2]
+def _summarize(explanation: Explanation, overridden_by: str) -> str:
+    instance, override = explanation.response.instance, explanation.response.override
+    reasons = format_reasons(explanation)
     if instance is None:
-        return gettext("This instance is not discoverable: %(reasons)s.", reasons=translate_phrase(reasons))
+        return gettext("This instance is not discoverable: %(reasons)s.", reasons=reasons)
     if instance.enabled or not instance.healthy:
-        reasons = translate_phrase(put_decisive_reason_first(instance, reasons))
         if instance.healthy:
             return gettext("This instance is healthy: %(reasons)s.", reasons=reasons)
         return gettext("This instance is unhealthy: %(reasons)s.", reasons=reasons)
@@ -84,11 +85,13 @@ def _summarize(explanation: InstanceExplanation, overridden_by: str) -> str:
     return gettext("This instance receives no traffic because %(by)s took it offline.", by=by)
 
 
-def put_decisive_reason_first(instance: Instance, reasons: str) -> str:
-    """Reorder the reasons for an instance's status so that the decisive reason comes first.
+def format_reasons(explanation: Explanation) -> str:
+    """Translate the reasons for an instance's status, and put the decisive reason first.
 
     The explanation starts with liveness. If the instance is alive, any later reason (such as a pod that is
     not ready) is more informative, so liveness moves to the end.
     """
-    first, *others = reasons.split("; ")
-    return "; ".join([*others, first]) if instance.alive else reasons
+    instance, reasons = explanation.response.instance, explanation.reasons
+    if instance is not None and instance.alive:
+        reasons = [*reasons[1:], reasons[0]]
+    return gettext("; ").join(map(translate, reasons))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.phrases import gettext_noop
 from rollbook_common.nacos_client.copy_marks import get_origin
-from rollbook_registry.console.text.translation import gettext, gettext_noop
+from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.naming.leases import LeaseKind
 
 if TYPE_CHECKING:

@@ -6,10 +6,9 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.program.pausable_computations import finish_steps
-from rollbook_registry.console.text.api_phrases import translate_phrase
 from rollbook_registry.console.text.translation import gettext, ngettext
 from rollbook_registry.console.views.event_texts import describe_event, group_events
-from rollbook_registry.console.views.instance import put_decisive_reason_first
+from rollbook_registry.console.views.instance import format_reasons
 from rollbook_registry.console.views.instance_search import InstanceSearch
 from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
@@ -17,7 +16,7 @@ from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
 from rollbook_registry.naming.event_history import REMOVAL_REASONS
 from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.explanations import explain_instance
+from rollbook_registry.naming.explanations import explain_with_reasons
 from rollbook_registry.naming.merge import group_key
 from rollbook_registry.naming.overrides import instance_ref
 from rollbook_registry.naming.service_filter import any_service
@@ -153,7 +152,7 @@ def build_service_view(
     )
     if outage := registry.outages.find_outage(key):
         verdict, tone = (
-            gettext("This service is down: %(reason)s.", reason=translate_phrase(outage.because)),
+            gettext("This service is down: %(reason)s.", reason=gettext(outage.because)),
             "bad",
         )
     return ServiceView(
@@ -205,11 +204,7 @@ def _summarize(
     if not known:
         return gettext("Service not found."), "warn"
     if not instances:
-        latest = (
-            gettext(" Last known instance: %(reason)s.", reason=translate_phrase(missing[0].why))
-            if missing
-            else ""
-        )
+        latest = gettext(" Last known instance: %(reason)s.", reason=missing[0].why) if missing else ""
         return gettext("This service has no instances.%(latest)s", latest=latest), "bad"
     unhealthy = instances - healthy
     if not unhealthy:
@@ -261,12 +256,12 @@ def _make_instance_row(
 ) -> InstanceRow:
     ref = instance_ref(key, instance)
     group = catalog.groups.get(group_key(ref))
-    explanation = explain_instance(catalog, ref, now, with_authors=with_authors)
-    override = explanation.override
+    explanation = explain_with_reasons(catalog, ref, now, with_authors=with_authors)
+    override = explanation.response.override
     taken_offline = override is not None and override.enabled is False
     return InstanceRow(
         instance=instance,
-        why=put_decisive_reason_first(instance, explanation.because.partition(": ")[2]),
+        why=format_reasons(explanation),
         taken_offline=taken_offline,
         offline_reason=override.reason if override and taken_offline else "",
         publisher=describe_publisher(instance, group.entries if group is not None else ()),
@@ -290,11 +285,11 @@ def _find_missing(catalog: Catalog, newest_first: list[PastEvent], now: float) -
         if event.key in seen:
             continue
         seen.add(event.key)
-        explanation = explain_instance(catalog, event.ref, now)
-        if explanation.instance is not None:
+        explanation = explain_with_reasons(catalog, event.ref, now)
+        if explanation.response.instance is not None:
             continue
-        if explanation.entries or explanation.pod:
-            missing[event.key] = MissingInstance(event.key, explanation.because.partition(": ")[2], event.at)
+        if explanation.response.entries or explanation.response.pod:
+            missing[event.key] = MissingInstance(event.key, format_reasons(explanation), event.at)
         else:
             ended = next(
                 (e for e in newest_first if e.key == event.key and e.reason in REMOVAL_REASONS), event

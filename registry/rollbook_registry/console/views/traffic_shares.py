@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.balance import DEFAULT_STRATEGY, eligible
 from rollbook.balance.weights import compute_local_share, compute_zone_factors
 from rollbook.model.traffic_split import divide_instances, divide_traffic, find_fallback
-from rollbook_registry.console.text.translation import gettext, gettext_noop
+from rollbook.phrases import gettext_noop
+from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Collection

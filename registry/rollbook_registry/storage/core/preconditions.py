@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase, gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,7 +45,7 @@ class Precondition(NamedTuple):
     def from_headers(cls, headers: Mapping[str, str]) -> Precondition:
         return cls(headers.get(IF_MATCH), headers.get(IF_NONE_MATCH) == "*")
 
-    def check(self, current: msgspec.Struct | None, noun: str = "record") -> None:
+    def check(self, current: msgspec.Struct | None, noun: str = gettext_noop("record")) -> None:
         """Raise 412 ``precondition_failed`` unless the current record satisfies the precondition."""
         if self.if_match is not None:
             found = "" if current is None else compute_etag(current)
@@ -53,12 +54,18 @@ class Precondition(NamedTuple):
             if not found or expected.isdisjoint({"*", found}):
                 raise Problem(
                     "precondition_failed",
-                    f"the {noun} has changed since it was read" if found else f"the {noun} does not exist",
+                    Phrase("the %(noun)s has changed since it was read", noun=Phrase(noun))
+                    if found
+                    else Phrase("the %(noun)s does not exist", noun=Phrase(noun)),
                     field=IF_MATCH,
                     accepted=found or f"omitted, to create the {noun}",
                 )
         if self.must_be_new and current is not None:
-            raise Problem("precondition_failed", f"the {noun} already exists", field=IF_NONE_MATCH)
+            raise Problem(
+                "precondition_failed",
+                Phrase("the %(noun)s already exists", noun=Phrase(noun)),
+                field=IF_NONE_MATCH,
+            )
 
 
 UNCONDITIONAL: Final = Precondition()

@@ -1,5 +1,7 @@
 """The console in Chinese: the catalog, the choice of language, and text that was not marked."""
 
+# ruff: noqa: RUF001  # Chinese punctuation
+
 from __future__ import annotations
 
 import ast
@@ -9,6 +11,7 @@ import io
 import re
 from contextvars import copy_context
 
+import msgspec
 import pytest
 from babel.messages.mofile import read_mo
 from tests.console import screenshots
@@ -17,12 +20,15 @@ from tests.support.console.chromium import register
 from tests.support.console.html_client import visitor
 from tests.support.registry.logins import SECRET, start_with_users
 
+from rollbook.errors import bad_value, prefix_problem_field
+from rollbook.model.identifiers import ServiceKey
+from rollbook.phrases import Phrase
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.framework.rendering import TEMPLATE_DIRECTORY
-from rollbook_registry.console.text.api_phrases import PHRASES, translate_phrase
-from rollbook_registry.console.text.translation import LANGUAGE, choose_language
+from rollbook_registry.console.text.translation import LANGUAGE, choose_language, gettext, translate
 from rollbook_registry.console.views.config_text import compare_texts
-from rollbook_registry.naming.event_history import REMOVAL_REASONS
+from rollbook_registry.naming.event_history import ADDRESS_AUTHOR_PREFIX, REMOVAL_REASONS, PastEvent
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.merge import MergeRule
 
 CHINESE = {"Accept-Language": "zh-CN,zh;q=0.9,en;q=0.8"}
@@ -156,15 +162,76 @@ async def test_diffs_are_translated_in_their_worker_thread():
     assert lines[-1].text == "+[字节顺序标记]a"
 
 
-def test_health_reasons_are_translated_and_their_details_are_kept():
+def in_chinese(function, *arguments):
     context = copy_context()
     context.run(LANGUAGE.set, "zh-CN")
-    rules = {rule.value.removeprefix("not listed: ") for rule in MergeRule}
-    assert rules | set(REMOVAL_REASONS.values()) <= set(PHRASES)
-    for reason, kept in {
-        f"{MergeRule.CHECK_FAILED.value} (Connection refused); it is disabled": "Connection refused",
-        "it was removed because app removed it": "app",
-        "an unknown reason": "an unknown reason",
-    }.items():
-        assert find_words(context.run(translate_phrase, reason)) == find_words(kept)
-        assert translate_phrase(reason) == reason
+    return context.run(function, *arguments)
+
+
+def test_every_health_and_removal_reason_is_translated():
+    event = PastEvent(0.0, ServiceKey("public", "DEFAULT_GROUP", "orders"), "", EventReason.FORCED, 1)
+    removals = [
+        msgspec.structs.replace(event, reason=reason).describe_removal() for reason in REMOVAL_REASONS
+    ]
+    by_address = msgspec.structs.replace(event, by=ADDRESS_AUTHOR_PREFIX + "10.0.0.7").describe_removal()
+    for phrase in [*(rule.describe() for rule in MergeRule), *removals, by_address]:
+        assert find_words(in_chinese(translate, phrase)) <= {"Operator", "Pod", "Sidecar"}, str(phrase)
+    assert [str(rule.describe()) for rule in MergeRule] == [rule.value for rule in MergeRule]
+    assert str(by_address) == "a client at 10.0.0.7 removed it"
+
+
+@pytest.mark.parametrize("text", ["app", "an administrator", "it is disabled", "%(author)s 100%", ""])
+def test_user_text_is_never_translated_or_formatted(text):
+    assert in_chinese(translate, text) == text
+    translated = in_chinese(translate, Phrase("%(author)s removed it", author=text))
+    assert translated == in_chinese(gettext, "%(author)s removed it").replace("%(author)s", text)
+
+
+def test_a_reworded_phrase_is_extracted_as_a_new_message():
+    source = 'Problem("conflict", Phrase("now " "%(why)s", why=Phrase("later")), accepted=gettext_noop("x"))'
+    assert sorted(catalogs.find_phrases(source)) == ["later", "now %(why)s", "x"]
+
+
+def test_an_error_stays_translatable_when_its_field_is_qualified_and_is_sent_in_english():
+    problem = prefix_problem_field("check.", bad_value("port", "%s", Phrase("a number")))
+    assert in_chinese(translate, problem.detail_phrase) == "check.port 的值 '%s' 无效：必须是数字"
+    sent = msgspec.to_builtins(in_chinese(problem.details))
+    assert (sent["detail"], sent["accepted"]) == ("invalid check.port '%s': must be a number", "a number")
+
+
+def test_the_catalog_has_one_word_for_cloning_and_another_for_the_clipboard():
+    translations = {m.id: m.string for m in catalogs.read_catalog(catalogs.CATALOGS[0]) if m.id}
+    for message, text in translations.items():
+        if "复制" in text:
+            assert message in {"Copy", "Copied"} or "before you copy content" in message
+    assert translations["Copy to"] == "克隆到"
+
+
+def find_alert(page):
+    return html.unescape(re.search(r'(?:role="alert"|class="(?:note warn|lead)")>([^<]*)', page)[1])
+
+
+@pytest.mark.slow
+async def test_common_form_errors_are_in_chinese(start):
+    registry = await start_with_users(start)
+    async with visitor(registry) as browser, visitor(registry) as other:
+        for each in (browser, other):
+            await each.open("/console/language?to=zh-CN")
+        await browser.log_in("root", "wrong")
+        assert find_alert(browser.text) == "用户名或密码错误。"
+        await browser.log_in("root", SECRET)
+
+        await browser.open("/console/new-user")
+        assert "至少 8 个字符" in find_alert(await browser.submit(username="bob", password="short"))
+        assert "已存在" in find_alert(await browser.submit(username="root", password=SECRET))
+
+        settings = "/console/services/public/DEFAULT_GROUP/orders/settings"
+        await browser.open(settings)
+        assert find_alert(await browser.submit(protect_threshold="x")) == "必须是：数字"
+        assert find_alert(await browser.submit(protect_threshold="2")) == "必须是：介于 0 和 1 之间的数字"
+        assert "此记录在你打开表单后已被修改" in find_alert(
+            await browser.submit(protect_threshold="1", version="old")
+        )
+
+        await other.log_in("ann", SECRET)
+        assert "ann 无权修改命名空间" in find_alert(await other.open("/console/new-namespace"))

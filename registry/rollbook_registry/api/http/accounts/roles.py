@@ -22,6 +22,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import MAX_DESCRIPTION_LENGTH
 from rollbook.patterns import WILDCARD
+from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.api.http.declarations import schemas
 from rollbook_registry.api.http.declarations.dry_run import allow_dry_run
 from rollbook_registry.api.http.declarations.route_types import (
@@ -354,7 +355,9 @@ class RolesApi:
         def replace(current: RoleRecord | None) -> RoleRecord:
             _check_if_match(request, current or BUILT_IN_ROLES.get(name))
             if request.headers.get("If-None-Match") == "*" and (current or name in BUILT_IN_ROLES):
-                raise Problem("precondition_failed", f"role {name} already exists", field="role")
+                raise Problem(
+                    "precondition_failed", Phrase("role %(name)s already exists", name=name), field="role"
+                )
             if not wanted.grants and not wanted.service_grants and role_records.is_built_in(name, current):
                 return msgspec.structs.replace(wanted, grants=BUILT_IN_ROLES[name].grants)
             known = current or RoleRecord()
@@ -419,7 +422,7 @@ class RolesApi:
     def _find_user(self, name: str) -> ClientIdentity:
         user = self._records.users.get(name)
         if user is None:
-            raise Problem("not_found", f"user {name} does not exist", field="client")
+            raise Problem("not_found", Phrase("user %(name)s does not exist", name=name), field="client")
         return make_user_identity(name, admin=user.admin)
 
     def _make_account_identity(self, account: str) -> ClientIdentity:
@@ -453,10 +456,13 @@ def _make_role_response(name: str, role: RoleRecord) -> web.Response:
 
 
 def _check_if_match(request: ApiRequest, current: RoleRecord | None) -> None:
-    Precondition(request.headers.get(IF_MATCH)).check(current, "role")
+    Precondition(request.headers.get(IF_MATCH)).check(current, gettext_noop("role"))
 
 
 def _make_unknown_role_error(name: str) -> Problem:
     return Problem(
-        "not_found", f"role {name} does not exist", field="role", accepted="the name of an existing role"
+        "not_found",
+        Phrase("role %(name)s does not exist", name=name),
+        field="role",
+        accepted=Phrase("the name of an existing role"),
     )

@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_common.api.responses import UserList, UserShown
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.accounts.roles import ROLE
@@ -142,9 +143,9 @@ class UsersApi:
         elif body.password is None:
             raise Problem(
                 "bad_value",
-                f"a password is required to create user {username}",
+                Phrase("a password is required to create user %(username)s", username=username),
                 field="password",
-                accepted="at least 8 characters long",
+                accepted=Phrase("at least 8 characters long"),
             )
         else:
             await self._users.create_user(
@@ -169,9 +170,9 @@ class UsersApi:
         if not await self._users.delete_user(username, by=identity):
             raise Problem(
                 "not_found",
-                f"user {username} does not exist",
+                Phrase("user %(username)s does not exist", username=username),
                 field="username",
-                accepted="the name of an existing user",
+                accepted=Phrase("the name of an existing user"),
             )
         return web.Response(status=204)
 

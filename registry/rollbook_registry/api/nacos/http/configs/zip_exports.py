@@ -26,6 +26,7 @@ from aiohttp import HttpVersion11, web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.configs import guess_config_type
+from rollbook.phrases import Phrase
 from rollbook_common.configs.archive_layout import METADATA_FILES, find_clutter
 from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.wording import format_count
@@ -258,7 +259,7 @@ async def describe_omissions(
 ) -> list[str]:
     """Return warnings about the gray releases and corrupted configurations that match an export's filters."""
     gray = await search_gray_releases(center, wanted, identity)
-    warnings = _describe_gray_keys([config.key.config for config in gray])
+    warnings = [str(warning) for warning in _describe_gray_keys([config.key.config for config in gray])]
     try:
         await check_not_corrupted(center, wanted, identity)
     except Problem as problem:
@@ -267,14 +268,20 @@ async def describe_omissions(
 
 
 def describe_gray_releases(center: ConfigCenter, configs: Iterable[StoredConfig]) -> list[str]:
+    return [str(warning) for warning in warn_of_gray_releases(center, configs)]
+
+
+def warn_of_gray_releases(center: ConfigCenter, configs: Iterable[StoredConfig]) -> list[Phrase]:
     """Return a warning about the gray releases of the given configurations, if there are any."""
     keys = (config.key.config for config in configs)
     return _describe_gray_keys([key for key in keys if center.catalog.gray_versions(key)])
 
 
-def _describe_gray_keys(keys: Sequence[ConfigKey]) -> list[str]:
+def _describe_gray_keys(keys: Sequence[ConfigKey]) -> list[Phrase]:
     names = [_get_name(key) for key in keys]
-    return [f"The gray releases of {_list_names(names)} are not included."] if keys else []
+    return (
+        [Phrase("The gray releases of %(names)s are not included.", names=_list_names(names))] if keys else []
+    )
 
 
 def _describe_old_format_losses(configs: Sequence[StoredConfig]) -> Iterator[str]:
