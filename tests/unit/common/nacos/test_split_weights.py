@@ -73,6 +73,17 @@ def test_weights_are_small_whole_numbers(percent, expected):
     assert [i.weight for i in derive(canary_at(percent), fleet(3, 1))] == expected
 
 
+def test_tiny_share_keeps_a_weight_of_at_least_one():
+    shown = derive(canary_at(1e-6), fleet(1, 1, APPLICATION_LEVEL))
+    assert [(i.weight, i.metadata["weight"]) for i in shown] == [(10000, "10000"), (1, "1")]
+
+
+@pytest.mark.parametrize(("percent", "registered", "expected"), [(5, 3.0, 1), (5, 0.0, 0), (0, 3.0, 0)])
+def test_unhealthy_instance_has_the_smallest_weight_that_keeps_it_listed(percent, registered, expected):
+    instances = [instance(1, "v1"), instance(2, "v2", healthy=False, weight=registered)]
+    assert derive(canary_at(percent), instances)[1].weight == expected
+
+
 def test_many_instances_do_not_inflate_a_small_share():
     stable, *canaries = derive(canary_at(0.1), fleet(1, 100))
     assert (stable.weight, sum(i.weight for i in canaries)) == (10000, 11)

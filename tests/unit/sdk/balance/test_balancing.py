@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from rollbook import balance
 from rollbook.balance import consistent_hash as balance_ring
+from rollbook.balance.balancer import ZONE_RETRY_SECONDS
+from rollbook.balance.weights import SlowStart
 from rollbook.errors import Problem
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing, check_balancing
@@ -47,6 +49,13 @@ def test_only_healthy_enabled_instances_with_weight_and_port_are_eligible():
         an_instance("e", port=0),
     ]
     assert balance.eligible([*others, good]) == (good,)
+
+
+@pytest.mark.parametrize(
+    ("healthy", "threshold", "count"), [(5, 0.5, 10), (6, 0.5, 6), (5, 0.49, 5), (0, 0.0, 10), (0, None, 0)]
+)
+def test_unhealthy_instances_become_eligible_exactly_at_the_protection_threshold(healthy, threshold, count):
+    assert len(balance.eligible(in_zones(a=healthy), threshold)) == count
 
 
 def test_instance_without_port_does_not_count_for_protection():
@@ -406,6 +415,44 @@ def test_consistent_hash_moves_only_the_keys_of_a_removed_instance(count, which,
     assert len(moved) <= part * (1 + 5 / math.sqrt(balance_ring.POINTS_PER_INSTANCE)) + 5 * math.sqrt(part)
 
 
+def test_consistent_hash_assigns_the_same_owners_in_every_version():
+    """Callers with different versions of the SDK must agree on the owner of a key."""
+    instances = weighted({"a": 0.001, "b": 2, "c": 5, "d": 9})
+    assert balance_ring.count_ring_points(instances) == {"a": 1, "b": 16, "c": 40, "d": 72}
+    assert balance_ring.count_ring_points(weighted({"a": 2})) == {"a": 128}
+    strategy = balance.strategy("consistent-hash", make_context())
+    assert "".join(strategy.pick(instances, f"user-{n}").key for n in range(20)) == "ddbcdddddddcdddddcdd"
+
+
+def test_consistent_hash_spreads_requests_without_a_key():
+    strategy = balance.strategy("consistent-hash", make_context())
+    assert set(picks(strategy, weighted(dict.fromkeys("abc", 1)), 50)) == set("abc")
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"), [("consistent-hash", [15, 25]), ("least-connections", [20, 20])]
+)
+def test_requests_in_flight_limit_the_load_of_an_instance(name, expected):
+    context, instances = make_context(), weighted({"a": 1, "b": 1})
+    strategy = balance.strategy(name, context)
+    for _ in range(40):
+        context.feedback.begun(strategy.pick(instances, "popular").key)
+    assert sorted(map(context.feedback.in_flight, "ab")) == expected
+
+
+def test_least_connections_follows_the_weights_while_nothing_is_in_flight():
+    strategy = balance.strategy("least-connections", make_context())
+    assert collections.Counter(picks(strategy, weighted({"a": 4, "b": 1}), 50)) == {"a": 40, "b": 10}
+
+
+@pytest.mark.parametrize("name", balance.STRATEGIES)
+def test_no_strategy_sends_the_first_requests_of_all_callers_to_one_instance(name):
+    instances = weighted(dict.fromkeys("abc", 1))
+    balancers = [balance.Balancer(make_context(seed), Balancing(strategy=name)) for seed in range(20)]
+    assert {each.pick(instances, instances).key for each in balancers} == set("abc")
+    assert {each.pick(instances, instances, tried={"a"}).key for each in balancers} == set("bc")
+
+
 def test_consistent_hash_does_not_depend_on_earlier_lists():
     strategy = balance.strategy("consistent-hash", make_context())
     many = {f"i{n}": 1 for n in range(200)}
@@ -485,6 +532,41 @@ def test_slow_start_applies_to_new_instances_but_not_to_the_first_list():
         seen.append(sum(balancer.pick(eligible, four).key == "d" for _ in range(1000)) / 1000)
         clock.now += 25.0
     assert seen == pytest.approx([0.1 / 3.1, 0.25 / 3.25, 0.5 / 3.5, 0.75 / 3.75, 0.25], abs=0.005)
+
+
+def test_disabled_instances_do_not_push_requests_out_of_the_zone():
+    listed = (*in_zones(a=10, b=10), an_instance("off", cluster="a", enabled=False, weight=100.0))
+    balancer = balance.Balancer(make_context(zone="a"), Balancing(prefer_zone=0.7))
+    assert share_of(balancer, listed, lambda i: i.cluster == "a", 20) == 1
+
+
+def test_zone_preference_starts_once_the_zone_is_known():
+    clock, listed = Clock(), in_zones(a=10, b=10)
+    context = make_context(clock=clock, zone=None)
+    balancer = balance.Balancer(context, Balancing(prefer_zone=0.7))
+    assert {balancer.pick(listed, listed).cluster for _ in range(20)} == {"a", "b"}
+    context.zone = lambda: "a"
+    clock.now += ZONE_RETRY_SECONDS
+    assert {balancer.pick(listed, listed).cluster for _ in range(20)} == {"a"}
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(100.0, 10), (None, 55)])
+def test_slow_start_follows_the_service_settings_and_returns_the_registered_weights(seconds, count):
+    balancer, instances = balance.Balancer(make_context()), weighted({"old": 1, "new": 1})
+    old = instances[:1]
+    balancer.apply_service_settings(Balancing(slow_start=50.0))
+    balancer.pick(old, old)
+    balancer.apply_service_settings(Balancing(slow_start=seconds))
+    balancer.pick(old, old)
+    chosen = [balancer.pick(instances, instances) for _ in range(110)]
+    assert chosen.count(instances[1]) == pytest.approx(count, abs=1)
+
+
+def test_slow_start_never_exceeds_the_full_weight():
+    slow_start = SlowStart(10.0)
+    slow_start.update_instances(weighted({"a": 1}), 0.0)
+    slow_start.update_instances(weighted({"a": 1, "b": 1}), 0.0)
+    assert [slow_start.compute_slow_start_factors(now) for now in (0, 5, 20)] == [{"b": 0.1}, {"b": 0.5}, {}]
 
 
 def test_failing_instance_is_ejected_and_then_probed():
@@ -597,6 +679,25 @@ def test_retry_with_key_goes_to_the_next_instance_on_the_ring():
             assert balancer.pick(instances, instances, key, tried={owner.key}) in others
         again = {balancer.pick(instances, instances, key, tried={owner.key}).key for _ in range(5)}
         assert again == {balance.strategy("consistent-hash", make_context()).pick(others, key).key}
+
+
+def test_retries_follow_the_current_strategy_and_list():
+    balancer, instances = balance.Balancer(make_context()), weighted({"a": 1, "b": 4, "c": 1})
+
+    def count_retries(listed):
+        return collections.Counter(balancer.pick(listed, listed, tried={"a"}).key for _ in range(50))
+
+    assert count_retries(instances)["b"] == pytest.approx(40, abs=1)
+    balancer.apply_service_settings(Balancing(strategy="round-robin"))
+    assert count_retries(instances)["b"] == 25
+    assert count_retries(instances[:2]) == {"b": 50}
+    assert balancer.pick(instances, instances, tried={"b", "c"}).key == "a"
+
+
+def test_custom_weights_are_ignored_if_none_is_positive():
+    strategy, instances = balance.Weighed(balance.RoundRobin(), lambda _: 0.0), weighted({"a": 1, "b": 1})
+    assert picks(strategy, instances, 2) == "ab"
+    assert strategy.pick(()) is strategy.pick_again(instances, "", {"a", "b"}) is None
 
 
 def test_retries_use_custom_weights():

@@ -129,6 +129,14 @@ def test_removed_instance_is_forgotten_after_its_last_request(clock):
     assert len(feedback) == 1
 
 
+def test_listed_instance_keeps_its_statistics_when_the_list_changes(clock):
+    feedback = Feedback(clock)
+    feedback.reported("a", 1.0)
+    feedback.look(FOUR)
+    clock.now += DECAY_SECONDS
+    assert feedback.cost("a") == pytest.approx(math.exp(-1))
+
+
 def test_instance_that_returns_in_time_is_not_forgotten(clock):
     feedback = Feedback(clock)
     feedback.begun("a")
@@ -271,6 +279,52 @@ def test_unreported_probe_is_repeated():
     assert keys(outliers.admitted(FOUR, 20.0)) == "abcd"
 
 
+def test_balancer_notices_each_step_of_a_probe(clock):
+    feedback, two = Feedback(clock, Outliers(RULES)), FOUR[:2]
+    balancer = Balancer(Surroundings(random.Random(1), clock, feedback))
+
+    def count_picks():
+        return [balancer.pick(two, two).key for _ in range(6)].count("a")
+
+    assert count_picks() == 3
+    fail(feedback.outliers, "a", clock())
+    assert count_picks() == 0
+    clock.now += RULES.ejection
+    assert count_picks() == 1
+    feedback.begun("a")
+    assert feedback.outliers.next_change(clock()) == clock() + RULES.ejection
+    assert count_picks() == 0
+    assert not feedback.abandoned("a")
+    assert count_picks() == 1, "a canceled probe is repeated"
+    feedback.look(instances("ab", unhealthy="a"))
+    feedback.look(two)
+    assert count_picks() == 1, "a recovery does not wait for the previous probe"
+
+
+def test_restored_instance_starts_without_failures():
+    outliers = Outliers(RULES)
+    fail(outliers, "a", 0.0)
+    for _ in range(2):
+        outliers.ended("a", 10.0, failed=False)
+        fail(outliers, "a", 10.0, times=RULES.failures - 1)
+        assert not outliers
+
+
+def test_ejection_is_forgotten_when_the_instance_leaves_the_list():
+    outliers = Outliers(RULES)
+    fail(outliers, "a", 0.0)
+    outliers.look(FOUR[1:], 1.0)
+    fail(outliers, "a", 2.0, times=1)
+    assert outliers.admitted(FOUR, 2.0) is FOUR
+
+
+def test_instance_whose_ejection_ends_soonest_is_admitted_if_too_many_are_ejected():
+    outliers = Outliers(RULES)
+    for now, key in enumerate("bca"):
+        fail(outliers, key, now)
+    assert keys(outliers.admitted(FOUR, 3.0)) == "bd"
+
+
 def test_callers_without_reports_do_not_keep_a_recovered_instance_ejected(clock):
     outliers, rng = Outliers(RULES), random.Random(1)
     feedback = Feedback(clock, outliers)
@@ -374,6 +428,31 @@ def test_instance_with_long_requests_is_not_silent_while_it_answers_others(clock
     assert not feedback.silent("a"), "the response is still streaming"
     feedback.ended("a", 0.01, answered=True)
     assert feedback.waiting == 0
+
+
+def test_start_of_a_response_shows_that_an_instance_is_not_silent(clock):
+    feedback = Feedback(clock, Outliers(Rules(failures=1)))
+    feedback.begun("a")
+    feedback.begun("a")
+    clock.now += 1.0
+    assert feedback.silent("a")
+    feedback.answered("a")
+    assert not feedback.silent("a")
+    clock.now += 1.0
+    feedback.ended("a", 0.01, answered=True)
+    clock.now += 1.0
+    assert feedback.silent("a"), "the other request is still waiting"
+
+
+def test_pick_skips_several_silent_instances(clock):
+    feedback = Feedback(clock, Outliers())
+    balancer = Balancer(
+        Surroundings(random.Random(1), clock, feedback), Balancing(strategy="consistent-hash")
+    )
+    for key in "abc":
+        feedback.begun(key)
+    clock.now += 1.0
+    assert {balancer.pick(FOUR, FOUR, str(n)).key for n in range(20)} == {"d"}
 
 
 def test_slow_instance_is_not_silent_before_its_usual_time(clock):

@@ -10,11 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rollbook import balance
+from rollbook.errors import Problem
 from rollbook.filters import InstanceFilter
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.traffic_split import (
+    MAX_SUBSETS,
     Subset,
     check_split,
     compute_shares,
@@ -74,6 +76,53 @@ def fleets(draw):
         instance(n, f"v{version}", weight=weight, healthy=healthy, cluster=zone)
         for n, (version, weight, healthy, zone) in enumerate(draw(st.lists(row, max_size=12)), 1)
     )
+
+
+@pytest.mark.parametrize(
+    ("split", "field"),
+    [
+        (split_of(**{f"v{n}": 1 for n in range(MAX_SUBSETS)}), None),
+        (split_of(**{f"v{n}": 1 for n in range(MAX_SUBSETS + 1)}), "split"),
+        (split_of(v2=0, v3=100), None),
+        (split_of(v2=0.2, v3=83.9, v4=15.9), None),
+        (split_of(v2=50, v3=50.1), "split"),
+        (split_of(v2=-0.1), "split[0].percent"),
+        (split_of(v2=100.1), "split[0].percent"),
+        (split_of(v2=5) * 2, "split[1].selector"),
+    ],
+)
+def test_split_is_accepted_exactly_up_to_its_limits(split, field):
+    if field is None:
+        check_split(split)
+    else:
+        with pytest.raises(Problem) as refused:
+            check_split(split)
+        assert refused.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("percentages", "available", "expected"),
+    [
+        pytest.param((60, 30), "yny", [0.6, 0, 0.4], id="the remainder, although it is smaller"),
+        pytest.param((60, 30), "yyn", [0.7, 0.3, 0], id="otherwise the largest subset"),
+        pytest.param((40, 40), "yyn", [0.6, 0.4, 0], id="the first of two equal subsets"),
+        pytest.param((60, 40), "nyy", [0, 1, 0], id="not a remainder at 0%"),
+        pytest.param((0, 100), "yny", [0, 0, 1], id="the remainder as the last resort"),
+        pytest.param((60, 30), "nnn", [0, 0, 0], id="nobody"),
+    ],
+)
+def test_one_subset_takes_over_from_the_unavailable_ones(percentages, available, expected):
+    split = split_of(v2=percentages[0], v3=percentages[1])
+    assert compute_shares(split, [flag == "y" for flag in available]) == pytest.approx(expected)
+
+
+def test_tiny_share_keeps_a_weight_of_at_least_one_in_xds():
+    """gRPC clients ignore a cluster or a locality that has a weight of 0."""
+    instances = (instance(1, "v1", weight=1e-9), instance(2, "v1", weight=10000), instance(3, "v2"))
+    stable, canary = group_into_subsets(
+        instances, protect_threshold=None, zone="", prefer_zone=0.0, split=split_of(v2=1e-9)
+    )
+    assert (canary.weight, [each.weight for each in stable.localities]) == (1, [1, TOTAL_WEIGHT])
 
 
 @pytest.mark.slow
@@ -221,6 +270,32 @@ def test_ejection_moves_traffic_only_to_subsets_with_a_share(percent, ejected):
     feedback.reported(ejected, 0.0, failed=True)
     balancer = make_balancer(split_of(v2=percent), feedback=feedback)
     assert set(pick_versions(balancer, fleet(v1=1, v2=1))) == {"v1"}
+
+
+@pytest.mark.parametrize(("strategy", "versions"), [("consistent-hash", {"v1", "v2"}), ("random", {"v1"})])
+def test_retry_goes_to_the_fallback_unless_a_hash_key_binds_it_to_a_subset(strategy, versions):
+    balancer, instances = make_balancer(split_of(v2=50), strategy=strategy), fleet(v1=2, v2=2)
+    retries = pick_versions(balancer, instances, KEYS[:50], tried={"1", "3"})
+    assert set(retries) == versions
+    if strategy == "consistent-hash":
+        assert retries == pick_versions(balancer, instances, KEYS[:50])
+
+
+def test_requests_without_a_hash_key_follow_the_percentages():
+    balancer, instances = make_balancer(split_of(v2=90), strategy="consistent-hash"), fleet(v1=2, v2=2)
+    assert pick_versions(balancer, instances, [""] * 100).count("v2") == pytest.approx(90, abs=2)
+    assert set(pick_versions(balancer, instances, [""] * 10, tried={"3"})) == {"v1"}
+
+
+@pytest.mark.parametrize(
+    ("percent", "tried", "port"), [(5, "1", 2), (5, "12", None), (5, "123", 4), (0, "123", None)]
+)
+def test_last_retry_goes_to_the_fallback_or_to_a_subset_that_the_request_has_reached(percent, tried, port):
+    feedback = balance.Feedback(lambda: 0.0, balance.Outliers(balance.Rules(failures=1)))
+    feedback.reported("2", 0.0, failed=True)
+    balancer, instances = make_balancer(split_of(v2=percent), feedback=feedback), fleet(v1=2, v2=2)
+    chosen = balancer.pick(instances, instances, tried=set(tried))
+    assert (chosen and chosen.port) == port
 
 
 def test_instance_belongs_to_the_first_subset_that_it_matches():
