@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.registry.catalog import an_entry
+from tests.support.registry.catalog import ORDERS, a_ref, an_entry, result_or_error_code
 
 from rollbook.errors import Problem
-from rollbook.model.identifiers import ServiceKey
+from rollbook.model.balancing_settings import Balancing
+from rollbook.model.identifiers import MAX_GROUP_LENGTH, ServiceKey
+from rollbook.model.records import (
+    NACOS_OVERRIDE_REASON,
+    RESOURCE_METADATA_KEY,
+    Check,
+    Namespace,
+    Override,
+    PersistentInstance,
+    ServiceSettings,
+)
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import permissions
@@ -17,34 +27,49 @@ from rollbook_registry.auth.core.identity import (
     ClientIdentity,
     PrivilegedAccounts,
     Role,
+    format_record_creator,
     make_identity_from_claims,
     make_identity_from_token_review,
     make_user_identity,
 )
+from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant, check_role
+from rollbook_registry.auth.core.service_roles import ServiceAccess
 
 POD = ClientIdentity(Role.POD, "shop/default (orders-1)", "u")
 OPERATOR = ClientIdentity(Role.OPERATOR, "rollbook/operator", "op")
 ACCOUNT = ClientIdentity(Role.ACCOUNT, "shop/default")
 USER = make_user_identity("u", admin=False)
 ADMIN = make_user_identity("nacos", admin=True)
+BRIDGE = ClientIdentity(Role.BRIDGE, "rollbook/bridge")
 
 PRIVILEGED = {OPERATOR, UNRESTRICTED_CLIENT, ADMIN}
 NACOS = {USER, ANONYMOUS_NACOS_CLIENT}
+EVERYONE = {POD, ACCOUNT, BRIDGE, ANONYMOUS_CLIENT} | PRIVILEGED | NACOS
 
 ALLOWED = {
-    permissions.check_can_open_session: {POD, ACCOUNT} | PRIVILEGED | NACOS,
-    permissions.check_can_write: {POD} | PRIVILEGED | NACOS,
+    permissions.check_can_read: EVERYONE - {ANONYMOUS_CLIENT},
+    permissions.check_can_open_session: EVERYONE - {ANONYMOUS_CLIENT},
+    permissions.check_can_write: {POD, BRIDGE} | PRIVILEGED | NACOS,
     lambda who: permissions.check_is_operator(who, "close pods"): {OPERATOR, UNRESTRICTED_CLIENT},
     lambda who: permissions.check_is_administrator(who, "lay something down"): PRIVILEGED,
     lambda who: permissions.check_can_act_for_owner(who, "u"): {POD} | PRIVILEGED,
     lambda who: permissions.check_can_act_for_owner(who, "v"): PRIVILEGED,
     lambda who: permissions.check_can_act_for_owner(who, ""): PRIVILEGED | NACOS,
-    lambda who: permissions.check_can_register_entries(who, [an_entry()], operator=False): PRIVILEGED | NACOS,
+    lambda who: permissions.check_can_register_entries(who, [an_entry()], operator=False): {
+        BRIDGE,
+        *PRIVILEGED,
+        *NACOS,
+    },
     lambda who: permissions.check_can_register_entries(
         who, [an_entry(), an_entry(owner="u")], operator=False
     ): PRIVILEGED,
     lambda who: permissions.check_can_write_record(who, "set a service up"): PRIVILEGED | NACOS,
     lambda who: permissions.check_can_write_record(who, "take an instance offline", "u"): PRIVILEGED,
+    lambda who: permissions.check_can_bridge(who, "report its status"): PRIVILEGED | {BRIDGE},
+    lambda who: permissions.check_can_dismiss_outage(who, service_roles=False): PRIVILEGED,
+    lambda who: permissions.check_can_dismiss_outage(who, service_roles=True): PRIVILEGED | {USER},
+    permissions.check_can_manage_namespaces: PRIVILEGED | {ANONYMOUS_NACOS_CLIENT},
+    lambda who: permissions.check_can_manage_namespaces(who, changes_quotas=True): PRIVILEGED,
     permissions.check_can_manage_users: PRIVILEGED,
     lambda who: permissions.check_can_set_password(who, "u"): PRIVILEGED | {USER},
     lambda who: permissions.check_can_set_password(who, "v"): PRIVILEGED,
@@ -53,7 +78,17 @@ ALLOWED = {
 
 @pytest.mark.parametrize(
     "who",
-    [POD, OPERATOR, ACCOUNT, UNRESTRICTED_CLIENT, ANONYMOUS_CLIENT, USER, ANONYMOUS_NACOS_CLIENT, ADMIN],
+    [
+        POD,
+        OPERATOR,
+        ACCOUNT,
+        UNRESTRICTED_CLIENT,
+        ANONYMOUS_CLIENT,
+        USER,
+        ANONYMOUS_NACOS_CLIENT,
+        ADMIN,
+        BRIDGE,
+    ],
     ids=lambda who: who.role.value,
 )
 @pytest.mark.parametrize("rule", range(len(ALLOWED)))
@@ -107,6 +142,82 @@ def test_kubernetes_fields_need_the_lease_of_an_operator(fields):
     permissions.check_can_register_entries(OPERATOR, [an_entry(owner="u", **fields)], operator=True)
 
 
+def find_allowed(check):
+    return {who for who in EVERYONE if result_or_error_code(lambda who=who: check(who))[1] is None}
+
+
+@pytest.mark.parametrize(
+    ("record", "is_protected"),
+    [
+        (None, False),
+        (Namespace(made_by="administrator:nacos"), True),
+        (Namespace(made_by="operator:rollbook/operator"), True),
+        (Namespace(made_by="user:u", max_services=1), False),
+        # Records from version 0.1.0 do not name their creator.
+        (Namespace(), False),
+        (Namespace(max_services=1), True),
+        (Namespace(max_instances=1), True),
+        (PersistentInstance(entry=an_entry()), False),
+        (PersistentInstance(entry=an_entry(), check=Check()), True),
+        (PersistentInstance(entry=an_entry(metadata={RESOURCE_METADATA_KEY: "x"})), True),
+        (ServiceSettings(ephemeral=True), False),
+        (ServiceSettings(), True),
+        (ServiceSettings(ephemeral=True, check=Check()), True),
+        (ServiceSettings(ephemeral=True, balancing=Balancing()), True),
+        (ServiceSettings(ephemeral=True, metadata={RESOURCE_METADATA_KEY: "x"}), True),
+    ],
+)
+def test_nacos_clients_cannot_change_the_records_of_administrators(record, is_protected):
+    allowed = find_allowed(lambda who: permissions.check_can_change_record(who, record))
+    assert EVERYONE - allowed == (NACOS if is_protected else set())
+
+
+@pytest.mark.parametrize(
+    ("override", "options", "allowed"),
+    [
+        (None, {}, EVERYONE),
+        (Override(weight=2.0, made_by="administrator:nacos"), {}, set()),
+        (Override(weight=2.0, made_by="administrator:nacos"), {"service_roles": True}, {USER}),
+        (Override(weight=2.0, made_by="administrator:nacos"), {"only_enabled": True}, {USER}),
+        (Override(weight=2.0, made_by="administrator:nacos", reason=NACOS_OVERRIDE_REASON), {}, {USER}),
+        (Override(metadata={"a": "b"}, made_by="operator:rollbook/operator"), {}, set()),
+        (Override(enabled=False, made_by="administrator:nacos"), {}, {USER}),
+        (Override(weight=2.0, made_by="pod:shop/default"), {}, {USER, POD}),
+        (Override(weight=2.0, made_by="anonymous:10.0.0.7"), {}, NACOS),
+        (Override(weight=2.0, reason=NACOS_OVERRIDE_REASON), {}, NACOS),
+        # An older replica has replaced this override, but kept the name of the previous author.
+        (Override(weight=2.0, made_by="anonymous:10.0.0.7", made_at=1.0, at=2.0), {}, set()),
+    ],
+)
+def test_author_of_an_override_determines_who_can_change_it(override, options, allowed):
+    def check(who):
+        permissions.check_can_change_override(who, a_ref(), override, **{"service_roles": False} | options)
+
+    assert find_allowed(check) == allowed | PRIVILEGED
+
+
+@pytest.mark.parametrize(
+    ("who", "creator"),
+    [(USER, "user:u"), (ADMIN, "administrator:nacos"), (UNRESTRICTED_CLIENT, "")],
+)
+def test_record_names_its_creator_unless_authentication_is_off(who, creator):
+    assert format_record_creator(who) == creator
+
+
+@pytest.mark.parametrize(
+    ("who", "subject", "is_local_user"),
+    [
+        (USER, "u", True),
+        (POD, "shop/default", False),
+        (ClientIdentity(Role.ADMINISTRATOR, "ops/admin"), "ops/admin", False),
+        (make_user_identity("sso:Ann Lee", admin=False), "sso:Ann Lee", False),
+        (ANONYMOUS_CLIENT, "anonymous", False),
+    ],
+)
+def test_only_users_with_a_password_are_local_and_pods_share_a_subject(who, subject, is_local_user):
+    assert (who.subject, who.is_local_user) == (subject, is_local_user)
+
+
 CLAIMS = {
     "exp": 99,
     "kubernetes.io": {
@@ -123,6 +234,7 @@ def test_token_claims_identify_pod_account_and_operator():
     )
     assert make_identity_from_claims(CLAIMS, PrivilegedAccounts("shop/default")).role is Role.OPERATOR
     assert make_identity_from_claims(CLAIMS, PrivilegedAccounts("shop/other")).role is Role.POD
+    assert make_identity_from_claims(CLAIMS, PrivilegedAccounts(bridge="shop/default")).role is Role.BRIDGE
     unbound = {"exp": 99, "kubernetes.io": {**CLAIMS["kubernetes.io"], "pod": {}}}
     assert make_identity_from_claims(unbound, PrivilegedAccounts()).role is Role.ACCOUNT
     # A token without an account must not match an unset operator account.
@@ -209,6 +321,26 @@ def test_namespace_rules_restrict_where_pods_can_register(kubernetes, namespace,
             assert caught.value.code == "forbidden"
 
 
+@pytest.mark.parametrize(
+    ("service", "refused"), [("stock", {POD, BRIDGE, ANONYMOUS_NACOS_CLIENT}), ("open", set())]
+)
+def test_reserved_service_excludes_other_pods_the_bridge_and_anonymous_clients(service, refused):
+    rules = NamespaceRules.parse_rules(["pay=public/stock", "*=public/open"], "--kubernetes-namespaces")
+    entry = an_entry(service=service)
+
+    def violates(who, entry=entry, *, operator=False):
+        return permissions.violates_namespace_rules(who, entry, operator=operator, namespace_rules=rules)
+
+    allowed = find_allowed(
+        lambda who: permissions.check_can_register_in_service(who, entry.service_key, rules)
+    )
+    assert EVERYONE - allowed == refused
+    assert set(filter(violates, EVERYONE)) == refused - {ANONYMOUS_NACOS_CLIENT}
+    assert not violates(OPERATOR, operator=True)
+    pod_entry = an_entry(service=service, owner="u", kubernetes="shop/node-1")
+    assert violates(OPERATOR, pod_entry, operator=True) == bool(refused)
+
+
 def test_pod_cannot_claim_another_kubernetes_namespace():
     with pytest.raises(Problem, match="kubernetes can only be set by the operator"):
         permissions.check_can_register_entries(POD, [an_entry(owner="u", kubernetes="pay")], operator=False)
@@ -247,3 +379,84 @@ def test_default_namespace_comes_from_the_first_matching_rule(rules, kubernetes,
 def test_error_for_invalid_rules_shows_the_expected_format(rule):
     with pytest.raises(Problem, match="KUBERNETES=NAMESPACE/SERVICE"):
         RegistrySettings(kubernetes_namespaces=(rule,))
+
+
+def make_service_access(roles, *, enforced=True, serves_nacos_http=True, check_records_known=lambda: None):
+    settings = RegistrySettings(auth="kubernetes", service_roles=enforced)
+    access = ServiceAccess(settings, check_records_known, serves_nacos_http=serves_nacos_http)
+    access.apply_changes([RoleChange(name, role) for name, role in roles.items()])
+    return access
+
+
+def grant_to_user(**grants):
+    return {"some": RoleRecord(users=(USER.name,), **grants)}
+
+
+UNLIMITED = PRIVILEGED | {BRIDGE}
+
+
+@pytest.mark.parametrize(
+    ("roles", "readers", "writers"),
+    [
+        ({}, {POD, ACCOUNT}, {POD}),
+        ({"pods": RoleRecord(grants=(Grant(access="read"),))}, {POD, ACCOUNT}, {POD}),
+        ({"pods": RoleRecord(service_grants=(ServiceGrant(access="read", service="x"),))}, set(), {POD}),
+        (grant_to_user(grants=(Grant(access="write"),)), {POD, ACCOUNT}, {POD}),
+        (grant_to_user(grants=(Grant(access="read", services=True),)), {POD, ACCOUNT, USER}, {POD}),
+        (grant_to_user(service_grants=(ServiceGrant(access="write-only"),)), {POD, ACCOUNT}, {POD, USER}),
+    ],
+)
+def test_service_roles_decide_who_can_read_and_write_a_service(roles, readers, writers):
+    access = make_service_access(roles)
+    for make_filter in access.make_filter, access.make_live_filter:
+        assert {who for who in EVERYONE if make_filter(who)(ORDERS)} == readers | UNLIMITED
+    assert find_allowed(lambda who: access.check_access(who, ORDERS, "write")) == writers | UNLIMITED
+    assert EVERYONE - find_allowed(access.authorize_listing) == {ANONYMOUS_CLIENT, ANONYMOUS_NACOS_CLIENT}
+    for check in (
+        lambda who: access.check_can_write_record(who, ORDERS, "change a service"),
+        lambda who: access.check_can_remove(who, ORDERS, "", is_persistent=True),
+        lambda who: access.check_can_dismiss_outage(who, ORDERS),
+    ):
+        assert find_allowed(check) == PRIVILEGED | (writers - {POD})
+
+
+@pytest.mark.parametrize("serves_nacos_http", [True, False])
+def test_without_service_roles_users_change_records_only_if_the_nacos_api_lets_them(serves_nacos_http):
+    access = make_service_access({}, enforced=False, serves_nacos_http=serves_nacos_http)
+    assert all(
+        access.authorize_listing(who)(ORDERS) and access.make_live_filter(who)(ORDERS) for who in EVERYONE
+    )
+    access.check_can_remove(USER, ORDERS, "", is_persistent=False)
+    for check in (
+        lambda who: access.check_can_write_record(who, ORDERS, "change a service"),
+        lambda who: access.check_can_remove(who, ORDERS, "", is_persistent=True),
+    ):
+        assert find_allowed(check) == PRIVILEGED | NACOS - (set() if serves_nacos_http else {USER})
+
+
+def test_services_are_unavailable_instead_of_hidden_until_the_roles_are_loaded():
+    def check_records_known():
+        raise Problem("store_unavailable", "the roles have not been loaded")
+
+    access = make_service_access({}, check_records_known=check_records_known)
+    assert access.make_filter(POD)(ORDERS)
+    for check in lambda: access.make_filter(USER), lambda: access.check_access(USER, ORDERS, "read"):
+        assert result_or_error_code(check)[1] == "store_unavailable"
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"users": ("a b",)}, "users[0]"),
+        ({"service_accounts": ("orders",)}, "service_accounts[0]"),
+        ({"kubernetes_namespaces": ("Shop",)}, "kubernetes_namespaces[0]"),
+        ({"grants": (Grant(access="read", group="a b"),)}, "grants[0].group"),
+        ({"grants": (Grant(access="read", group="g" * (MAX_GROUP_LENGTH + 1)),)}, "grants[0].group"),
+        ({"service_grants": (ServiceGrant(access="read", namespace="a b"),)}, "service_grants[0].namespace"),
+    ],
+)
+def test_role_with_a_name_that_can_never_match_is_rejected(fields, field):
+    check_role(RoleRecord(grants=(Grant(access="read", group="g" * MAX_GROUP_LENGTH),)))
+    with pytest.raises(Problem) as refused:
+        check_role(RoleRecord(**fields))
+    assert refused.value.field == field

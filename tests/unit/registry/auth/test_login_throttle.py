@@ -9,6 +9,7 @@ from tests.support.registry.catalog import result_or_error_code
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.core.login_throttle import ADDRESS_LIMIT_FACTOR, FAILURE_WINDOW, LoginThrottle
+from rollbook_registry.auth.core.repeated_logins import RepeatedLogins
 
 PEER = "10.0.0.1"
 
@@ -180,3 +181,21 @@ def test_known_logins_are_bounded():
         assert throttle.is_known_login("10.0.1.0", "ann", b"right", 0.0)
     assert len(throttle._successful_logins) == 10
     assert not throttle.is_known_login("10.0.1.50", "ann", b"right", 0.0)
+
+
+def test_attempt_is_rejected_if_the_limit_was_reached_while_it_waited():
+    throttle = LoginThrottle(2)
+    record_failures(throttle, 2)
+    with (
+        pytest.raises(Problem, match="too many failed logins"),
+        throttle.track_login_attempt(PEER, "ann", b"x", 0.0),
+    ):
+        pass
+
+
+def test_repeated_login_is_audited_after_the_interval_a_failure_or_a_new_password():
+    logins = RepeatedLogins(interval=10)
+    assert [logins.record_success("ann", PEER, "one", now) for now in (0, 1, 9, 10)] == [0, None, None, 2]
+    logins.record_failure("ann", PEER, 11)
+    assert logins.record_success("ann", PEER, "one", 11) == 0
+    assert logins.record_success("ann", PEER, "two", 12) == 0

@@ -188,6 +188,8 @@ def _changed(**password):
         _changed(n=2**40),
         _changed(n=2**14, r=2**20),
         _changed(p=2**40),
+        _changed(n=2**16, r=9),  # just over the memory limit
+        _changed(p=2**23 + 1),  # just over the cost limit
         _changed(n="2"),
         _changed(salt=""),
         _changed(hash=""),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
+from tests.support.registry.catalog import result_or_error_code
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
@@ -120,6 +121,8 @@ def test_role_grants_access_only_to_its_subjects(subjects, names, access, expect
         ({"group": "*_GROUP", "data_id": "app*"}, {"app.yaml"}),
         ({"namespace": "pub*", "data_id": "app*"}, {"app.yaml"}),
         ({"namespace": "shop"}, set()),
+        ({"namespace": "sh*"}, set()),
+        ({"group": "web*"}, set()),
         ({"namespace": "."}, set()),
     ],
 )
@@ -129,6 +132,25 @@ def test_grant_matches_namespace_group_and_data_id_patterns(grant, matching):
     )
     names = {"app.yaml", "orders.yaml", "orders-db.yaml"}
     assert {name for name in names if access.can_read(USER, make_config_key(name))} == matching
+
+
+@pytest.mark.parametrize(
+    ("grant", "allowed"),
+    [
+        (None, []),
+        (Grant(access=READ), ["read any"]),
+        (Grant(access=WRITE), ["read any", "write any"]),
+        (Grant(access=WRITE, namespace="*"), ["read any", "write any", "write unknown"]),
+    ],
+)
+def test_bulk_requests_need_a_suitable_grant(grant, allowed):
+    access = make_access(grant and {"a": role_records.RoleRecord(users=("alice",), grants=(grant,))})
+    checks = {
+        "read any": lambda: access.check_reads_any(USER),
+        "write any": lambda: access.check_writes_any(USER),
+        "write unknown": lambda: access.check_covers_everything(USER, WRITE, "an unknown configuration"),
+    }
+    assert [name for name, check in checks.items() if result_or_error_code(check)[1] is None] == allowed
 
 
 def test_dot_in_a_grant_matches_the_kubernetes_namespace_of_the_pod():
