@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
 
-ANY_VALUE: Final = "a value"
+ANY_VALUE: Final = gettext_noop("a value")
 """What a required field accepts if nothing more specific is known about it."""
 
 _SHOWN_VALUE_LENGTH: Final = 80
@@ -296,7 +296,7 @@ def problem_from_validation(
         name = found[2][:_SHOWN_VALUE_LENGTH]
         field = f"{path}.{name}" if path else name
         if found[1] == "missing required":
-            return _field_problem("", field, " is required", ANY_VALUE)
+            return _value_problem(gettext_noop("%(field)s is required"), field, Phrase(ANY_VALUE))
         accepted = _format_choices(_accepted_values(type_, path))
         expected = f": expected {accepted}" if accepted else ""
         return _field_problem("unknown field ", field, expected, accepted or "a supported field")

@@ -24,6 +24,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase, gettext_noop
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 MAX_SELECTOR_LENGTH: Final = 1024
 MAX_SELECTOR_TERMS: Final = 32
 
-ACCEPTED_SELECTOR: Final = (
+ACCEPTED_SELECTOR: Final = gettext_noop(
     "a comma-separated list of terms of the form k, !k, k=v, k!=v, k in (a,b) or k notin (a,b); "
     "use single quotes around keys and values that contain spaces or any of ,()=!<>' and write ' as ''"
 )
@@ -117,7 +118,7 @@ def parse_selector(text: str, field: str = "selector") -> Selector:
             "bad_value",
             f"invalid {field} ({len(text)} characters): must be at most {MAX_SELECTOR_LENGTH} characters",
             field=field,
-            accepted=f"at most {MAX_SELECTOR_LENGTH} characters",
+            accepted=Phrase("at most %(limit)s characters", limit=MAX_SELECTOR_LENGTH),
         )
     return _SelectorParser(text, field).parse_terms()
 
@@ -212,5 +213,5 @@ class _SelectorParser:
             "bad_value",
             f"invalid {self._field} at position {position + 1} ({what}): must be {ACCEPTED_SELECTOR}",
             field=self._field,
-            accepted=ACCEPTED_SELECTOR,
+            accepted=Phrase(ACCEPTED_SELECTOR),
         )

@@ -130,3 +130,22 @@ async def test_all_configurations_on_a_page_can_be_selected_and_deleted(registry
     await page.get_by_role("button", name="Delete configurations").click()
     await page.get_by_text("Deleted 2 configurations.").wait_for()
     assert len(registry.server.configs.catalog) == 0
+
+
+async def test_the_review_marks_changed_characters_and_explains_a_yaml_error(registry, page, tmp_path):
+    content = "url: jdbc:mysql://db.shop.svc:3306/orders?timeout=3000\npassword: hunter2\nhosts: [a, b]\n"
+    await registry.request("PUT", "/configs/app.yaml", data=content.encode())
+    await page.goto(registry.url + APP.replace("txt", "yaml") + "/edit")
+    changed = content.replace("3306", "3307").replace("3000", "5000").replace("r2", "r3").replace("]", "")
+    await page.get_by_label("Content", exact=True).fill(changed)
+    await page.get_by_role("button", name="Review changes").last.click()
+    await page.get_by_text("invalid YAML: expected a comma or a closing ].").wait_for()
+    assert await page.locator(".diff .removed mark").all_inner_texts() == ["6", "3", "]"]
+    assert "hunter" not in await page.locator(".diff").inner_text()
+    for scheme in ("light", "dark"):
+        await page.emulate_media(color_scheme=scheme)
+        await page.screenshot(path=tmp_path / f"diff-{scheme}.png")
+        colors = await page.locator(".diff .added mark").first.evaluate(
+            "mark => [mark, mark.closest('.added')].map(e => getComputedStyle(e).backgroundColor)"
+        )
+        assert colors[0] != colors[1]

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MAX_TAG_LENGTH: Final = 16
-ACCEPTED_CONFIG_TAG: Final = f"1 to {MAX_TAG_LENGTH} letters, digits, '-', '_', '.' or ':'"
+_ACCEPTED_TAG: Final = Phrase("1 to %(limit)s letters, digits, '-', '_', '.' or ':'", limit=MAX_TAG_LENGTH)
+ACCEPTED_CONFIG_TAG: Final = str(_ACCEPTED_TAG)
 TAG_REGEX: Final = r"[0-9A-Za-z_.:-]+"
 _TAG: Final = re.compile(TAG_REGEX)
 
@@ -85,7 +86,7 @@ def make_config_key(
 
 def check_config_tag(value: str, field: str = "tag") -> str:
     if len(value) > MAX_TAG_LENGTH or not _TAG.fullmatch(value):
-        raise bad_value(field, value, ACCEPTED_CONFIG_TAG)
+        raise bad_value(field, value, _ACCEPTED_TAG)
     return value
 
 

@@ -176,8 +176,13 @@ def check_can_change_override(
     if not allowed:
         raise Problem(
             "forbidden",
-            f"instance {ref.ip}:{ref.port} of {ref.group}@@{ref.service} has "
-            f"{describe_override_creator(override)}'s override; ask an administrator to change it",
+            Phrase(
+                "instance %(address)s of %(service)s has %(author)s's override; ask an administrator to "
+                "change it",
+                address=f"{ref.ip}:{ref.port}",
+                service=f"{ref.group}@@{ref.service}",
+                author=describe_override_creator(override),
+            ),
         )
 
 
@@ -308,8 +313,12 @@ def _check_has_no_owner(identity: ClientIdentity, owner: str) -> None:
     if owner:
         raise Problem(
             "forbidden",
-            f"{identity.name} is not allowed to change instances of pod {owner}: only that pod, the "
-            "operator, and administrators can do this",
+            Phrase(
+                "%(name)s is not allowed to change instances of pod %(owner)s: only that pod, the "
+                "operator, and administrators can do this",
+                name=identity.name,
+                owner=owner,
+            ),
             field="owner",
-            accepted="unset, for an instance that does not belong to a pod",
+            accepted=Phrase("unset, for an instance that does not belong to a pod"),
         )

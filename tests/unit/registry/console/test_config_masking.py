@@ -162,7 +162,7 @@ def test_highlighting_preserves_the_content(kind, ending):
     text = f'\ufeff\r\n\r\n# 注释\r\na: <b c="1">\t😀 &amp;\u2028\n"d" = [1,\r2]\x0c\x00 {ending}'
     page = "".join(highlight_lines(text.encode(), kind))
     assert "<span" in page
-    assert html.unescape(re.sub(r"</?span[^>]*>", "", page)) == text
+    assert html.unescape(re.sub(r"</?(?:span|mark)[^>]*>", "", page)) == text
 
 
 def test_line_endings_do_not_shift_the_highlighting():

@@ -43,7 +43,7 @@ async def publish(registry, text, data_id="app.yaml", **query):
 
 def strip_spans(page):
     """Remove the elements that highlight and number lines."""
-    return re.sub(r"</?span[^>]*>", "", page)
+    return re.sub(r"</?(?:span|mark)[^>]*>", "", page)
 
 
 @pytest.mark.parametrize("original", ["a\r\nb\r\n", "\ufeffa\nb", "a\r\nb\nc\rd", " a \n\n", "\n\na"])
@@ -386,7 +386,7 @@ async def test_content_of_the_maximum_size_can_be_edited(registry, ann):
     await publish(registry, text, "large.txt")
     await ann.open("/console/configs/public/DEFAULT_GROUP/large.txt/edit")
     await ann.submit(text=text.replace("ä", "ü", 1))
-    assert "+ü" in ann.text
+    assert "+ü" in strip_spans(ann.text)
     await ann.submit(step="publish")
     assert ann.status == 200
     assert read_config(registry, "large.txt") == text.replace("ä", "ü", 1)

@@ -7,6 +7,7 @@ import shlex
 
 import pytest
 from tests.support.console.chromium import HTML, fill_with_pods, fill_with_samples, register
+from tests.support.console.html_client import visitor
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
@@ -192,7 +193,7 @@ async def test_any_two_configurations_are_compared(registry):
     await registry.request("PUT", "/configs/b.yaml?group=G", data=b"a: 2\n")
     path = "/console/configs/public/DEFAULT_GROUP/a.yaml/diff?from_data_id=b.yaml&from_group=G"
     _, text, _ = await fetch(registry, path)
-    text = re.sub(r"</?span[^>]*>", "", text)  # syntax highlighting
+    text = re.sub(r"</?(?:span|mark)[^>]*>", "", text)  # syntax highlighting
     assert "-a: 2" in text
     assert "+a: 1" in text
 
@@ -208,3 +209,12 @@ async def test_service_page_shows_the_node_reported_by_the_operator(registry):
     _, text, _ = await fetch(registry, "/console/services/public/DEFAULT_GROUP/orders")
     assert "shop/orders-1" in text
     assert "/console/nodes/worker-7" in text
+
+
+async def test_the_zone_column_shows_a_dash_for_an_instance_without_a_zone(start):
+    registry = await start()
+    await register(registry, "orders", port=8080)
+    await register(registry, "orders", port=8081, cluster="eu-1")
+    async with visitor(registry) as browser:
+        page = await browser.open("/console/services/public/DEFAULT_GROUP/orders")
+    assert sorted(re.findall(r'data-label="Zone"[^>]*>([^<]*)', page)) == ["eu-1", "\N{EN DASH}"]

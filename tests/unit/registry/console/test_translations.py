@@ -8,6 +8,7 @@ import ast
 import html
 import inspect
 import io
+import itertools
 import re
 from contextvars import copy_context
 
@@ -208,7 +209,7 @@ def test_the_catalog_has_one_word_for_cloning_and_another_for_the_clipboard():
 
 
 def find_alert(page):
-    return html.unescape(re.search(r'(?:role="alert"|class="(?:note warn|lead)")>([^<]*)', page)[1])
+    return html.unescape(re.search(r'(?:role="alert"|class="note warn")>([^<]*)', page)[1])
 
 
 @pytest.mark.slow
@@ -235,3 +236,35 @@ async def test_common_form_errors_are_in_chinese(start):
 
         await other.log_in("ann", SECRET)
         assert "ann 无权修改命名空间" in find_alert(await other.open("/console/new-namespace"))
+
+
+@pytest.mark.slow
+async def test_no_form_rejects_a_value_in_english(start):
+    registry = await start_with_users(start)
+    service = "/console/services/public/DEFAULT_GROUP/orders"
+    forms = {
+        "/console/new-user": {"username": "bob", "password": SECRET},
+        "/console/new-role": {"name": "ops"},
+        "/console/new-namespace": {"namespace": "shop"},
+        f"{service}/settings": {},
+        f"{service}/settings/split": {},
+        "/console/register": {"service": "db", "ip": "127.0.0.1", "port": registry.url.rpartition(":")[2]},
+    }
+    english = set()
+    async with visitor(registry) as browser:
+        await browser.open("/console/language?to=zh-CN")
+        await browser.log_in("root", SECRET)
+        for path, required in forms.items():
+            await browser.open(path)
+            assert browser.status == 200, path
+            names = re.findall(
+                r'<(?:input(?! type="(?:hidden|checkbox|search))|textarea)[^>]* name="([^"]+)"', browser.text
+            )
+            for name, value in itertools.product(names, ["", "(=", "-5", "1e9", "k=" + "9" * 20_000]):
+                if (name, value) in {("ip", "-5"), ("ip", "1e9")}:
+                    continue  # the registry might accept these as host names, and check their health
+                await browser.open(path)
+                page = await browser.submit(**required | {name: value})
+                if browser.status == 400 and re.search(r"[a-z]+ [a-z]+ [a-z]+", alert := find_alert(page)):
+                    english.add(f"{name}: {alert}")
+    assert english == set()
