@@ -318,7 +318,7 @@ class SettingsActions:
             ),
             FormField(
                 name="protect_threshold",
-                label=gettext("Protect threshold"),
+                label=gettext("Protection threshold"),
                 kind="number",
                 value=format_number_field(settings.protect_threshold),
                 placeholder="0.3",

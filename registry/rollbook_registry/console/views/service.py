@@ -234,7 +234,8 @@ def _summarize(
     )
     if protected:
         return gettext(
-            "%(found)s. The protect threshold has been reached, so unhealthy instances also receive traffic.",
+            "%(found)s. The protection threshold has been reached, so unhealthy instances also receive "
+            "traffic.",
             found=found,
         ), "warn"
     if not healthy:

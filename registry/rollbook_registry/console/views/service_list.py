@@ -62,7 +62,7 @@ class ServiceQuery(NamedTuple):
 
 
 class ServiceRow(NamedTuple):
-    """A row in the service list. ``protected`` is true if the protect threshold has been reached."""
+    """A row in the service list. ``protected`` is true if the protection threshold has been reached."""
 
     key: ServiceKey
     instances: int
