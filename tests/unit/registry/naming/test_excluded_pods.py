@@ -138,3 +138,11 @@ def test_a_registry_without_exclusions_lists_an_excluded_pod_as_disabled(state):
     unknown = msgspec.structs.replace(entry, metadata={})
     state.register("operator", unknown)
     assert (state.only().enabled, state.only().healthy) == (False, False)
+
+
+def test_exclusion_outlasts_the_other_entries_of_a_silent_operator():
+    state = SimulatedCatalog(operator_remove_after=20.0)
+    state.enter("operator", excluded_entry(), an_entry(1, owner="v"), operator=True, epoch=1)
+    state.enter("sidecar", an_entry(**POD))
+    state.wait(25.0, "sidecar")
+    assert state.shown() == {}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import sys
 
 import pytest
-from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, an_entry
+from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, a_write, an_entry
 
 from rollbook.errors import Problem
+from rollbook.model.records import PersistentInstance
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.heartbeat_timeouts import MIN_HTTP_TIMEOUT
 from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.record_kinds import PersistentInstanceChange
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"
@@ -442,3 +444,38 @@ def test_ending_a_lease_cancels_its_timer(state):
     assert len(state.timer_wheel) == 1
     state.deregister(http_lease_id(a_ref()), a_ref())
     assert len(state.timer_wheel) == 0
+
+
+@pytest.mark.parametrize(
+    "renew", [lambda state: state.attach("a"), lambda state: state.register("a", an_entry(2))]
+)
+def test_attaching_and_registering_count_as_heartbeats(state, renew):
+    state.enter("a", an_entry(1))
+    state.wait(20.0)
+    renew(state)
+    assert state.shown()[a_ref(1).key].healthy
+
+
+def test_entry_with_the_shortest_timeout_sets_the_timer(state):
+    state.enter("a", an_entry(1), an_entry(2, metadata={UNHEALTHY: "500"}))
+    state.wait(0.5)
+    assert {i.port: i.healthy for i in state.shown().values()} == {1: True, 2: False}
+
+
+def test_only_http_clients_get_more_time_while_a_peer_is_unreachable(state):
+    state.enter("a", an_entry(1))
+    state.register_http(an_entry(2))
+    state.catalog.expiry.set_http_silence_factor(4.0)
+    state.wait(40.0)
+    assert (state.only().port, state.only().healthy) == (2, True)
+    state.catalog.expiry.set_http_silence_factor(1.0)
+    state.wait(15.0)
+    assert state.shown() == {}, "the extension ends when the peer is back"
+
+
+def test_self_preservation_counts_only_the_leases_that_can_expire_here(state):
+    state.enter("a", an_entry(1))
+    state.attach("empty")
+    state.apply_write(a_write(an_entry(2), lease="foreign"))
+    state.apply_records(PersistentInstanceChange(a_ref(3), PersistentInstance(entry=an_entry(3))))
+    assert state.catalog.expiry.count_expirable_leases() == 1

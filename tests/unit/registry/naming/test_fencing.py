@@ -8,7 +8,7 @@ from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import FENCE_CLEANUP_INTERVAL
-from rollbook_registry.naming.fencing import FENCE_TTL
+from rollbook_registry.naming.fencing import FENCE_TTL, EndedPods
 
 
 @pytest.fixture
@@ -148,3 +148,31 @@ def test_fence_lasts_until_its_ttl_expires(state):
     state.now += FENCE_CLEANUP_INTERVAL
     state.do(lambda c, now: c.clean_up(now))
     assert (state.catalog.pods.terminating_count, state.catalog.pods.fenced_count) == (0, 0)
+
+
+def test_replicas_have_the_same_digest_exactly_if_they_know_the_same_pod_states():
+    direct, gradual = EndedPods(), EndedPods()
+    direct.fence_pod("u", 0.0)
+    gradual.mark_pod_terminating("u", 0.0)
+    assert len({direct.digest, gradual.digest, EndedPods().digest}) == 3
+    gradual.fence_pod("u", 0.0)
+    assert gradual.digest == direct.digest
+    gradual.remove_old_fences(FENCE_TTL)
+    assert gradual.digest == EndedPods().digest
+
+
+def test_ending_one_pod_keeps_the_other_pods_of_a_detached_operator(state, end_pod):
+    state.enter("operator", an_entry(owner="u"), an_entry(owner="v", ip="10.0.0.2"), operator=True, epoch=1)
+    state.detach("operator")
+    end_pod("u")
+    assert state.attach("operator", operator=True, epoch=1).resumed
+    state.send_heartbeat("operator")
+    assert state.only().owner == "v"
+
+
+def test_bulk_registration_skips_a_pod_that_ends_after_it_was_accepted(state, end_pod):
+    registrations, entries = state.catalog.registrations, [an_entry(owner="u"), an_entry(owner="v")]
+    state.attach("operator", operator=True, epoch=1)
+    end_pod("u")
+    state.do(lambda _, now: registrations.register_accepted_entries("operator", entries, now))
+    assert state.only().owner == "v"

@@ -9,10 +9,13 @@ from tests.support.registry.catalog import ORDERS, TICK, SimulatedCatalog, a_ref
 
 from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
+from rollbook.model.records import Check, ClusterSettings, ServiceSettings
 from rollbook_registry.naming.catalog import Catalog
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.record_kinds import Override, OverrideChange
+from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id, is_client_lease_id
+from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
+from rollbook_registry.naming.record_kinds import Override, OverrideChange, ServiceSettingsChange
 
 
 @pytest.fixture
@@ -38,6 +41,66 @@ def test_detached_lease_keeps_entries_and_reattaching_resets_its_timeout(state):
     assert state.only().healthy
     state.wait(TICK)
     assert not state.only().healthy
+
+
+def test_publisher_whose_entry_was_removed_is_told_to_register_again(state):
+    state.enter("a", an_entry(1), an_entry(2))
+    state.delete(a_ref(1))
+    with pytest.raises(Problem, match="has ended"):
+        state.send_heartbeat("a")
+    assert not state.attach("a").resumed
+    state.send_heartbeat("a")
+
+
+def test_removing_one_port_of_a_pod_keeps_its_other_ports(state):
+    for port in 1, 2:
+        state.register_http(an_entry(port, owner="u"))
+    state.delete(a_ref(1, owner="u"))
+    assert state.only().port == 2
+
+
+def test_late_removal_spares_an_instance_that_has_registered_anew(state):
+    registrations = state.catalog.registrations
+    state.enter("a", an_entry())
+    found = registrations.find_registrations(a_ref(), include_operators=False)
+    state.deregister("a", a_ref())
+    state.register("a", an_entry())
+    state.do(lambda _, now: registrations.remove_registrations(found, EventReason.DEREGISTERED, now))
+    assert len(state.shown()) == 1
+    found = registrations.find_registrations(a_ref(), include_operators=False)
+    state.register("a", an_entry(weight=2.0))
+    assert state.only().weight == 2.0
+    state.do(lambda _, now: registrations.remove_registrations(found, EventReason.DEREGISTERED, now))
+    assert state.shown() == {}, "an update is not a new registration"
+
+
+def test_entry_recovers_after_others_are_deregistered_together(state):
+    state.enter("a", an_entry(1), an_entry(2), an_entry(3))
+    state.send_heartbeat("a", down=[a_ref(1), a_ref(3)])
+    state.deregister("a", a_ref(1), a_ref(2))
+    assert not state.only().healthy
+    state.send_heartbeat("a")
+    assert state.only().healthy
+
+
+def test_http_registration_replaces_a_disconnected_session_and_expires(state):
+    state.enter("a", an_entry())
+    state.detach("a")
+    state.register_http(an_entry(weight=2.0))
+    assert state.only().weight == 2.0
+    state.wait(30.0)
+    assert state.shown() == {}
+
+
+def test_http_clients_of_two_pods_at_one_address_have_separate_leases(state):
+    for owner in "uv":
+        state.register_http(an_entry(owner=owner))
+    assert state.catalog.lease_count == 2
+
+
+@pytest.mark.parametrize("lease", [PERSISTENT_LEASE_ID, "checker/0", http_lease_id(a_ref())])
+def test_clients_cannot_name_an_internal_lease(lease):
+    assert not is_client_lease_id(lease)
 
 
 def test_a_detached_lease_expires(state):
@@ -395,3 +458,55 @@ def test_deregistration_fast_path_requires_a_single_publisher(state):
         )
     state.drain()
     assert state.only().port == 81
+
+
+def test_catalog_digest_follows_changes_and_depends_only_on_the_instances(state):
+    other, digests = SimulatedCatalog(), [state.catalog.catalog_digest]
+    for weight in 1.0, 2.0:
+        state.enter("a", an_entry(weight=weight))
+        digests.append(state.catalog.catalog_digest)
+    other.enter("b", an_entry(weight=2.0))
+    assert len(set(digests)) == 3
+    assert other.catalog.catalog_digest == digests[-1]
+    state.release("a")
+    assert state.catalog.catalog_digest == digests[0]
+
+
+def test_client_sees_only_the_namespaces_and_counts_of_services_that_it_can_read(state):
+    state.enter(
+        "a",
+        an_entry(1),
+        an_entry(2),
+        an_entry(service="stock"),
+        an_entry(service="stock", namespace="hidden"),
+    )
+    for ref in a_ref(namespace="overridden"), a_ref(service="stock", namespace="secret"):
+        state.apply_records(OverrideChange(ref, Override(enabled=False)))
+
+    def can_read(key):
+        return key.name == "orders"
+
+    assert find_namespaces(state.catalog, ["configs"], can_read) == {"public", "overridden", "configs"}
+    assert count_readable_usage(state.catalog, "public", can_read) == (2, 1)
+
+
+def test_service_can_be_deleted_only_if_it_has_no_instances_and_no_settings(state):
+    def delete():
+        return state.catalog.instance_lists.remove_empty_service(ORDERS)
+
+    state.enter("a", an_entry())
+    assert not delete()
+    state.release("a")
+    state.apply_records(ServiceSettingsChange(ORDERS, ServiceSettings()))
+    assert not delete()
+    state.apply_records(ServiceSettingsChange(ORDERS, None))
+    assert (delete(), state.catalog.get_service(ORDERS), delete()) == (True, None, True)
+
+
+@pytest.mark.parametrize(("cluster", "interval"), [("checked", 20.0), ("plain", 10.0), ("unknown", 10.0)])
+def test_check_of_an_instance_cluster_replaces_the_check_of_the_service(state, cluster, interval):
+    clusters = {"checked": ClusterSettings(check=Check(interval=20.0)), "plain": ClusterSettings()}
+    settings = ServiceSettings(check=Check(interval=10.0), clusters=clusters)
+    state.apply_records(ServiceSettingsChange(ORDERS, settings))
+    found = state.catalog.durable_records.settings_for_instance(a_ref(cluster=cluster))
+    assert found.check.interval == interval

@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
 
 from rollbook.model.identifiers import parse_instance_key
+from rollbook.model.records import PersistentInstance
+from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
 from rollbook_registry.naming.merge import ListedInstance, apply_merge_rules, merge_entries
+from rollbook_registry.naming.record_kinds import PersistentInstanceChange
 
 POD = {"owner": "u"}
 
@@ -262,6 +265,46 @@ def test_a_copy_becomes_unhealthy_when_all_bridge_replicas_are_silent(state):
         state.enter(lease, an_entry(metadata={"sourceClusterId": "west"}))
     state.wait(20.0)
     assert not state.only().healthy
+
+
+def test_silent_copy_is_hidden_only_by_an_identical_one(state):
+    state.enter("a", an_entry(metadata={ORIGIN_KEY: "west"}))
+    state.enter("b", an_entry(metadata={ORIGIN_KEY: "west"}, weight=2.0))
+    state.wait(15.0, "b")
+    assert {i.weight: i.healthy for i in state.shown().values()} == {1.0: False, 2.0: True}
+
+
+def test_persistent_instance_hides_a_copy_until_it_is_deleted(state):
+    state.enter("a", an_entry(metadata={ORIGIN_KEY: "west"}))
+    state.apply_records(PersistentInstanceChange(a_ref(), PersistentInstance(entry=an_entry())))
+    assert not state.only().ephemeral
+    assert list(state.catalog.durable_records.persistent_instances) == [a_ref()]
+    state.apply_records(*[PersistentInstanceChange(a_ref(), None)] * 2)
+    assert state.only().ephemeral
+    assert state.catalog.durable_records.persistent_instances == {}
+
+
+@pytest.mark.parametrize(("port", "owner", "code"), [(1, "u", None), (2, "u", "forbidden"), (2, "v", None)])
+def test_managed_pod_can_register_only_what_its_manifest_declares(state, port, owner, code):
+    operator(state, an_entry(1, **POD))
+    state.enter("other", an_entry(3, owner="v"))
+    check = state.catalog.operators.check_not_refused_by_operator
+    assert result_or_error_code(lambda: check(a_ref(port, owner=owner)))[1] == code
+
+
+def test_registry_probes_only_the_pods_without_a_sidecar_while_the_operator_is_silent(state):
+    operators, ref = state.catalog.operators, a_ref(**POD)
+    operator(state, an_entry(**POD), an_entry(1, **POD), an_entry(owner="v", beats_required=True))
+    state.enter("plain", an_entry(2))
+    state.do(lambda _, now: operators.apply_reachability({ref: False}, now))
+    assert state.shown()[ref.key].healthy, "a late result is ignored while the operator is reporting"
+    state.wait(15.0)
+    assert set(operators.unverified_entries()) == {ref, a_ref(1, **POD)}
+    for is_reachable in False, True, False:
+        state.do(lambda _, now, result=is_reachable: operators.apply_reachability({ref: result}, now))
+        assert {i.port: i.healthy for i in state.shown().values() if i.owner} == {8080: is_reachable, 1: True}
+    state.send_heartbeat("operator")
+    assert state.shown()[ref.key].healthy
 
 
 def test_different_entries_without_an_owner_are_listed_separately(state):

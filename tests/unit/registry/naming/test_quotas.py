@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_entry
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
@@ -285,3 +285,44 @@ def test_metadata_of_a_shared_instance_is_counted_once_per_publisher(state):
         state.deregister(client, same.ref)
     totals = state.catalog.services.totals
     assert (totals.metadata, totals.ownerless_metadata) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("limit", "second"),
+    [
+        ({"max_instances": 2}, an_entry(2)),
+        ({"max_services": 2}, an_entry(2, service="stock")),
+        ({"max_metadata": 3000}, an_entry(2, metadata={"v": "x" * 1000})),
+    ],
+)
+def test_each_ownerless_share_applies_while_the_other_quotas_are_far_away(limit, second):
+    state = SimulatedCatalog(quotas=Quotas(ownerless_share=0.5, **limit))
+    state.enter("a", an_entry(1, metadata={"v": "x" * 1000}))
+    assert assert_over_quota(state.register, "a", second).setting == "--ownerless-share"
+
+
+def test_removed_service_frees_its_quota_and_its_namespace():
+    state = SimulatedCatalog(quotas=Quotas(max_services=2, ownerless_share=0.5), empty_service_ttl=1.0)
+    state.enter("a", an_entry(namespace="old"))
+    state.release("a")
+    state.wait(1.0)
+    state.enter("a", an_entry())
+    assert list(state.catalog.services.namespaces()) == ["public"]
+
+
+def test_write_in_progress_reserves_its_quota():
+    state = SimulatedCatalog(quotas=Quotas(max_instances=2))
+    quotas = state.catalog.quotas
+    demand = quotas.measure_demand("bulk", [an_entry(1), an_entry(2)], set())
+    quotas.reserve_quotas(demand)
+    assert_over_quota(state.enter, "a", an_entry(3))
+    quotas.release_quotas(demand)
+    state.enter("a", an_entry(3))
+
+
+def test_existing_instance_can_register_again_above_a_quota(state):
+    state.enter("a", an_entry(1))
+    state.apply_write(a_write(an_entry(2), an_entry(3), an_entry(4), lease="b"))
+    state.register("a", an_entry(1, weight=2.0))
+    assert state.shown()[a_ref(1).key].weight == 2.0
+    assert_over_quota(state.register, "a", an_entry(2, weight=2.0))

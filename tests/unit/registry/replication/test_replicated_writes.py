@@ -6,7 +6,16 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.registry.catalog import ORDERS, TICK, Disk, SimulatedCatalog, a_ref, a_write, an_entry
+from tests.support.registry.catalog import (
+    ORDERS,
+    TICK,
+    Disk,
+    SimulatedCatalog,
+    a_ref,
+    a_write,
+    an_entry,
+    result_or_error_code,
+)
 
 from rollbook.errors import Problem
 from rollbook.model.records import PersistentInstance
@@ -16,6 +25,7 @@ from rollbook_registry.naming.events import EntryEvent, LeaseWritten, PodsEnded,
 from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id
 from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.write_conflicts import saved_write_wins
 
 HTTP = http_lease_id(a_ref())
 
@@ -216,6 +226,145 @@ def test_lower_ordinal_wins_when_term_and_attachment_are_equal(state):
     assert state.apply_write(a_write(an_entry(weight=4.0)), origin=3) == "older"
     assert state.apply_write(a_write(an_entry(weight=4.0)), origin=1) == "taken"
     assert state.only().weight == 4.0
+
+
+@pytest.mark.parametrize(
+    ("kind", "winner", "loser"),
+    [
+        pytest.param(LeaseKind.HTTP, {"order": 9}, {"term": 5}, id="a later registration, over HTTP"),
+        pytest.param(LeaseKind.HTTP, {"term": 2}, {}, id="then a higher term"),
+        pytest.param(LeaseKind.SESSION, {"term": 2}, {"order": 9}, id="a higher term first, in a session"),
+        pytest.param(LeaseKind.SESSION, {"term": 2, "attached": False}, {}, id="the term before attachment"),
+        pytest.param(LeaseKind.SESSION, {}, {"attached": False}, id="attachment before the ordinal"),
+    ],
+)
+@pytest.mark.parametrize("origins", [(1, 2), (2, 1)])
+def test_conflict_has_the_same_winner_in_either_order(state, kind, winner, loser, origins):
+    writes = {
+        1: a_write(an_entry(weight=1.0), kind=kind, **loser),
+        2: a_write(an_entry(weight=2.0), kind=kind, **winner),
+    }
+    for origin in origins:
+        state.apply_write(writes[origin], origin)
+    assert state.only().weight == 2.0
+
+
+def test_local_session_keeps_its_lease_against_a_detached_record_of_the_same_term():
+    state = SimulatedCatalog(ordinal=2)
+    state.enter("a", an_entry())
+    assert state.apply_write(a_write(an_entry(), attached=False)) == "older"
+
+
+@pytest.mark.parametrize(
+    ("origin", "fields", "wins"),
+    [(2, {"n": 6}, True), (2, {"n": 5}, False), (1, {"n": 6}, False), (3, {"term": 2}, True)],
+)
+def test_saved_record_wins_only_if_it_is_newer_because_its_session_is_gone(state, origin, fields, wins):
+    state.apply_write(a_write(an_entry(), n=5), origin=2)
+    assert saved_write_wins(a_write(an_entry(), **fields), origin, state.catalog.get_lease("a")) == wins
+
+
+def test_only_the_owner_can_change_a_session_lease(state):
+    state.apply_write(a_write(an_entry()))
+    state.release("a")
+    state.deregister("a", a_ref())
+    assert result_or_error_code(state.send_heartbeat)[1] == "lease_ended"
+    assert result_or_error_code(lambda: state.register("a", an_entry(81)))[1] == "lease_ended"
+    assert state.apply_write(a_write(an_entry(81), term=2, whole=False), origin=2) == "needs_whole"
+    assert state.only().port == 8080
+
+
+@pytest.mark.parametrize(
+    "command",
+    [lambda state: state.register(HTTP, an_entry(weight=2.0)), lambda state: state.deregister(HTTP, a_ref())],
+)
+def test_changing_an_http_instance_of_another_replica_takes_its_lease_over(state, command):
+    state.apply_write(a_write(an_entry(), lease=HTTP, kind=LeaseKind.HTTP, attached=False))
+    assert not state.do(lambda c, now: c.single_entries.deregister_single_entry(HTTP, a_ref(), now))
+    command(state)
+    assert [(write.id, write.term) for write in take_writes(state)] == [(HTTP, 2)]
+
+
+def test_only_own_leases_can_be_overruled_after_a_restart(state):
+    state.enter("own", an_entry(1))
+    state.apply_write(a_write(an_entry(2)))
+    state.do(lambda c, now: c.restoration.end_overruled_leases(["own", "a", "unknown"], now))
+    assert state.only().port == 2
+
+
+def test_writes_say_whether_a_session_is_attached(state):
+    state.enter("a", an_entry())
+    assert take_writes(state)[-1].attached
+    state.detach("a")
+    assert [write.attached for write in take_writes(state)] == [False]
+
+
+def test_operator_on_another_replica_is_recognized_and_fences_older_epochs(state):
+    operators = state.catalog.operators
+    state.enter("a", an_entry())
+    assert not operators.has_operator
+    state.apply_write(
+        a_write(an_entry(81, owner="u"), lease="op", kind=LeaseKind.OPERATOR, epoch=2, synced=True)
+    )
+    assert operators.has_operator
+    assert result_or_error_code(lambda: state.attach("old", operator=True, epoch=1))[1] == "epoch_superseded"
+    assert state.apply_write(a_write(an_entry(82, owner="v"), lease="sidecar")) == "taken"
+    state.orphan()
+    assert not operators.has_operator
+
+
+def test_only_the_operator_leases_of_a_lost_replica_are_taken_over(state):
+    state.apply_write(a_write(an_entry(owner="u"), lease="op", kind=LeaseKind.OPERATOR, epoch=1))
+    state.apply_write(a_write(an_entry(81)))
+    state.do(lambda c, now: c.orphans.take_over_operators(1, now))
+    assert take_writes(state) == [], "the replica is not lost yet"
+    state.orphan()
+    state.do(lambda c, now: c.orphans.take_over_operators(1, now))
+    assert [write.id for write in take_writes(state)] == ["op"]
+
+
+def test_isolated_replica_suspends_the_expiry_of_sessions_but_not_of_http_clients(state):
+    state.enter("a", an_entry(81))
+    state.register_http(an_entry())
+    state.do(lambda c, now: c.orphans.suspend_session_expiry(now))
+    state.wait(60.0)
+    state.do(lambda c, now: c.orphans.resume_session_expiry(now))
+    state.wait(15.0 - TICK)
+    assert (state.only().port, state.only().healthy) == (81, True)
+    state.wait(15.0 + TICK)
+    assert state.shown() == {}
+
+
+@pytest.mark.parametrize(("is_lost", "count"), [(False, 1), (True, 0)])
+def test_fencing_an_address_leaves_the_entries_of_a_live_replica_to_that_replica(state, is_lost, count):
+    state.apply_write(a_write(an_entry()))
+    if is_lost:
+        state.orphan()
+    state.fence(GonePod(uid="u", ips=["10.0.0.1"]))
+    assert len(state.shown()) == count
+
+
+def test_ending_a_pod_removes_its_entries_on_all_replicas_at_once(state):
+    state.apply_write(a_write(an_entry(owner="u")))
+    state.apply_write(a_write(an_entry(owner="v"), lease="b"))
+    state.close("u")
+    state.fence(GonePod(uid="v", ips=[]))
+    assert state.shown() == {}
+
+
+def test_lost_replica_keeps_the_ports_that_no_other_publisher_reports(state):
+    state.apply_write(a_write(an_entry(80, owner="u"), an_entry(81, owner="u")))
+    state.orphan()
+    state.enter("b", an_entry(80, owner="u", weight=2.0))
+    assert {i.port: i.weight for i in state.shown().values()} == {80: 2.0, 81: 1.0}
+
+
+@pytest.mark.parametrize("owner", ["", "u"])
+@pytest.mark.parametrize("orders", [(1, 2), (2, 1)])
+def test_merged_instance_does_not_depend_on_the_order_of_arrival(state, owner, orders):
+    for order in orders:
+        state.apply_write(a_write(an_entry(weight=order, owner=owner), lease=f"l{order}", order=order), order)
+    assert state.shown()[a_ref(owner=owner).key].weight == (2 if owner else 1)
 
 
 def test_writes_of_the_owner_are_applied_with_any_version(state):
