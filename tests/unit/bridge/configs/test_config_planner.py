@@ -190,6 +190,16 @@ def test_an_export_removes_only_the_attributes_that_were_removed_in_rollbook():
     assert (step.version.description, step.version.type) == ("", "yaml")
 
 
+@pytest.mark.parametrize(("was_local", "expected"), [(True, ("text", "")), (False, ("yaml", "old"))])
+def test_an_export_resets_the_type_and_description_only_if_rollbook_had_set_them(was_local, expected):
+    local, remote = make_version("2", tags=()), make_version("1", tags=(), type="yaml", description="old")
+    history = [local, remote if was_local else make_version("1", tags=())]
+
+    [step] = plan_config(KEY, local, remote, history, EXPORTING)
+
+    assert (step.version.type, step.version.description) == expected
+
+
 def test_plaintext_does_not_replace_content_that_only_clients_can_encrypt():
     local, remote = make_version("plain", tags=()), make_version("cipher", tags=(), encrypted_data_key="key")
 
@@ -269,6 +279,26 @@ def test_a_configuration_that_only_resembles_dubbo_metadata_is_imported_as_usual
     [step] = plan_config(KEY._replace(group=group), None, make_version(text), [], IMPORTING)
 
     assert step.version.source == IMPORTING.source
+
+
+@pytest.mark.parametrize(("group", "text"), [("mapping", "greeter"), ("0f" * 16, '{"services":{}}')])
+def test_dubbo_metadata_on_only_one_side_is_a_conflict(group, text):
+    [step] = plan_config(KEY._replace(group=group), make_version("a: 1"), make_version(text), [], IMPORTING)
+
+    assert (step.action, step.reason) == ("skip", "conflict")
+
+
+def test_a_merge_keeps_the_metadata_of_each_side():
+    local, remote = make_version("a", description="local"), make_version("b", description="remote")
+
+    steps = plan_config(MAPPING, local, remote, [], IMPORTING)
+
+    assert [step.version.description for step in steps] == ["local", "remote"]
+
+
+@pytest.mark.parametrize("policy", [IMPORTING, EXPORTING])
+def test_a_configuration_that_neither_side_has_needs_no_step(policy):
+    assert plan_config(KEY, None, None, [], policy) == []
 
 
 def test_a_name_that_rollbook_would_reject_is_skipped():

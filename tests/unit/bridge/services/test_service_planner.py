@@ -10,14 +10,14 @@ import pytest
 
 from rollbook.errors import Problem
 from rollbook.model import Instance, check_metadata
-from rollbook.model.identifiers import format_instance_key
+from rollbook.model.identifiers import ServiceKey, format_instance_key
 from rollbook_bridge.services.copy_repair import (
     MAX_REPAIRS,
     REJECTION_RETRY_INTERVAL,
     STABLE_TIME,
     Publication,
 )
-from rollbook_bridge.services.copy_rules import RemoteList, find_drift
+from rollbook_bridge.services.copy_rules import RemoteList, find_drift, is_service_selected
 from rollbook_bridge.services.remote_connection_pool import send_accepted
 from rollbook_common.nacos_client.copy_marks import (
     EXPORT_KEY,
@@ -76,6 +76,14 @@ def test_copy_omits_pod_specific_and_replica_specific_fields():
     pod = make(1, owner="uid", instance_id="pod-1", metadata=kept | dropped, **values)
     assert exports(listing(), pod) == [exported(1, metadata=kept | {"sourceClusterId": "east"}, **values)]
     assert imports(listing(pod)) == [imported(1, metadata=kept | {"sourceClusterId": "west"}, **values)]
+
+
+@pytest.mark.parametrize(
+    ("patterns", "is_selected"),
+    [([("shop", "stock"), ("*", "ord*")], True), ([("shop", "stock")], False), ([("pay", "orders")], False)],
+)
+def test_a_service_is_selected_if_one_pattern_matches_its_group_and_name(patterns, is_selected):
+    assert is_service_selected(ServiceKey("public", "shop", "orders"), patterns) == is_selected
 
 
 def test_copies_of_bridges_and_instances_without_a_port_are_not_copied():
@@ -269,6 +277,7 @@ def test_copies_are_neither_retained_nor_taken_for_a_returning_instance():
 
 def test_retained_instances_expire_even_if_the_remote_side_never_answers():
     remote = listing(make(1))
+    assert not remote.is_empty
     remote.retain(until=45)
     assert not remote.is_empty
     remote.expire(45)

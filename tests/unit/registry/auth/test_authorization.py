@@ -34,6 +34,7 @@ from rollbook_registry.auth.core.identity import (
 )
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant, check_role
 from rollbook_registry.auth.core.service_roles import ServiceAccess
+from rollbook_registry.naming.record_creators import describe_override_creator
 
 POD = ClientIdentity(Role.POD, "shop/default (orders-1)", "u")
 OPERATOR = ClientIdentity(Role.OPERATOR, "rollbook/operator", "op")
@@ -194,6 +195,26 @@ def test_author_of_an_override_determines_who_can_change_it(override, options, a
         permissions.check_can_change_override(who, a_ref(), override, **{"service_roles": False} | options)
 
     assert find_allowed(check) == allowed | PRIVILEGED
+
+
+@pytest.mark.parametrize(
+    ("made_by", "public", "named"),
+    [
+        ("user:ann", "a user", "ann"),
+        ("anonymous:10.0.0.7", "a Nacos client", "a Nacos client"),
+        ("", "an administrator", "an administrator"),
+    ],
+)
+def test_author_of_an_override_is_named_only_on_request(made_by, public, named):
+    override = Override(enabled=False, made_by=made_by)
+    assert str(describe_override_creator(override)) == public
+    assert str(describe_override_creator(override, with_name=True)) == named
+
+
+def test_external_identity_cannot_set_a_password():
+    external = make_user_identity("sso:ann", admin=False)
+    with pytest.raises(Problem, match="manage users"):
+        permissions.check_can_set_password(external, external.name)
 
 
 @pytest.mark.parametrize(
@@ -432,6 +453,26 @@ def test_without_service_roles_users_change_records_only_if_the_nacos_api_lets_t
         lambda who: access.check_can_remove(who, ORDERS, "", is_persistent=True),
     ):
         assert find_allowed(check) == PRIVILEGED | NACOS - (set() if serves_nacos_http else {USER})
+
+
+def test_role_lets_a_user_change_records_without_the_nacos_api():
+    roles = grant_to_user(service_grants=(ServiceGrant(access="write"),))
+    access = make_service_access(roles, serves_nacos_http=False)
+    allowed = find_allowed(lambda who: access.check_can_write_record(who, ORDERS, "change a service"))
+    assert allowed == PRIVILEGED | {USER}
+
+
+def test_subscriptions_are_rechecked_when_a_role_changes():
+    access, codes = make_service_access(grant_to_user(service_grants=(ServiceGrant(access="read"),))), []
+    access.change_listeners.append(
+        lambda: codes.extend(
+            result_or_error_code(lambda who=who: access.check_access(who, ORDERS, "read"))[1]
+            for who in (USER, ANONYMOUS_CLIENT)
+        )
+    )
+    access.apply_changes([])
+    access.apply_changes([RoleChange("some", None)])
+    assert codes == ["forbidden", "unauthenticated"]
 
 
 def test_services_are_unavailable_instead_of_hidden_until_the_roles_are_loaded():

@@ -20,6 +20,14 @@ def test_record_stays_small_and_never_revives_a_session():
     assert not logouts.has_ended(active)
 
 
+def test_full_record_does_not_end_the_sessions_between_those_that_it_lists():
+    logouts = Logouts()
+    for n in range(MAX_LISTED_SESSIONS + 1):
+        logouts = logouts.with_session(make_session_id(2 * n, bytes(8)))
+    assert logouts.cutoff == make_session_id(0, bytes(8))
+    assert not logouts.has_ended(make_session_id(1, bytes(8)))
+
+
 def log_in(logouts, now, *, expires=1000, series="one"):
     session = logouts.make_next_session_id(now, bytes(8))
     return session, logouts.with_login("sso:ann", RecordedLogin(session, expires, series), now)

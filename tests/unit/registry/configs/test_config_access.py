@@ -153,6 +153,12 @@ def test_bulk_requests_need_a_suitable_grant(grant, allowed):
     assert [name for name, check in checks.items() if result_or_error_code(check)[1] is None] == allowed
 
 
+def test_one_matching_pattern_among_several_grants_is_enough():
+    grants = tuple(Grant(access=READ, data_id=pattern) for pattern in ("*.yaml", "*.json"))
+    access = make_access({"a": role_records.RoleRecord(users=("alice",), grants=grants)})
+    assert list_permissions(access, USER) == "r - -"
+
+
 def test_dot_in_a_grant_matches_the_kubernetes_namespace_of_the_pod():
     role = role_records.RoleRecord(
         kubernetes_namespaces=("*",), grants=(Grant(access="write", namespace="."),)

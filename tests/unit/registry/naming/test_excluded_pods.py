@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
+from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
 
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.explanations import explain_instance
@@ -146,3 +146,17 @@ def test_exclusion_outlasts_the_other_entries_of_a_silent_operator():
     state.enter("sidecar", an_entry(**POD))
     state.wait(25.0, "sidecar")
     assert state.shown() == {}
+
+
+def test_excluded_pod_cannot_register_until_a_newer_operator_lists_it(state):
+    def register():
+        return result_or_error_code(
+            lambda: state.catalog.operators.check_not_refused_by_operator(a_ref(**POD))
+        )
+
+    state.enter("old", excluded_entry(), excluded_entry(2), operator=True, epoch=1)
+    assert register()[1] == "forbidden"
+    state.enter("new", an_entry(**POD), an_entry(1, **POD), operator=True, epoch=2)
+    state.enter("sidecar", an_entry(**POD))
+    assert register()[1] is None
+    assert sorted(i.port for i in state.shown().values()) == [1, 8080]

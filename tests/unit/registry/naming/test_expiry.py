@@ -468,6 +468,8 @@ def test_only_http_clients_get_more_time_while_a_peer_is_unreachable(state):
     state.catalog.expiry.set_http_silence_factor(4.0)
     state.wait(40.0)
     assert (state.only().port, state.only().healthy) == (2, True)
+    state.wait(40.0)
+    assert not state.only().healthy
     state.catalog.expiry.set_http_silence_factor(1.0)
     state.wait(15.0)
     assert state.shown() == {}, "the extension ends when the peer is back"

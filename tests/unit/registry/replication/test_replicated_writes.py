@@ -292,6 +292,68 @@ def test_only_own_leases_can_be_overruled_after_a_restart(state):
     assert state.only().port == 2
 
 
+def test_follower_receives_updates_and_removals_as_partial_writes(state):
+    follower = SimulatedCatalog(ordinal=1)
+    state.enter("a", an_entry(1), an_entry(2))
+    state.register("a", an_entry(1, weight=2.0))
+    state.deregister("a", a_ref(2))
+    for write in take_writes(state):
+        follower.apply_write(write, origin=0)
+    assert follower.only() == state.only()
+
+
+def test_end_of_isolation_does_not_revive_the_leases_of_a_lost_replica(state):
+    state.apply_write(a_write(an_entry()))
+    state.do(lambda c, now: c.orphans.suspend_session_expiry(now))
+    assert not state.catalog.get_lease("a").orphan
+    state.orphan()
+    state.do(lambda c, now: c.orphans.resume_session_expiry(now))
+    assert state.catalog.get_lease("a").orphan
+
+
+def test_lease_that_is_taken_over_gets_a_full_timeout(state):
+    state.apply_write(a_write(an_entry(owner="u"), lease="op", kind=LeaseKind.OPERATOR, epoch=1))
+    state.wait(60.0)
+    state.orphan()
+    state.do(lambda c, now: c.orphans.take_over_operators(1, now))
+    state.wait(15.0 - TICK)
+    assert not state.only().unconfirmed
+    state.wait(TICK)
+    assert state.only().unconfirmed
+
+
+@pytest.mark.parametrize("other", ["at another port", "the operator", "on a lost replica"])
+def test_superseded_entry_stays_although_its_pod_has_an_entry_that_cannot_replace_it(state, other):
+    entry = an_entry(owner="u")
+    state.apply_write(a_write(entry))
+    kind = LeaseKind.OPERATOR if other == "the operator" else LeaseKind.SESSION
+    port = 81 if other == "at another port" else entry.port
+    state.apply_write(a_write(an_entry(port, owner="u"), lease="b", kind=kind), origin=2)
+    if other == "on a lost replica":
+        state.orphan(2)
+    state.apply_write(end_write(reason="superseded", n=2))
+    assert state.catalog.get_lease("a").find_entry(entry.ref).orphan
+
+
+def test_replica_that_yields_a_lease_does_not_freeze_the_record_of_its_successor(state):
+    state.apply_write(a_write(an_entry(), term=2), origin=2)
+    state.apply_write(end_write(reason="yielded", successor=2), origin=1)
+    assert not state.catalog.get_lease("a").orphan
+
+
+@pytest.mark.parametrize(("synced", "ports"), [(True, [2]), (False, [1, 2])])
+def test_older_operator_is_restored_only_if_its_successor_has_not_synced(state, synced, ports):
+    disk = Disk()
+    for epoch in 1, 2:
+        fields = {"kind": LeaseKind.OPERATOR, "epoch": epoch, "synced": synced or epoch == 1}
+        disk.write(0, a_write(an_entry(epoch, owner=f"u{epoch}"), lease=f"op{epoch}", **fields))
+    state.restore(disk)
+    assert sorted(i.port for i in state.shown().values()) == ports
+    assert not state.catalog.operators.has_operator
+    state.attach("op2", operator=True, epoch=2)
+    assert state.catalog.operators.has_operator
+
+
 def test_writes_say_whether_a_session_is_attached(state):
     state.enter("a", an_entry())
     assert take_writes(state)[-1].attached

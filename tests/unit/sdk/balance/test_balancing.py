@@ -688,10 +688,10 @@ def test_retries_follow_the_current_strategy_and_list():
         return collections.Counter(balancer.pick(listed, listed, tried={"a"}).key for _ in range(50))
 
     assert count_retries(instances)["b"] == pytest.approx(40, abs=1)
+    assert balancer.pick(instances, instances, tried={"b", "c"}).key == "a"
     balancer.apply_service_settings(Balancing(strategy="round-robin"))
     assert count_retries(instances)["b"] == 25
     assert count_retries(instances[:2]) == {"b": 50}
-    assert balancer.pick(instances, instances, tried={"b", "c"}).key == "a"
 
 
 def test_custom_weights_are_ignored_if_none_is_positive():

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rollbook import balance
+from rollbook.balance.subsets import admit_by_subset
 from rollbook.errors import Problem
 from rollbook.filters import InstanceFilter
 from rollbook.model import Instance
@@ -281,6 +282,17 @@ def test_retry_goes_to_the_fallback_unless_a_hash_key_binds_it_to_a_subset(strat
         assert retries == pick_versions(balancer, instances, KEYS[:50])
 
 
+@pytest.mark.parametrize(("ejected", "ports"), [("", [1, 2, 3]), ("3", [1, 2]), ("12", [2, 3])])
+def test_canary_can_be_ejected_completely_but_the_fallback_cannot(ejected, ports):
+    outliers = balance.Outliers(balance.Rules(failures=1, share=1.0))
+    for key in ejected:
+        outliers.ended(key, 0.0, failed=True)
+    admitted = admit_by_subset(
+        split_of(v2=5, v3=0), fleet(v1=2, v2=1, v3=1), lambda some: outliers.admitted(some, 0.0)
+    )
+    assert [i.port for i in admitted] == ports
+
+
 def test_requests_without_a_hash_key_follow_the_percentages():
     balancer, instances = make_balancer(split_of(v2=90), strategy="consistent-hash"), fleet(v1=2, v2=2)
     assert pick_versions(balancer, instances, [""] * 100).count("v2") == pytest.approx(90, abs=2)
@@ -288,7 +300,8 @@ def test_requests_without_a_hash_key_follow_the_percentages():
 
 
 @pytest.mark.parametrize(
-    ("percent", "tried", "port"), [(5, "1", 2), (5, "12", None), (5, "123", 4), (0, "123", None)]
+    ("percent", "tried", "port"),
+    [(5, "1", 2), (5, "134", 2), (5, "12", None), (5, "123", 4), (0, "123", None)],
 )
 def test_last_retry_goes_to_the_fallback_or_to_a_subset_that_the_request_has_reached(percent, tried, port):
     feedback = balance.Feedback(lambda: 0.0, balance.Outliers(balance.Rules(failures=1)))
