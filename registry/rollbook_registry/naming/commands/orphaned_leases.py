@@ -88,4 +88,4 @@ class OrphanCommands:
     def _foreign_leases(self, origin: int) -> list[Lease]:
         if origin == self._leases.ordinal:
             return []
-        return [lease for lease in self._leases.by_id.values() if lease.origin == origin and lease.replicated]
+        return [lease for lease in self._leases.by_id.values() if lease.origin == origin]

@@ -123,7 +123,7 @@ class ReplicatedWriteCommands:
         if write.kind is LeaseKind.OPERATOR:
             self._operators.epoch = max(self._operators.epoch, write.epoch)
         if lease is not None and lease.origin == self._leases.ordinal:
-            self._hand_over_lease(lease, write, origin)
+            self._hand_over_lease(lease, write)
         if lease is None:
             lease = self._leases.by_id[write.id] = Lease(
                 write.id, kind=write.kind, origin=origin, term=0, epoch=write.epoch, last_heartbeat=now
@@ -157,14 +157,13 @@ class ReplicatedWriteCommands:
             if not lease.has_entries:
                 self._leases.remove_lease(lease, reason, now)
 
-    def _hand_over_lease(self, lease: Lease, write: LeaseWrite, origin: int) -> None:
+    def _hand_over_lease(self, lease: Lease, write: LeaseWrite) -> None:
         self._pending_writes.by_lease.pop(lease.id, None)
         lease.n += 1
         end = make_lease_write(lease, ended=True, reason=YIELDED)
         self._events.append(LeaseWritten(msgspec.structs.replace(end, successor=write.term)))
         self._events.append(LeaseChanged(lease.id, write.term, EventReason.YIELDED))
         lease.holder = None
-        lease.origin = origin
         lease.protected = False
 
     def _update_foreign_lease(self, lease: Lease, write: LeaseWrite, origin: int, now: float) -> None:
