@@ -406,9 +406,8 @@ def _make_step_call(archive: ConfigArchive, step: list[ImportedConfig]) -> ApiCa
 
 def _explain_refusal(problem: Problem, step: list[ImportedConfig], published: list[ConfigKey]) -> Problem:
     """Rewrite a batch error to report progress and name the configuration instead of its index."""
-    detail, prefix = problem.detail_phrase, f"{problem.field}: "
-    if problem.detail.startswith(prefix):
-        detail = problem.detail.removeprefix(prefix)
+    reason = problem.detail.removeprefix(f"{problem.field}: ")
+    detail = problem.detail_phrase if reason == problem.detail else reason
     found = _NUMBERED_FIELD.match(problem.field)
     if found is not None or len(step) == 1:
         data_id = step[int(found[1]) if found else 0].key.data_id
