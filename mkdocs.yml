@@ -94,6 +94,7 @@ nav:
       - guides/private-registry.md
       - guides/sizing.md
       - guides/ingress.md
+      - guides/service-mesh.md
       - guides/high-availability.md
       - guides/upgrading.md
       - guides/upgrading-pre-release.md

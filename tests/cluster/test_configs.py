@@ -19,9 +19,10 @@ from tests.support.programs.doc_examples import blocks, commands
 from tests.support.programs.terminal import TerminalProcess
 
 from clusters.tools import CommandError, run, tool_env
+from scenes.callers import failed_requests, start_traffic
 from scenes.config_center import PASSWORD, config_center, md5, yaml_of_size
 from scenes.release import CHART, RELEASE_NAMESPACE
-from scenes.stage import Stage, wait_until
+from scenes.stage import IMAGE, SCRIPTS, SECURITY, Stage, stream_logs, wait_until
 from sdks import Sdk
 
 pytestmark = pytest.mark.cluster
@@ -346,3 +347,35 @@ async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_ro
         async with start_sidecar("orders", free_port()) as impostor:
             await impostor.shows("billing-vm is not allowed to write service")
     assert [each["ip"] for each in json.loads(registry.call("GET", "/services/orders"))["instances"]] == [ip]
+
+
+def test_pods_behind_a_mesh_proxy_start_and_drain(registry, stage, kubectl):
+    """The only route to the registry is a native sidecar that is listed after a reader of the files."""
+    registry.call("PUT", f"/configs/{stage.namespace}.yaml", "v: 1\n")
+    base = {"image": IMAGE, "imagePullPolicy": "IfNotPresent", "securityContext": SECURITY}
+    program = (SCRIPTS / "forwarder.py").read_text()
+    command = ["python", "-c", program, registry.address.rpartition(":")[0], "7848"]
+    proxy = {**base, "name": "tunnel", "restartPolicy": "Always", "command": command}
+    reader = {**base, "name": "migrate", "command": ["grep", "v: 1", "/etc/rollbook/configs/app.yaml"]}
+    aliases = [{"ip": "127.0.0.1", "hostnames": [f"rollbook.{RELEASE_NAMESPACE}.svc"]}]
+    stage.wait_for_webhook()
+    stage.orders(
+        "orders",
+        replicas=2,
+        script="shop.py",
+        annotations={"rollbook.io/configs": f"{stage.namespace}.yaml=app.yaml"},
+        pod_fields={"initContainers": [reader, proxy], "hostAliases": aliases},
+    )
+    # A sidecar without files has a different startup probe.
+    stage.orders("plain", replicas=1, pod_fields={"initContainers": [proxy], "hostAliases": aliases})
+    stage.wait_for_rollout("orders")
+    stage.wait_for_rollout("plain")
+    victim = stage.pods("orders")[0]
+    assert [c["name"] for c in victim["spec"]["initContainers"]] == ["tunnel", "rollbook-sidecar", "migrate"]
+
+    callers = start_traffic(stage, ways=("pick",))
+    name = victim["metadata"]["name"]
+    with stream_logs(stage, [name], container="rollbook-sidecar") as logs:
+        kubectl("delete", "pod", name, "--timeout=120s", namespace=stage.namespace)
+    assert [line["outcome"] for line in logs[name] if line.get("event") == "drained"] == ["acknowledged"]
+    assert failed_requests(stage, callers) == []

@@ -9,6 +9,8 @@ from __future__ import annotations
 import posixpath
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -48,7 +50,11 @@ def _find_missing_mount(
     chosen = list(_split_list(annotations.get("rollbook.io/configs-containers", "")))
     if not chosen and annotations.get("rollbook.io/configs-reload", "").strip().startswith("signal:"):
         main = annotations.get("kubectl.kubernetes.io/default-container", "")
-        chosen = [main] if main in containers else list(containers)[:1]
+        chosen = (
+            [main]
+            if main in containers
+            else sorted(containers, key=lambda name: is_mesh_proxy(containers[name]))[:1]
+        )
     path = posixpath.normpath(annotations.get("rollbook.io/configs-path", "/etc/rollbook/configs").strip())
     for name in chosen or containers:
         if name not in containers:

@@ -9,6 +9,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.model.identifiers import MAX_PORT
+from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -55,6 +56,12 @@ def parse_pod_ports(annotated: str | None, spec: Mapping[str, Any]) -> tuple[Ins
     """
     declared = declared_ports(spec)
     if annotated is None:
+        # The ports that a mesh proxy declares for itself must not make the application's port ambiguous.
+        application = {
+            kind: [container for container in spec.get(kind) or [] if not is_mesh_proxy(container)]
+            for kind in ("containers", "initContainers")
+        }
+        declared = declared_ports(application) or declared
         numbers = {p["containerPort"] for p in declared if p.get("protocol", "TCP") == "TCP"}
         if len(numbers) != 1:
             raise ValueError(

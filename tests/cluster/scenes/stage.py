@@ -108,6 +108,7 @@ class Stage:
         labels: dict[str, str] | None = None,
         annotations: dict[str, str] | None = None,
         script: str = "orders.py",
+        pod_fields: dict[str, Any] | None = None,
         **more: Any,
     ) -> None:
         """Create an annotated Deployment of an application.
@@ -118,6 +119,7 @@ class Stage:
             labels: pod labels in addition to ``app``.
             annotations: pod annotations in addition to those that register the pods.
             script: the script that the pods run.
+            pod_fields: additional fields of the pod spec.
             more: additional container fields.
         """
         spec = self._pod_spec(
@@ -148,7 +150,7 @@ class Stage:
                                 **(annotations or {}),
                             },
                         },
-                        "spec": spec,
+                        "spec": spec | (pod_fields or {}),
                     },
                 },
             }

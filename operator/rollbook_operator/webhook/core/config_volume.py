@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core import nested_mounts
@@ -101,8 +102,12 @@ def find_config_volume(sidecar: Mapping[str, Any]) -> str:
 
 
 def find_main_container(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> str:
-    """Return the name of the pod's default container, as chosen by ``kubectl logs``."""
-    names = [container.get("name", "") for container in spec.get("containers") or []]
+    """Return the name of the pod's default container, as chosen by ``kubectl logs``.
+
+    A mesh proxy is skipped even if it comes first, which is where Linkerd puts it.
+    """
+    containers = sorted(spec.get("containers") or [], key=is_mesh_proxy)
+    names = [container.get("name", "") for container in containers]
     named = (metadata.get("annotations") or {}).get(DEFAULT_CONTAINER_ANNOTATION)
     return str(named) if named in names else next(iter(names), "")
 

@@ -28,7 +28,7 @@ from rollbook_operator.core.injection_obstacles import (
 )
 from rollbook_operator.core.pod_entries import InvalidAnnotationsError, create_entries
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
-from rollbook_operator.webhook.core import config_volume, xds_bootstrap
+from rollbook_operator.webhook.core import config_volume, startup_order, xds_bootstrap
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
@@ -326,7 +326,9 @@ def _create_sidecar_patch(
     grace = spec.get("terminationGracePeriodSeconds")
     grace = DEFAULT_GRACE_PERIOD if grace is None else float(grace)
     times = compute_termination_times(config, grace)
-    patch = _create_label_patch(metadata) + _create_gate_patch(spec, config)
+    order = startup_order.order_init_containers(spec, config, settings.registry)
+    spec = order.spec
+    patch = order.patch + _create_label_patch(metadata) + _create_gate_patch(spec, config)
     patch += [
         {"op": "remove", "path": _annotation_path(copied)}
         for copied in (pod_annotations.NO_SIDECAR, pod_annotations.NO_CONFIGS)  # copied from another pod
@@ -335,16 +337,18 @@ def _create_sidecar_patch(
     present = find_sidecar(spec)
     xds_port = xds_bootstrap.find_port(spec, config, present)
     warnings = _find_warnings(spec, times, xds_port)
+    warnings += startup_order.find_order_warnings(metadata, order, config)
     if xds_port:
         bootstrap_patch, bootstrap_warnings = xds_bootstrap.create_bootstrap_patch(spec, xds_port)
         patch += bootstrap_patch
         warnings += bootstrap_warnings
     if present is None:
         patch += _create_container_patch(
-            metadata, spec, config, settings, drain_secret, times, default_namespace, policies, xds_port
+            metadata, order, config, settings, drain_secret, times, default_namespace, policies, xds_port
         )
     else:
         drain_secret = read_drain_secret(present)
+        patch += startup_order.create_probe_patch(order)
         if config_volume_name := config_volume.find_config_volume(present):
             patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
     if config.register:
@@ -356,7 +360,7 @@ def _create_sidecar_patch(
 
 def _create_container_patch(
     metadata: Mapping[str, Any],
-    spec: Mapping[str, Any],
+    order: startup_order.StartupOrder,
     config: PodConfig,
     settings: InjectedSidecarSettings,
     drain_secret: str,
@@ -366,9 +370,12 @@ def _create_container_patch(
     xds_port: int,
 ) -> list[PatchOperation]:
     """Build the operations that add the sidecar container, its volumes, and its image pull secrets."""
+    spec = order.spec
     patch: list[PatchOperation] = []
     made = make_sidecar_container(config, settings, drain_secret, times, default_namespace)
-    made["securityContext"] = make_security_context(metadata, spec)
+    made["securityContext"] = make_security_context(metadata, spec, order.before)
+    if order.before and not config.configs:
+        made["startupProbe"] = startup_order.make_loopback_probe()
     if xds_port:
         made["env"].append({"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)})
     defaults = raise_memory_limit(settings.resources, config)
@@ -394,7 +401,7 @@ def _create_container_patch(
         volumes += [volume, state]
         # Add the mounts first, because inserting the sidecar shifts the indexes of the init containers.
         patch += config_volume.create_mount_patch(metadata, spec, config, volume["name"])
-    patch += _append_to_list(spec, "initContainers", made, first=True)
+    patch += _append_to_list(spec, "initContainers", made, index=str(len(order.before)))
     patch += _append_to_list(spec, "volumes", *volumes)
     existing = {secret.get("name") for secret in spec.get("imagePullSecrets") or []}
     secrets = [{"name": name} for name in settings.pull_secrets if name not in existing]
@@ -454,11 +461,10 @@ def _create_gate_patch(spec: Mapping[str, Any], config: PodConfig) -> list[Patch
 
 
 def _append_to_list(
-    spec: Mapping[str, Any], field: str, *values: Any, first: bool = False
+    spec: Mapping[str, Any], field: str, *values: Any, index: str = "-"
 ) -> list[PatchOperation]:
     if not spec.get(field):
         return [{"op": "add", "path": f"/spec/{field}", "value": list(values)}] if values else []
-    index = "0" if first else "-"
     return [{"op": "add", "path": f"/spec/{field}/{index}", "value": value} for value in values]
 
 

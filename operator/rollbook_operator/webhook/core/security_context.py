@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 
 OPENSHIFT_ANNOTATION: Final = "openshift.io/scc"  # names the pod's security context constraints
@@ -13,11 +13,14 @@ OPENSHIFT_ANNOTATION: Final = "openshift.io/scc"  # names the pod's security con
 SIDECAR_USER_ID: Final = 65532
 
 
-def make_security_context(metadata: Mapping[str, Any], spec: Mapping[str, Any]) -> dict[str, Any]:
+def make_security_context(
+    metadata: Mapping[str, Any], spec: Mapping[str, Any], mesh: Sequence[Mapping[str, Any]] = ()
+) -> dict[str, Any]:
     """Build a security context that satisfies the ``restricted`` Pod Security Standard.
 
     The sidecar reuses another container's user ID if one is set, because a namespace may allow only a certain
-    range of IDs, as in OpenShift.
+    range of IDs, as in OpenShift. It does not reuse the ID of the ``mesh`` containers that start before it,
+    because traffic from a proxy's user bypasses the mesh.
     """
     result: dict[str, Any] = {
         "runAsNonRoot": True,
@@ -35,6 +38,7 @@ def make_security_context(metadata: Mapping[str, Any], spec: Mapping[str, Any]) 
         result["seccompProfile"] = seccomp
     if (spec.get("securityContext") or {}).get("runAsUser"):
         return result  # the sidecar inherits the pod's user
+    contexts = [container.get("securityContext") or {} for container in containers if container not in mesh]
     own = next((context for context in contexts if context.get("runAsUser")), None)
     if own is None:
         return result | {"runAsUser": SIDECAR_USER_ID, "runAsGroup": SIDECAR_USER_ID}

@@ -123,8 +123,8 @@ class _PodResources:
     def sum_containers(self, section: str, resource: str) -> Decimal:
         """Compute the pod's effective total in the same way as Kubernetes.
 
-        The injected sidecar starts before all other containers, so it adds exactly its own value to this
-        total.
+        The injected sidecar adds its own value to this total, or less if a mesh's init container starts
+        before it and determines the total.
         """
         sidecars = highest = ZERO
         for container in self.init_containers:

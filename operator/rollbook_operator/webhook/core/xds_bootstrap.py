@@ -41,7 +41,7 @@ def find_port(spec: Mapping[str, Any], config: PodConfig, sidecar: Mapping[str, 
 def create_bootstrap_patch(spec: Mapping[str, Any], port: int) -> tuple[list[dict[str, Any]], list[str]]:
     """Return the patch that sets the bootstrap variable, and warnings about containers that set their own.
 
-    Init containers are included, because the sidecar starts before them. The patch refers to containers by
+    Init containers are included, because they can use the sidecar too. The patch refers to containers by
     index, so it must be applied before the sidecar is inserted.
 
     Variables from ``envFrom`` or from the image are not visible here, so the patch overrides a
