@@ -41,6 +41,7 @@ from rollbook_common.settings.toml_values import TomlForm, format_file_mode, for
 from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:
+    from rollbook.model import EntryRef
     from rollbook_common.configs.mount_options import ConfigFile
 
 _FILE_MODES: Final = ("600", "640", "644")
@@ -89,6 +90,11 @@ class SidecarSettings(SidecarTuning):
         "Port to register, such as 8080, or a list such as http=8080,grpc=9090.",
         also="--port",
         toml=TomlForm(format_list, "a port such as 8080, or a table such as {http = 8080, grpc = 9090}"),
+    )
+    extra_services: str = setting(
+        "",
+        "Additional services to register the application in, as a JSON array. The webhook sets this option.",
+        hidden=True,
     )
     namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")
     group: str = setting(DEFAULT_GROUP, "Group to register the application in.")
@@ -327,7 +333,7 @@ class SidecarSettings(SidecarTuning):
         return "::" if ":" in self.ip else "0.0.0.0"  # noqa: S104  # protected by the drain secret
 
     def make_entries(self, *, ip: str, host: str, field: str = "") -> tuple[Entry, ...]:
-        """Return the entries that register the application, one for each of its ports."""
+        """Return the entries that register the application, one for each port of each service."""
         if not self.service:
             return ()
         metadata = settings_formats.parse_metadata(self.metadata)
@@ -339,31 +345,39 @@ class SidecarSettings(SidecarTuning):
             if seconds:
                 metadata[key] = str(round(seconds * 1000))
         has_no_check = settings_formats.parse_health_check(self.health_check).kind == "none"
-        entries = []
-        for name, port in settings_formats.parse_ports(self.ports):
+        ports = settings_formats.parse_ports(self.ports)
+        main = ServiceKey(self.namespace, self.group, self.service)
+        instances = [(main, name, port, metadata) for name, port in ports]
+        instances += [
+            (extra.resolve_key(self.namespace, self.group), name, port, extra.resolve_metadata(metadata))
+            for extra in settings_formats.parse_extra_services(self.extra_services)
+            for name, port in extra.ports or ports
+        ]
+        entries: dict[EntryRef, Entry] = {}
+        for key, name, port, pairs in instances:
             instance_id = self.instance_id.format(
-                service=self.service,
+                service=key.name,
                 port=port,
                 host=self.pod_name or host,
                 pod=self.pod_name or host,
                 node=self.node_name or host,
-                namespace=self.namespace,
+                namespace=key.namespace,
             )
             entry = Entry(
-                service=self.service,
-                namespace=self.namespace,
-                group=self.group,
+                service=key.name,
+                namespace=key.namespace,
+                group=key.group,
                 cluster=self.cluster,
                 ip=ip,
                 port=port,
                 weight=self.weight,
-                metadata={**metadata, PORT_NAME_KEY: name} if name else metadata,
+                metadata={**pairs, PORT_NAME_KEY: name} if name else pairs,
                 instance_id=instance_id,
                 owner=self.owner,
                 alive=True if has_no_check else None,
             )
-            entries.append(check_entry(entry, field))
-        return tuple(entries)
+            entries.setdefault(entry.ref, check_entry(entry, field))
+        return tuple(entries.values())
 
     def _check_listen_addresses(self) -> None:
         identifiers.check_ip(self.lookup_host, "--lookup-host")

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from typing import Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import msgspec
 
 from rollbook.errors import bad_value
 from rollbook.model import identifiers
 from rollbook.model.identifiers import MAX_PORT
+
+if TYPE_CHECKING:
+    from rollbook_common.kubernetes.extra_services import ExtraService
 
 _PORT_NAME: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z._-]*")
 # Reject a leading "//", so that the URL `http://HOST/path` is not mistaken for the form `http:/path`.
@@ -61,6 +64,18 @@ def parse_ports(text: str, field: str = "--ports") -> tuple[NamedPort, ...]:
     if len({p.name for p in found}) < len(found) or len({p.port for p in found}) < len(found):
         raise bad_value(field, text, "a list without duplicate names or port numbers")
     return tuple(found)
+
+
+def parse_extra_services(text: str) -> tuple[ExtraService, ...]:
+    if not text:
+        return ()
+    from rollbook_common.kubernetes.extra_services import decode_extra_services  # noqa: PLC0415  # saves memory
+
+    try:
+        return decode_extra_services(text)
+    except ValueError:
+        accepted = 'a JSON array such as [{"service": "admin", "ports": [["", 9090]]}]'
+        raise bad_value("--extra-services", text, accepted) from None
 
 
 def parse_metadata(text: str, field: str = "--metadata") -> dict[str, str]:

@@ -13,6 +13,7 @@ import msgspec
 from rollbook.model.identifiers import DEFAULT_GROUP
 from rollbook_common.kubernetes import debug_pods, pod_service_and_ports
 from rollbook_common.kubernetes import pods as kubernetes
+from rollbook_common.kubernetes.extra_services import parse_extra_services
 from rollbook_common.program.tables import format_table
 
 if TYPE_CHECKING:
@@ -25,6 +26,16 @@ _TABLE_LABELS: Final = {"left over": "stale", "place": "service/port"}
 SD_LABEL_PREFIX: Final = "__meta_rollbook_"
 
 
+class ExpectedService(msgspec.Struct, frozen=True):
+    """One service of a pod. The fields have the same meaning as in :class:`PodSummary`."""
+
+    place: dict[str, str]
+    ports: tuple[int, ...]
+
+    def is_served_by(self, instance: CatalogInstance, port: int) -> bool:
+        return instance.port == port and all(getattr(instance, f) == name for f, name in self.place.items())
+
+
 class PodSummary(msgspec.Struct, kw_only=True, frozen=True):
     """The properties of a pod that are relevant to the comparison.
 
@@ -34,6 +45,7 @@ class PodSummary(msgspec.Struct, kw_only=True, frozen=True):
         place: the expected service and group, plus the Rollbook namespace if it is annotated. The keys are
             field names of ``CatalogInstance``.
         ports: the expected ports, or an empty tuple if the port annotation is invalid.
+        extra_services: the pod's valid additional services.
     """
 
     uid: str
@@ -44,6 +56,11 @@ class PodSummary(msgspec.Struct, kw_only=True, frozen=True):
     addresses: tuple[str, ...] = ()
     place: dict[str, str] = {}
     ports: tuple[int, ...] = ()
+    extra_services: tuple[ExpectedService, ...] = ()
+
+    @property
+    def services(self) -> tuple[ExpectedService, ...]:
+        return (ExpectedService(self.place, self.ports), *self.extra_services)
 
 
 class CatalogInstance(msgspec.Struct, kw_only=True, frozen=True):
@@ -86,6 +103,8 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
     metadata = item["metadata"]
     annotations = metadata.get("annotations") or {}
     ips = kubernetes.pod_addresses(item.get("status") or {})
+    place = _expected_service(annotations, metadata.get("labels") or {})
+    ports = _expected_ports(item, annotations)
     return PodSummary(
         uid=metadata["uid"],
         namespace=metadata["namespace"],
@@ -94,8 +113,15 @@ def summarize_pod(item: Mapping[str, Any]) -> PodSummary:
         and not debug_pods.is_debug_copy(item),
         state=_summarize_state(item, ips),
         addresses=ips,
-        place=_expected_service(annotations, metadata.get("labels") or {}),
-        ports=_expected_ports(item, annotations),
+        place=place,
+        ports=ports,
+        extra_services=tuple(
+            ExpectedService(
+                place | {f: name for f in ("namespace", "group", "service") if (name := getattr(extra, f))},
+                tuple(port.number for port in extra.ports) or ports,
+            )
+            for extra in parse_extra_services(item)[0].values()
+        ),
     )
 
 
@@ -174,10 +200,12 @@ def _classify_drift(pod: PodSummary | None, instances: Sequence[CatalogInstance]
 
 
 def _matches_request(pod: PodSummary, instances: Sequence[CatalogInstance]) -> bool:
-    is_in_place = all(
-        getattr(instance, field) == name for instance in instances for field, name in pod.place.items()
+    expected = [(service, port) for service in pod.services for port in service.ports]
+    return (
+        bool(pod.ports)
+        and all(any(service.is_served_by(i, port) for i in instances) for service, port in expected)
+        and all(any(service.is_served_by(i, port) for service, port in expected) for i in instances)
     )
-    return is_in_place and {instance.port for instance in instances} == set(pod.ports)
 
 
 def _drift_pod_name(difference: PodDrift) -> str:
@@ -192,7 +220,8 @@ def format_drift_table(drift: Sequence[PodDrift], *, width: int = 0) -> str:
         pod = difference.pod
         state = "deleted" if pod is None else " ".join((pod.state, *pod.addresses[:1]))
         if pod is not None and difference.kind == "place":
-            state += f", expects {pod.place['service']}:{','.join(map(str, pod.ports))}"
+            expected = (f"{each.place['service']}:{','.join(map(str, each.ports))}" for each in pod.services)
+            state += f", expects {' '.join(expected)}"
         lines = [
             f"{instance.service} {instance.address} {'ready' if instance.ready else 'not ready'}"
             for instance in difference.instances

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from typing import TYPE_CHECKING, Any, Final, Protocol
+import functools
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
 from rollbook.model import Entry, identifiers
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
+from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY, awaits_readiness_gate, is_pod_ready, pod_addresses
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.excluded_pods import (
@@ -26,17 +28,19 @@ from rollbook_operator.core.pod_entries import (
     InvalidAnnotationsError,
     choose_pod_address,
     cluster_from_zone,
+    configure_extra_service,
     create_entries,
+    find_extra_services,
     has_readiness_probe,
     sidecar_ports,
     with_annotations,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from rollbook.model import EntryRef
-    from rollbook_operator.core.pod_annotations import AnnotationProblem
+    from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
     from rollbook_operator.core.resource_kinds import ResourceName
 
 REGION_KEY: Final = "region"
@@ -68,8 +72,10 @@ class DesiredState:
     """The state that the registry should hold for a pod.
 
     Attributes:
-        entries: One entry for each port. These are exclusion entries if the pod must stay out of all services
-            even though its sidecar registers it.
+        entries: One entry for each port of each service. These are exclusion entries if the pod must stay out
+            of all services even though its sidecar registers it.
+        services: The entries of each service, keyed by the annotation that names it. An invalid service has
+            no entries here, and the controller keeps those that it has already registered.
         ips: Addresses that belong exclusively to this pod while it runs. Empty if it uses the host network.
         uses_rollbook: Whether the pod has Rollbook annotations or a sidecar, or is selected by a
             ServiceRegistration.
@@ -77,7 +83,8 @@ class DesiredState:
             controller prefers any entries that it has already registered.
         reason: One of ``registered``, ``not_asked_for``, ``bad_annotation``, ``debug_copy``, ``no_address``,
             ``terminating``, or ``finished``.
-        awaits_gate: Whether the pod has Rollbook's readiness gate and its condition has not been set yet.
+        awaits_gate: Whether the pod has Rollbook's readiness gate, its condition has not been set yet, and
+            none of its services is invalid.
     """
 
     uid: str
@@ -86,6 +93,7 @@ class DesiredState:
     state: PodState
     reason: str
     entries: tuple[Entry, ...] = ()
+    services: Mapping[str, tuple[EntryRef, ...]] = dataclasses.field(default_factory=dict)
     ips: tuple[str, ...] = ()
     uses_rollbook: bool = True
     problems: tuple[AnnotationProblem, ...] = ()
@@ -165,7 +173,7 @@ def compute_desired_state(
     has_sidecar_ports = bool(sidecar_ports(pod))
 
     def result(
-        state: PodState, reason: str, problems: Iterable[AnnotationProblem] = (), **more: Any
+        state: PodState, reason: str, problems: Sequence[AnnotationProblem] = (), **more: Any
     ) -> DesiredState:
         return DesiredState(
             uid=metadata["uid"],
@@ -175,7 +183,9 @@ def compute_desired_state(
             reason=reason,
             ips=() if spec.get("hostNetwork") else ips,
             uses_rollbook=pod_annotations.has_rollbook_annotations(given) or has_sidecar_ports,
-            awaits_gate=reason in {"registered", "not_asked_for"} and awaits_readiness_gate(pod),
+            awaits_gate=reason in {"registered", "not_asked_for"}
+            and not problems
+            and awaits_readiness_gate(pod),
             problems=tuple(
                 dataclasses.replace(problem, registration=str(selection.registrations[0]))
                 if selection is not None and selection.annotations and problem.annotation not in own
@@ -193,7 +203,7 @@ def compute_desired_state(
         if metadata.get("deletionTimestamp"):
             return result(PodState.TERMINATING, "terminating")
     try:
-        reason, entries = _compute_entries(pod, zone, region, default_namespace, ips)
+        reason, services, problems = _compute_entries(pod, zone, region, default_namespace, ips)
     except InvalidAnnotationsError as invalid:
         entries = _compute_valid_entries(pod, invalid.problems, zone, region, default_namespace)
         return result(
@@ -202,7 +212,11 @@ def compute_desired_state(
     except _PodExcluded as excluded:
         entries = create_exclusion_entries(pod, zone, default_namespace, ips, excluded.message)
         return result(PodState.ACTIVE, excluded.reason, excluded.problems, entries=entries)
-    return result(PodState.ACTIVE, reason, entries=entries)
+    by_ref: dict[EntryRef, Entry] = {}
+    for entry in (entry for of_service in services.values() for entry in of_service):
+        by_ref.setdefault(entry.ref, entry)  # an extra service can repeat the main service during a rename
+    refs = {name: tuple(entry.ref for entry in of_service) for name, of_service in services.items()}
+    return result(PodState.ACTIVE, reason, problems, entries=tuple(by_ref.values()), services=refs)
 
 
 def _compute_valid_entries(
@@ -240,31 +254,58 @@ def refresh_readiness(entries: Iterable[Entry], pod: Mapping[str, Any]) -> tuple
     )
 
 
+class _Services(NamedTuple):
+    reason: str
+    entries: dict[str, tuple[Entry, ...]]
+    problems: list[AnnotationProblem]
+
+
+def _parse_without_main_service(
+    pod: Mapping[str, Any], problems: list[AnnotationProblem], default_namespace: str
+) -> PodConfig:
+    """Parse the settings that extra services inherit, if only the main service's name or port is invalid."""
+    given = pod["metadata"]["annotations"]
+    invalid = {problem.annotation for problem in problems}
+    if invalid <= {pod_annotations.SERVICE, pod_annotations.PORT} and any(
+        name.startswith(SERVICES_PREFIX) for name in given
+    ):
+        placeholders = dict.fromkeys(invalid, "1")  # valid both as a name and as a port
+        config = pod_annotations.parse_annotations(
+            with_annotations(pod, {**given, **placeholders}), default_namespace
+        )
+        if not isinstance(config, list):
+            return dataclasses.replace(config, ports=()) if pod_annotations.PORT in invalid else config
+    raise InvalidAnnotationsError(*problems)
+
+
 def _compute_entries(
     pod: Mapping[str, Any], zone: str, region: str, default_namespace: str, ips: tuple[str, ...]
-) -> tuple[str, tuple[Entry, ...]]:
+) -> _Services:
     if is_debug_copy(pod):
         raise _PodExcluded("debug_copy", REASON_DEBUG_COPY)
     config = pod_annotations.parse_annotations(pod, default_namespace)
+    given = pod["metadata"].get("annotations") or {}
+    main_problems = []
     if isinstance(config, list):
-        given = pod["metadata"].get("annotations") or {}
         if given.get(pod_annotations.REGISTER, "").strip() in {"", "false"}:
             raise _PodExcluded("bad_annotation", REASON_NOT_REQUESTED, *config)
         if pod_annotations.SERVICE not in given and any(
             problem.annotation == pod_annotations.SERVICE for problem in config
         ):
             raise _PodExcluded("bad_annotation", REASON_NO_SERVICE, *config)
-        raise InvalidAnnotationsError(*config)
+        main_problems, config = config, _parse_without_main_service(pod, config, default_namespace)
     if not config.register:
         raise _PodExcluded("not_asked_for", REASON_NOT_REQUESTED)
     if region and REGION_KEY not in config.metadata:
         config = dataclasses.replace(config, metadata={**config.metadata, REGION_KEY: region})
+    extras, extra_problems = find_extra_services(pod, config)
+    problems = main_problems + extra_problems
     if not ips or not node_name(pod):
-        return "no_address", ()
+        return _Services("no_address", {}, problems)
     metadata = pod["metadata"]
     heartbeat_ports = sidecar_ports(pod)
-    return "registered", create_entries(
-        config,
+    create = functools.partial(
+        create_entries,
         ip=choose_pod_address(ips, config, primary_only=bool(heartbeat_ports)),
         cluster=cluster_from_zone(zone),
         pod=metadata["name"],
@@ -272,6 +313,15 @@ def _compute_entries(
         owner=metadata["uid"],
         kubernetes_namespace=metadata["namespace"],
         ready=is_pod_ready(pod),
-        heartbeat_ports=heartbeat_ports,
         probed=lambda port: has_readiness_probe(pod, port),
     )
+    entries = {
+        pod_annotations.SERVICE: () if main_problems else create(config, heartbeat_ports=heartbeat_ports)
+    }
+    entries |= {name: () for name in given if name.startswith(SERVICES_PREFIX)}
+    for name, extra in extras.items():
+        # Require heartbeats even on a port that the sidecar does not check, so that a drain covers it.
+        service = configure_extra_service(config, extra)
+        ports = frozenset(port.number for port in service.ports if heartbeat_ports)
+        entries[name] = create(service, heartbeat_ports=ports)
+    return _Services("registered", entries, problems)

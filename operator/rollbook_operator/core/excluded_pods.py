@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry, identifiers
+from rollbook.model.identifiers import ServiceKey
 from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
 )
@@ -19,6 +20,7 @@ from rollbook_operator.core.pod_entries import (
     cluster_from_zone,
     read_sidecar_environment,
     sidecar_ports,
+    sidecar_services,
     with_annotations,
 )
 
@@ -67,22 +69,25 @@ def create_exclusion_entries(
         group = variables.get("ROLLBOOK_GROUP") or identifiers.DEFAULT_GROUP
         cluster = variables.get("ROLLBOOK_CLUSTER", "")
         ports = set(sidecar_ports(pod))
+    # One entry excludes the whole pod, but the registry may deny any one of the sidecar's services.
+    services = [ServiceKey(namespace, group, service), *sidecar_services(pod)[1:]]
     entries = [
         Entry(
-            service=service,
+            service=key.name,
             ip=ips[0],
             port=port,
-            namespace=namespace,
-            group=group,
+            namespace=key.namespace,
+            group=key.group,
             cluster=cluster or cluster_from_zone(zone),
             enabled=False,
             metadata={NOT_LISTED_KEY: message},
-            instance_id=f"{service}:{port}:{metadata['name']}"[: identifiers.MAX_ID_LENGTH],
+            instance_id=f"{key.name}:{port}:{metadata['name']}"[: identifiers.MAX_ID_LENGTH],
             owner=metadata["uid"],
             kubernetes=metadata["namespace"],
             ready=False,
             beats_required=True,
         )
+        for key in services
         for port in sorted(ports)
     ]
     try:

@@ -28,6 +28,7 @@ from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
 from rollbook_common.configs import mount_options
 from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY
 from rollbook_common.kubernetes import pod_service_and_ports
+from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.core.quantities import requests_within_limits
@@ -35,6 +36,8 @@ from rollbook_operator.core.sidecar_settings import parse_sidecar_settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+
+    from rollbook_common.kubernetes.extra_services import ExtraService
 
 PREFIX: Final = "rollbook.io/"
 METADATA_PREFIX: Final = "metadata.rollbook.io/"
@@ -123,6 +126,11 @@ class AnnotationProblem:
 
     def __str__(self) -> str:
         is_size = self.annotation == f"{METADATA_PREFIX}*"
+        if self.registration and self.annotation.startswith(SERVICES_PREFIX):
+            return (
+                f"invalid service {self.annotation.removeprefix(SERVICES_PREFIX)!r} in spec.extraServices of "
+                f"ServiceRegistration {self.registration}: must be {self.accepted}"
+            )
         if self.registration:
             field = SPEC_FIELDS.get(self.annotation, "metadata")
             value = f"({self.value})" if is_size else repr(self.value)
@@ -147,6 +155,8 @@ class PodConfig:
         inject: Whether to inject a sidecar. If ``None``, the pod gets a sidecar when it registers a service,
             mounts configurations, or uses xDS.
         ports: Ports to register, each as a separate instance.
+        extra_services: Additional services for the sidecar to register. The webhook fills this in, because
+            an invalid extra service must not invalidate the other annotations.
         cluster: Instance cluster. If empty, the node's zone is used.
         metadata: Instance metadata, including the Nacos ``preserved.*`` timeouts in milliseconds.
         preferred_networks: Networks in order of preference. The pod registers its address in the first
@@ -170,6 +180,7 @@ class PodConfig:
     inject: bool | None = None
     service: str = ""
     ports: tuple[pod_service_and_ports.InstancePort, ...] = ()
+    extra_services: tuple[ExtraService, ...] = ()
     namespace: str = DEFAULT_NAMESPACE
     group: str = DEFAULT_GROUP
     cluster: str = ""
@@ -349,11 +360,11 @@ _FORMATS: Final = {
 }
 
 KNOWN_ANNOTATIONS: Final = tuple(dict.fromkeys((REGISTER, SERVICE, PORT, GRPC_PORT, *_FORMATS)))
-"""All supported annotations except ``metadata.rollbook.io/<key>``."""
+"""All supported annotations except ``metadata.rollbook.io/<key>`` and ``services.rollbook.io/<name>``."""
 
 
 def has_rollbook_annotations(annotations: Mapping[str, str]) -> bool:
-    return any(key.startswith((PREFIX, METADATA_PREFIX)) for key in annotations)
+    return any(key.startswith((PREFIX, METADATA_PREFIX, SERVICES_PREFIX)) for key in annotations)
 
 
 def parse_annotations(
@@ -458,7 +469,8 @@ def _suggest_annotation(annotation: str) -> str:
     names = [known.removeprefix(PREFIX) for known in KNOWN_ANNOTATIONS]
     nearest = difflib.get_close_matches(annotation.removeprefix(PREFIX).lower(), names, n=1)
     hint = f"did you mean {PREFIX}{nearest[0]}?" if nearest else "check the spelling"
-    return f"{hint} (supported: {', '.join(KNOWN_ANNOTATIONS)}, {METADATA_PREFIX}<key>)"
+    supported = (*KNOWN_ANNOTATIONS, f"{SERVICES_PREFIX}<name>", f"{METADATA_PREFIX}<key>")
+    return f"{hint} (supported: {', '.join(supported)})"
 
 
 def _read_metadata(annotations: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 import ipaddress
 import re
 from typing import TYPE_CHECKING, Any
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, check_entry, identifiers, limits
-from rollbook.model.identifiers import PORT_NAME_KEY
+from rollbook.model.identifiers import PORT_NAME_KEY, ServiceKey
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.extra_services import (
+    ExtraService,
+    decode_extra_services,
+    parse_extra_services,
+)
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
 
@@ -42,6 +48,72 @@ def sidecar_ports(pod: Mapping[str, Any]) -> frozenset[int]:
     if not variables.get("ROLLBOOK_SERVICE"):
         return frozenset()
     return frozenset(int(n) for n in re.findall(r"(?:^|[,=])\s*(\d+)", variables.get("ROLLBOOK_PORTS", "")))
+
+
+def sidecar_services(pod: Mapping[str, Any]) -> list[ServiceKey]:
+    """Return the services that the pod's sidecar registers, starting with the main service."""
+    variables = {name: v.replace("$$", "$") for name, v in (read_sidecar_environment(pod) or {}).items()}
+    if not variables.get("ROLLBOOK_SERVICE"):
+        return []
+    namespace = variables.get("ROLLBOOK_NAMESPACE") or identifiers.DEFAULT_NAMESPACE
+    group = variables.get("ROLLBOOK_GROUP") or identifiers.DEFAULT_GROUP
+    try:
+        extras = decode_extra_services(variables.get("ROLLBOOK_EXTRA_SERVICES", ""))
+    except ValueError:
+        extras = ()  # the sidecar cannot start with this value
+    main = ServiceKey(namespace, group, variables["ROLLBOOK_SERVICE"])
+    return list(dict.fromkeys([main, *(extra.resolve_key(namespace, group) for extra in extras)]))
+
+
+def find_extra_services(
+    pod: Mapping[str, Any], config: PodConfig
+) -> tuple[dict[str, ExtraService], list[AnnotationProblem]]:
+    """Return the pod's valid extra services, keyed by annotation, and the problems of the invalid ones."""
+    valid, invalid = parse_extra_services(pod)
+    for annotation, extra in valid.items():
+        if not extra.ports and not config.ports:
+            invalid[annotation] = f"a port, because {pod_annotations.PORT} is invalid"
+        elif problems := find_combined_problems(configure_extra_service(config, extra)):
+            invalid[annotation] = f"a service whose metadata, with the pod's, is {problems[0].accepted}"
+    return {name: extra for name, extra in valid.items() if name not in invalid}, [
+        AnnotationProblem(name, pod["metadata"]["annotations"][name], accepted)
+        for name, accepted in invalid.items()
+    ]
+
+
+def configure_extra_service(config: PodConfig, extra: ExtraService) -> PodConfig:
+    """Return the configuration that the pod would have if this were its main service."""
+    key = extra.resolve_key(config.namespace, config.group)
+    return dataclasses.replace(
+        config,
+        service=key.name,
+        namespace=key.namespace,
+        group=key.group,
+        ports=extra.ports or config.ports,
+        metadata=extra.resolve_metadata(config.metadata),
+    )
+
+
+def find_combined_problems(config: PodConfig) -> list[AnnotationProblem]:
+    """Find annotations that are valid individually but not in combination.
+
+    The sidecar would fail to start with these settings, which would also block the application.
+    """
+    try:
+        create_entries(
+            config,
+            ip="127.0.0.1",
+            cluster=identifiers.DEFAULT_CLUSTER,
+            pod="pod",
+            node="node",
+            owner="owner",
+            ready=False,
+            heartbeat_ports=frozenset(),
+            probed=lambda _: False,
+        )
+    except InvalidAnnotationsError as invalid:
+        return list(invalid.problems)
+    return []
 
 
 def cluster_from_zone(zone: str) -> str:

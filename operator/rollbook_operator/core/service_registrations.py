@@ -11,9 +11,11 @@ as annotated pods. The following rules apply when several sources describe a pod
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rollbook_common.kubernetes.extra_services import SERVICES_PREFIX
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.resource_kinds import precedence_key, resource_name
 
@@ -160,7 +162,13 @@ def annotations_from_registration(resource: CustomResource) -> dict[str, str]:
         for key, value in (spec.get("metadata") or {}).items()
     }
     given = {annotation: str(value) for annotation, value in values.items() if value not in {None, ""}}
-    return {pod_annotations.REGISTER: "true", **given, **metadata}
+    extra_services = {
+        f"{SERVICES_PREFIX}{extra['service']}": json.dumps(
+            {field: extra[field] for field in ("port", "metadata") if field in extra}, ensure_ascii=False
+        )
+        for extra in spec.get("extraServices") or ()
+    }
+    return {pod_annotations.REGISTER: "true", **given, **metadata, **extra_services}
 
 
 def matches_selector(selector: Mapping[str, Any], labels: Mapping[str, str]) -> bool:

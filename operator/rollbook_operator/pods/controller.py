@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
+import msgspec
 import structlog
 
 from rollbook import events
@@ -28,6 +29,7 @@ from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
+from rollbook_operator.core.pod_entries import sidecar_services
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
     BAD_REGISTRATION,
@@ -140,6 +142,7 @@ class TrackedPod:
         awaits_gate: Whether the pod is waiting for its readiness gate condition to be set.
         is_undecided: Whether the outcome could still change because some ServiceRegistrations have not been
             loaded yet.
+        services: The entries of each service, keyed by the annotation that names it.
         selected: The ServiceRegistrations that select the pod, and the outcome to report in their status.
         refusal: The reason that the registry rejected the pod, or empty if it was not rejected.
     """
@@ -153,6 +156,7 @@ class TrackedPod:
     gate_opened: bool = False
     is_undecided: bool = False
     entries: dict[EntryRef, Entry] = dataclasses.field(default_factory=dict)
+    services: Mapping[str, tuple[EntryRef, ...]] = dataclasses.field(default_factory=dict)
     selected: SelectedPod | None = None
     refusal: str = ""
     lacks_configs: bool = False
@@ -284,8 +288,7 @@ class PodController:
                         self._metrics.latency.observe(now - sent_at)
                     self._refused.discard(ref)
                 for uid in {ref.owner for ref in refs}:
-                    self._set_refusal(uid, "")
-                    self._open_gate_if_confirmed(uid)
+                    self._finish_if_confirmed(uid)
             case events.Rejected(ref, problem):
                 self._on_entry_rejected(ref, problem)
             case events.Answered(_, None, problem) if problem is not None:
@@ -380,12 +383,13 @@ class PodController:
         known = self.pods.setdefault(uid, known or TrackedPod(desired.namespace, desired.name))
         known.version = version
         known.ips = desired.ips
+        known.services = desired.services
         awaits_gate = desired.awaits_gate and not known.gate_opened
         known.is_undecided = (awaits_gate or is_excluded) and not is_decided
         known.awaits_gate = awaits_gate and is_decided
         self._update_selected(known, selection and selection.describe_result(desired))
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
-        self._open_gate_if_confirmed(uid)
+        self._finish_if_confirmed(uid)
         if note := explain_missing_sidecar(observed.pod, expect_sidecars=self._expect_sidecars):
             self._warn(uid, known, "NoSidecar", note)
         if note := explain_missing_configs(observed.pod, desired.problems):
@@ -406,8 +410,20 @@ class PodController:
         )
         if desired.has_invalid_annotations and known is not None and known.entries:
             entries = desired_state.refresh_readiness(known.entries.values(), pod)
+            return dataclasses.replace(desired, entries=entries, services=known.services)
+        if known is not None and not all(desired.services.values()):
+            desired = _keep_invalid_services(desired, known, pod)
+        if self._namespace_rules.rules and not _is_not_listed(desired) and self._is_sidecar_denied(pod):
+            entries = tuple(msgspec.structs.replace(e, beats_required=False) for e in desired.entries)
             return dataclasses.replace(desired, entries=entries)
         return desired
+
+    def _is_sidecar_denied(self, pod: Mapping[str, Any]) -> bool:
+        """Return whether all the sidecar's services are denied, so that it cannot report the pod's health."""
+        services, namespace = sidecar_services(pod), pod["metadata"]["namespace"]
+        return bool(services) and not any(
+            self._namespace_rules.allows_registration(namespace, key) for key in services
+        )
 
     def _update_selected(self, known: TrackedPod, selected: SelectedPod | None) -> None:
         if selected is None or not selected.registered:
@@ -455,20 +471,26 @@ class PodController:
         consequence = ""
         if _is_not_listed(desired):
             consequence = "; the pod is excluded from all services"
+        elif desired.services and not desired.has_invalid_annotations:
+            consequence = "; the pod's other services are not affected"
         elif desired.entries:
             consequence = "; the pod keeps its current registration until this is fixed"
         for problem in desired.problems:
             reason = BAD_REGISTRATION if problem.registration else BAD_ANNOTATION
             self._warn(desired.uid, known, reason, f"{problem}{consequence}")
 
-    def _open_gate_if_confirmed(self, uid: str) -> None:
-        """Set the readiness gate condition once all the pod's entries are ready and acknowledged."""
+    def _finish_if_confirmed(self, uid: str) -> None:
+        """Once all the pod's entries are acknowledged, clear its refusal and open its gate if it is ready."""
         known = self.pods.get(uid)
-        if known is None or not known.awaits_gate:
+        if known is None or not (known.awaits_gate or known.refusal):
             return
-        if any(ref in self._sent_at or ref in self._refused for ref in known.entries):
+        pending = (self._sent_at, self._refused, self._entries_to_resend)
+        if any(ref in refs for ref in known.entries for refs in pending):
             return
-        if all(entry.ready for entry in known.entries.values() if NOT_LISTED_KEY not in entry.metadata):
+        self._set_refusal(uid, "")
+        if known.awaits_gate and all(
+            entry.ready for entry in known.entries.values() if NOT_LISTED_KEY not in entry.metadata
+        ):
             known.awaits_gate, known.gate_opened = False, True
             self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
 
@@ -577,6 +599,14 @@ class PodController:
                 self._metrics.retries.labels(request).inc()
                 await retry.wait_before_retry(failures)
                 failures += 1
+
+
+def _keep_invalid_services(desired: DesiredState, known: TrackedPod, pod: Mapping[str, Any]) -> DesiredState:
+    """Keep the entries of services whose annotations have become invalid, so that a typo causes no outage."""
+    services = {name: refs or known.services.get(name, ()) for name, refs in desired.services.items()}
+    kept = {ref for refs in services.values() for ref in refs} - {entry.ref for entry in desired.entries}
+    entries = desired_state.refresh_readiness((e for ref, e in known.entries.items() if ref in kept), pod)
+    return dataclasses.replace(desired, entries=desired.entries + entries, services=services)
 
 
 def _is_not_listed(desired: DesiredState) -> bool:

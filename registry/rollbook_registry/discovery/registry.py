@@ -237,6 +237,7 @@ class Registry:
             *self.health_history.containers(),
             *self.catalog.ended_leases.ended_containers(),
             self.initial_sync.removed_services,
+            self.catalog.groups.departures,
         ]
 
     def instance_indexes(self) -> list[dict[Any, Any]]:

@@ -204,4 +204,5 @@ class Catalog:
             self._fences_cleaned_at = now
             self.pods.remove_old_fences(now)
         self.ended_leases.remove_old_records(now)
+        self.groups.remove_old_departures(now)
         self.instance_lists.remove_old_services(now)

@@ -233,7 +233,10 @@ def _pod_liveness(operator: LeaseEntry, publishers: list[LeaseEntry]) -> tuple[M
         return (MergeRule.PROBED, True) if probed else (MergeRule.UNPROBED, False)
     if publishers:
         # The sidecar does not know about ports annotated after it started, so use the liveness of the pod.
-        answers = any(not e.silent for e in publishers)
+        answers = [e for e in publishers if not e.silent]
+        if entry.beats_required and answers and all(e.proven and e.down for e in answers):
+            # The port belongs to an extra service, and the whole application is draining or has failed.
+            return MergeRule.APPLICATION_DOWN, False
         return (MergeRule.POD_ANSWERS, True) if answers else (MergeRule.POD_SILENT, False)
     # Missed operator heartbeats say nothing about the pod, so keep its last known state.
     return (MergeRule.UNCONFIRMED if operator.silent else MergeRule.OPERATOR_ONLY), not operator.down

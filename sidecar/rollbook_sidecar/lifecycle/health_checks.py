@@ -36,22 +36,28 @@ def list_check_targets(settings: SidecarSettings, entries: Sequence[Entry]) -> l
     kind, path = settings_formats.parse_health_check(settings.health_check)
     if kind == "none":
         return [HealthCheckTarget(_pass_check, tuple(e.ref for e in entries), "none")]
-    if kind == "tcp":
-        return [
-            HealthCheckTarget(
-                partial(check_tcp_health, _get_host(e), e.port), (e.ref,), f"tcp {e.ip} port {e.port}"
-            )
-            for e in entries
-        ]
-    named = [port for name, port in settings_formats.parse_ports(settings.ports) if name == "http"]
-    entry = next((e for e in entries if e.port in named), entries[0])
-    return [
+    # Each port is checked once, however many services share it. An HTTP check stands for all the ports of the
+    # main service, and says nothing about the ports of extra services.
+    main_ports = settings_formats.parse_ports(settings.ports)
+    http_ports = {port for _, port in main_ports} if kind == "http" else set()
+    targets = [
         HealthCheckTarget(
-            lambda: check_http_health(_get_host(entry), entry.port, path),
-            tuple(e.ref for e in entries),
-            f"http://{format_url_host(entry.ip)}:{entry.port}{path}",
+            partial(check_tcp_health, _get_host(entry), port),
+            tuple(e.ref for e in entries if e.port == port),
+            f"tcp {entry.ip} port {port}",
         )
+        for port, entry in {e.port: e for e in entries if e.port not in http_ports}.items()
     ]
+    if kind == "tcp":
+        return targets
+    named = [port for name, port in main_ports if name == "http"]
+    entry = next((e for e in entries if e.port in named), entries[0])
+    http_target = HealthCheckTarget(
+        lambda: check_http_health(_get_host(entry), entry.port, path),
+        tuple(e.ref for e in entries if e.port in http_ports),
+        f"http://{format_url_host(entry.ip)}:{entry.port}{path}",
+    )
+    return [http_target, *targets]
 
 
 def _get_host(entry: Entry) -> str:

@@ -11,6 +11,7 @@ import structlog
 from rollbook import events
 from rollbook.backoff import compute_backoff
 from rollbook.model.identifiers import ServiceKey
+from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:
     import random
@@ -34,7 +35,11 @@ _FINAL_STATES: Final = ("left", "dismissed")
 def list_registered_services(settings: SidecarSettings) -> tuple[ServiceKey, ...]:
     if not settings.service:
         return ()
-    return (ServiceKey(settings.namespace, settings.group, settings.service),)
+    extras = settings_formats.parse_extra_services(settings.extra_services)
+    return (
+        ServiceKey(settings.namespace, settings.group, settings.service),
+        *(extra.resolve_key(settings.namespace, settings.group) for extra in extras),
+    )
 
 
 def find_heartbeat_interval(settings: SidecarSettings) -> float | None:

@@ -11,6 +11,7 @@ from tests.support.registry.servers import starter
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
+from rollbook.model.identifiers import ServiceKey
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.configs.core.write_request import Author
@@ -83,6 +84,50 @@ async def test_excluded_pod_stays_excluded_after_restarts(kube, kube_server, pod
         set_register_annotation("true")
         async with running_operator(kube, registry, tmp_path):
             await eventually(lambda: instance_health(registry) == [True])
+
+
+@pytest.mark.parametrize("denied", ["admin", "orders"])
+async def test_services_are_added_and_removed_while_one_is_denied(
+    kube, kube_server, pod, tmp_path, eventually, denied
+):
+    env = {"ROLLBOOK_SERVICE": "orders", "ROLLBOOK_PORTS": "8080"}
+    sidecar = {"name": "rollbook-sidecar", "env": [{"name": n, "value": v} for n, v in env.items()]}
+    allowed = {"orders", "admin", "checkout"} - {denied}
+    rules = tuple(f"shop=public/{name}" for name in sorted(allowed))
+
+    def annotate(**services):
+        annotations = {"rollbook.io/register": "true", "rollbook.io/service": "orders"}
+        annotations |= {f"services.rollbook.io/{name}": port for name, port in services.items()}
+        kube_server.put(pod("blue", annotations=annotations, spec__initContainers=[sidecar]))
+
+    def healthy_services():
+        group = registry.catalog.groups.get("uid-blue")
+        return {one.service.name for one in group.listed if one.instance.healthy} if group else set()
+
+    async with starter(tmp_path / "registry") as start:
+        registry = await start(auth="none", kubernetes_namespaces=rules)
+        if denied != "orders":
+            speaker = await registry.open_raw_session()
+            await speaker.attach("sidecar")
+            await speaker.register(an_entry(8080, ip="10.1.0.1", owner="uid-blue", alive=True))
+        annotate(admin="9090")
+        async with running_operator(kube, registry, tmp_path, kubernetes_namespaces=rules):
+            await eventually(lambda: healthy_services() == allowed - {"checkout"})
+            await eventually(lambda: f"the registry rejected {denied}:" in str(kube_server.events))
+            annotate(admin="9090", checkout="9091")
+            await eventually(lambda: healthy_services() == allowed)
+            _, body, _ = await registry.request("GET", "/services/checkout/instances/10.1.0.1:9091/explain")
+            assert body["explanation"]["because"].startswith("it is healthy")
+        checkout = registry.catalog.get_service(ServiceKey("public", "DEFAULT_GROUP", "checkout"))
+        version = checkout.version
+        async with running_operator(kube, registry, tmp_path, kubernetes_namespaces=rules) as second:
+            await eventually(lambda: second._components and second._components.reconciler.complete)
+            assert (healthy_services(), checkout.version) == (allowed, version)
+            annotate(admin="9090")
+            await eventually(lambda: healthy_services() == allowed - {"checkout"})
+            kube_server.delete("shop", "blue")
+            await eventually(lambda: registry.catalog.pods.pod_state("uid-blue") == "fenced")
+            assert healthy_services() == set()
 
 
 async def test_config_maps_are_published_as_configurations(kube, kube_server, tmp_path, eventually):

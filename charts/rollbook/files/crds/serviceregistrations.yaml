@@ -159,6 +159,35 @@ spec:
                         x-kubernetes-validations:
                           - rule: "type(self) == int ? (self >= 1 && self <= 65535) : self.matches('^[a-z0-9]([a-z0-9-]*[a-z0-9])?$') && !self.matches('^[0-9]+$')"
                             message: "invalid spec.ports[].port: must be a number between 1 and 65535, or the name of a container port"
+                extraServices:
+                  type: array
+                  description: Additional services in which to register the pods. They inherit all other settings from the main service.
+                  maxItems: 32
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [service]
+                  items:
+                    type: object
+                    required: [service]
+                    properties:
+                      service:
+                        type: string
+                        description: Name of the service, written as name, group@@name, or namespace/group@@name.
+                        minLength: 1
+                        maxLength: 771
+                      port:
+                        x-kubernetes-int-or-string: true
+                        maxLength: 63
+                        description: Port number, or the name of a container port. Defaults to the ports of the main service.
+                        x-kubernetes-validations:
+                          - rule: "type(self) == int ? (self >= 1 && self <= 65535) : self.matches('^[a-z0-9]([a-z0-9-]*[a-z0-9])?$') && !self.matches('^[0-9]+$')"
+                            message: "invalid spec.extraServices[].port: must be a number between 1 and 65535, or the name of a container port"
+                      metadata:
+                        type: object
+                        description: Key-value pairs that add to or override spec.metadata for this service.
+                        maxProperties: 128
+                        additionalProperties:
+                          type: string
+                          maxLength: 2048
                 cluster:
                   type: string
                   description: Instance cluster that the pods belong to. Defaults to the zone of each pod's node.

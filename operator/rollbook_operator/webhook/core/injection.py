@@ -13,8 +13,9 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
-from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_NAMESPACE
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
@@ -26,7 +27,7 @@ from rollbook_operator.core.injection_obstacles import (
     find_sidecar,
     read_drain_secret,
 )
-from rollbook_operator.core.pod_entries import InvalidAnnotationsError, create_entries
+from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.webhook.core import config_volume, startup_order, xds_bootstrap
 from rollbook_operator.webhook.core.drain_hooks import (
@@ -52,7 +53,7 @@ from rollbook_operator.webhook.core.sidecar_resources import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from rollbook_operator.core.pod_annotations import AnnotationProblem, PodConfig
+    from rollbook_operator.core.pod_annotations import PodConfig
 
 
 CONFIGS_OFF: Final = "configurations are disabled (set configs.enabled in the Rollbook chart)"
@@ -146,6 +147,9 @@ def inject_sidecar(
         return Injection(patch=[], warnings=[str(p) for p in problems], reason="bad_annotation")
     if config.configs and not settings.configs:
         return _inject_without_configs(pod, settings, drain_secret, kubernetes_namespace, policies)
+    extras, extra_problems = find_extra_services(pod, config) if config.register else ({}, [])
+    config = dataclasses.replace(config, extra_services=tuple(extras.values()))
+    skipped = [str(problem) for problem in extra_problems]
     if not config.has_sidecar:
         ignored = [
             f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
@@ -159,7 +163,7 @@ def inject_sidecar(
         ]
         return Injection(
             patch=_create_label_patch(metadata) + _create_gate_patch(spec, config) if config.register else [],
-            warnings=ignored,
+            warnings=skipped + ignored,
             reason="labelled" if config.register else "not_asked_for",
         )
     config = dataclasses.replace(config, sidecar_settings={**settings.tuning, **config.sidecar_settings})
@@ -172,14 +176,16 @@ def inject_sidecar(
         except NoResourcesLeftError as error:
             obstacle = InjectionObstacle("no_room", str(error), expected=False)
         else:
-            return Injection(patch=patch, warnings=warnings, reason="injected" if patch else "present")
+            return Injection(
+                patch=patch, warnings=skipped + warnings, reason="injected" if patch else "present"
+            )
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
     patch = _create_label_patch(metadata) + _create_gate_patch(spec, config)
     if config.inject or config.xds or config.configs or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
-    return Injection(patch=patch, warnings=[f"rollbook: {text}"], reason=obstacle.reason)
+    return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
 
 
 def _find_limit_obstacle(config: PodConfig) -> InjectionObstacle | None:
@@ -205,28 +211,6 @@ def _inject_without_configs(
         patch=[*result.patch, *note],
         warnings=[f"rollbook: {text}", *result.warnings],
     )
-
-
-def find_combined_problems(config: PodConfig) -> list[AnnotationProblem]:
-    """Find annotations that are valid individually but not in combination.
-
-    The sidecar would fail to start with these settings, which would also block the application.
-    """
-    try:
-        create_entries(
-            config,
-            ip="127.0.0.1",
-            cluster=DEFAULT_CLUSTER,
-            pod="pod",
-            node="node",
-            owner="owner",
-            ready=False,
-            heartbeat_ports=frozenset(),
-            probed=lambda _: False,
-        )
-    except InvalidAnnotationsError as invalid:
-        return list(invalid.problems)
-    return []
 
 
 def make_sidecar_container(
@@ -290,6 +274,7 @@ def make_sidecar_environment(
         texts |= {
             "SERVICE": config.service,
             "PORTS": ",".join(f"{p.name}={p.number}" if p.name else str(p.number) for p in config.ports),
+            "EXTRA_SERVICES": encode_extra_services(config.extra_services),
             "NAMESPACE": config.namespace,
             "GROUP": config.group,
             "WEIGHT": f"{config.weight!r}",

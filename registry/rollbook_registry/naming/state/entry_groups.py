@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook_registry.naming.leases import LeaseEntry
 from rollbook_registry.naming.merge import (
@@ -19,7 +20,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from rollbook.model import Entry, EntryRef, Instance
+    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.services import ServiceTotals
+
+DEPARTURE_MEMORY: Final = 120.0
+"""Seconds for which a pod's drain still waits for the subscribers of a service that the pod has left."""
+
+MAX_DEPARTURES: Final = 20_000
+
+
+class _Departure(NamedTuple):
+    at: float
+    pod: str
+    services: tuple[ServiceKey, ...]
 
 
 class EntryGroup(NamedTuple):
@@ -65,6 +78,7 @@ class EntryGroups:
         self._at_address: dict[str, GroupKey | set[GroupKey]] = {}
         self.pending_merges: dict[GroupKey, None] = {}
         self.silent_pods: dict[str, float] = {}
+        self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)
 
     def indexes(self) -> list[dict[Any, Any]]:
         return [self._groups, self._at_address]
@@ -171,6 +185,19 @@ class EntryGroups:
         keys = self._at_address.get(ip, set())
         return list(keys) if isinstance(keys, set) else [keys]
 
+    def find_pod_services(self, pod: str) -> set[ServiceKey]:
+        """Return the services in which a pod is listed, or was listed until recently.
+
+        The operator usually removes a terminating pod's entries before its sidecar starts to drain.
+        """
+        group = self.get(pod)
+        services = {one.service for one in group.listed} if group is not None else set()
+        return services.union(*(left.services for left in self.departures if left.pod == pod))
+
+    def remove_old_departures(self, now: float) -> None:
+        while self.departures and now - self.departures[0].at > DEPARTURE_MEMORY:
+            self.departures.popleft()
+
     def merge_pending(
         self, now: float, apply_overrides: Callable[[ListedInstances], ListedInstances]
     ) -> Iterator[tuple[ListedInstances, ListedInstances]]:
@@ -187,6 +214,8 @@ class EntryGroups:
                     self.silent_pods.setdefault(key, now)
                 else:
                     self.silent_pods.pop(key, None)
+                if before and (left := {one.service for one in before} - {one.service for one in after}):
+                    self.departures.append(_Departure(now, key, tuple(left)))
             if not group.entries:
                 del self._groups[key]
             if before != after:

@@ -723,6 +723,9 @@ class RegistrySession:
             make_service_key(name, namespace=namespace, group=group)
             for namespace, group, name in frame.services
         }
+        if pod := self._find_own_pod():
+            # A sidecar does not know about the services that were added to its pod after it started.
+            keys |= self._registry.catalog.groups.find_pod_services(pod)
         barrier = _PendingBarrier()
         barriers.add(barrier)
         barrier.timer = self._transport.call_later(
@@ -736,6 +739,11 @@ class RegistrySession:
         )
         if barrier in barriers:
             barrier.remove = remove
+
+    def _find_own_pod(self) -> str:
+        """Return the UID of the client's pod. Without authentication, only the lease reveals it."""
+        lease = self._registry.catalog.get_lease(self.lease) if self.lease is not None else None
+        return self._identity.pod_uid or (lease.owner if lease is not None else "")
 
     def _complete_barrier(self, barrier: _PendingBarrier, id_: int, keys: set[ServiceKey]) -> None:
         if not self._barriers or barrier not in self._barriers:

@@ -12,6 +12,7 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook_registry.naming.state.entry_groups import DEPARTURE_MEMORY
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
@@ -143,6 +144,34 @@ def test_barrier_completes_when_all_subscribers_have_acknowledged(harness, provi
     assert provider.received[-1] == protocol.Done(id=5, complete=True)
     assert provider.pending_timers() == []
     assert not harness.registry.subscriptions._barriers
+
+
+@pytest.mark.parametrize("first_step", ["check fails", "sidecar leaves", "pod closes", "operator drops"])
+def test_drain_waits_for_a_service_that_the_sidecar_does_not_know(harness, provider, caller, first_step):
+    own = an_entry(8080, service="main", owner="pod", alive=True)
+    added = an_entry(9090, owner="pod", ready=True, beats_required=True)
+    operator = FakeClient(harness)
+    operator.send(
+        protocol.Attach(lease="operator", kind="operator", epoch=1), protocol.Register(id=1, entries=[added])
+    )
+    provider.send(protocol.Register(id=1, entries=[own]))
+    (delta,) = caller.pushed()
+    assert [instance.healthy for instance in delta.put] == [True]
+    caller.send(protocol.Ack(service="orders", revision=delta.revision))
+    sender, frame = {
+        "check fails": (provider, protocol.Beat(term=1, down=[own.ref])),
+        "sidecar leaves": (provider, protocol.Deregister(id=2, entries=[own.ref])),
+        "pod closes": (operator, protocol.Close(id=2, uids=["pod"])),
+        "operator drops": (operator, protocol.Deregister(id=2, entries=[added.ref])),
+    }[first_step]
+    sender.send(frame)
+    assert provider.send(protocol.Barrier(id=5, services=[tuple(own.service_key)], timeout=9.0)) == []
+    (delta,) = caller.pushed()
+    assert not any(instance.healthy for instance in delta.put)
+    caller.send(protocol.Ack(service="orders", revision=delta.revision))
+    assert provider.received[-1] == protocol.Done(id=5, complete=True)
+    harness.registry.catalog.clean_up(harness.now + DEPARTURE_MEMORY + 1)
+    assert not harness.registry.catalog.groups.departures
 
 
 def test_timed_out_barrier_gets_only_one_response(harness, provider, caller):
