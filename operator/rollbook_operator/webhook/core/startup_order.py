@@ -45,8 +45,12 @@ _PROBE_PROGRAM: Final = f"""\
 import http.client, os, sys
 host = "::1" if ":" in os.environ["ROLLBOOK_IP"] else "127.0.0.1"
 connection = http.client.HTTPConnection(host, {HOOKS_PORT})
-connection.request("GET", "/startup")
-sys.exit(connection.getresponse().status != 200)
+try:
+    connection.request("GET", "/startup")
+    started = connection.getresponse().status == 200
+except OSError:
+    started = False
+sys.exit(None if started else "the sidecar is starting")
 """
 
 

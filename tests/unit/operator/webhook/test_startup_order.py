@@ -152,15 +152,17 @@ def test_a_regular_proxy_with_a_cni_plugin_needs_the_port_excluded(pod):
     assert inject(make(pod, init, REGISTER, containers))[1] == []
 
 
-@pytest.mark.parametrize(("status", "code"), [(200, 0), (503, 1)])
+@pytest.mark.parametrize(("status", "code"), [(200, 0), (503, 1), (None, 1)])
 def test_loopback_probe_passes_only_when_the_sidecar_has_started(status, code):
     class Hooks(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
-            self.send_response(status if self.path == "/startup" else 404)
-            self.end_headers()
+            if status:  # otherwise, the connection is closed without a response
+                self.send_response(status if self.path == "/startup" else 404)
+                self.end_headers()
 
     with http.server.HTTPServer(("127.0.0.1", 0), Hooks) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
         *options, program = make_loopback_probe()["exec"]["command"][1:]
         command = [sys.executable, *options, program.replace("8850", str(server.server_port))]
-        assert subprocess.run(command, env={"ROLLBOOK_IP": "10.0.0.1"}, check=False).returncode == code
+        result = subprocess.run(command, env={"ROLLBOOK_IP": "127.0.0.1"}, capture_output=True, check=False)
+    assert (result.returncode, result.stderr) == (code, b"the sidecar is starting\n" if code else b"")
