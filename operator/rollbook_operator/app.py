@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import secrets
 import signal
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,10 +19,13 @@ import structlog
 
 from rollbook import events
 from rollbook.client import Client
+from rollbook.model.cluster_claim import make_operator_lease_id
+from rollbook.model.identifiers import LeaseId
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.health_server import create_health_app, serve_app
 from rollbook_operator import settings
+from rollbook_operator.cluster_claim import ClusterClaim, read_cluster_id
 from rollbook_operator.configs.config_map_sync import ConfigPublisher
 from rollbook_operator.configs.delivery_events import DeliveryEvents
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
@@ -64,6 +68,7 @@ class _LeaderComponents(NamedTuple):
     reconciler: Reconciler
     kopf_runner: KopfRunner
     registry_client: RegistryClient
+    claim: ClusterClaim
     epoch: int
     tasks: Mapping[str, Callable[[], Coroutine[Any, Any, Any]]]
 
@@ -100,6 +105,7 @@ class OperatorApp:
         self._stop = asyncio.Event()
         self._superseded_reason = ""
         self._registry_epoch = 0
+        self._cluster_id = ""
         self._components: _LeaderComponents | None = None
         self.started = asyncio.Event()
         self.health_port = 0
@@ -143,9 +149,8 @@ class OperatorApp:
                 return
             self._components = components = self._create_components(elector, tls)
             self._register_gauges(components)
-            components.client.start()
             try:
-                async with components.registry_client:
+                async with components.registry_client, components.claim.client:
                     await self._run_tasks(components)
             finally:
                 await components.status_client.aclose(release=False)
@@ -158,7 +163,12 @@ class OperatorApp:
 
     async def _wait_for_leadership(self, elector: LeaderElector) -> bool:
         """Wait to become the leader. Return ``False`` if the operator is stopped first."""
-        election = asyncio.create_task(elector.acquire_leadership())
+
+        async def stand_for_election() -> int:
+            self._cluster_id = await read_cluster_id(self._kube)
+            return await elector.acquire_leadership()
+
+        election = asyncio.create_task(stand_for_election())
         stop = asyncio.create_task(self._stop.wait())
         try:
             await asyncio.wait([election, stop], return_when=asyncio.FIRST_COMPLETED)
@@ -179,19 +189,29 @@ class OperatorApp:
         chosen, kube, metrics = self._settings, self._kube, self.metrics
         interval, rules = chosen.reconcile_interval, chosen.namespace_rules
         token = create_token_reader(chosen.token_file)
-        client = Client(*chosen.registry, token=token, ssl=tls, kind="operator", epoch=elector.epoch)
+        lease = LeaseId(make_operator_lease_id(self._cluster_id, secrets.token_hex(8)))
+        client = Client(
+            *chosen.registry, token=token, ssl=tls, kind="operator", epoch=elector.epoch, lease=lease
+        )
         # When the operator's session subscribes to a service, that service's drains wait for Ingress
         # controllers. Use a separate session for status reporting to avoid that delay.
         status_client = Client(*chosen.registry, token=token, ssl=tls)
-        registry_client = RegistryClient(
-            lambda: client.peer,
-            port=chosen.registry_http_port,
-            epoch=elector.epoch,
-            token=token,
-            ssl_context=tls,
+        event_recorder = EventRecorder(kube, instance=settings.read_pod_name())
+        create_client = functools.partial(
+            RegistryClient, port=chosen.registry_http_port, token=token, ssl_context=tls
+        )
+        claim = ClusterClaim(
+            self._cluster_id,
+            kube,
+            elector,
+            event_recorder,
+            chosen,
+            create_client=functools.partial(create_client, epoch=None),
+        )
+        registry_client = create_client(
+            lambda: client.peer or claim.session_url, epoch=elector.epoch, verify_claim=claim.verify
         )
         cluster = ClusterReader(kube)
-        event_recorder = EventRecorder(kube, instance=settings.read_pod_name())
         gates = ReadinessGates(kube, metrics)
         registrations = ServiceRegistrations()
         pod_controller = PodController(
@@ -244,6 +264,7 @@ class OperatorApp:
         client.listen(resource_controller.handle_session_event)
         status_client.listen(resource_controller.handle_list_event)
         client.listen(pod_controller.handle_entry_event)
+        client.listen(claim.handle_session_event)
         client.listen(self._on_session_event)
 
         async def reconcile_pods() -> None:
@@ -251,6 +272,9 @@ class OperatorApp:
             await reconciler.reconcile_periodically()
 
         tasks: dict[str, Callable[[], Coroutine[Any, Any, Any]]] = {
+            "claim": lambda: claim.guard_session(
+                start_session=client.start, on_waiting=resource_controller.handle_claim_problem
+            ),
             "pod controller": pod_controller.process_queue,
             "kopf": lambda: kopf_runner.run_handlers(OperatorMemo(kopf_runner, pod_controller, trackers)),
             "unmanaged pod watch": unmanaged.follow_changes,
@@ -302,6 +326,7 @@ class OperatorApp:
             reconciler,
             kopf_runner,
             registry_client,
+            claim,
             elector.epoch,
             tasks,
         )
@@ -321,7 +346,7 @@ class OperatorApp:
         if not self._stop.is_set():
             ended = done.pop()
             error = None if ended.cancelled() else ended.exception()
-            if isinstance(error, LeadershipLostError):
+            if isinstance(error, LeadershipLostError | OperatorSuperseded):
                 raise OperatorSuperseded(str(error)) from error
             raise RuntimeError(f"task '{ended.get_name()}' exited unexpectedly") from error
 
@@ -342,7 +367,9 @@ class OperatorApp:
 
     def _on_session_event(self, event: events.Event) -> None:
         match event:
-            case events.LeaseRefused(problem) if problem.code == "epoch_superseded":
+            case events.LeaseRefused(problem) if (
+                problem.code == "epoch_superseded" or problem.field == "cluster"
+            ):
                 self._superseded_reason = problem.detail
                 self._registry_epoch = problem.limit or 0
                 self._stop.set()

@@ -12,7 +12,9 @@ from rollbook_operator.settings import OperatorSettings
 
 OPTION_GROUPS: Final = (
     OptionGroup(
-        "Registry connection", common="--registry --registry-ca --token-file", advanced="--registry-http-port"
+        "Registry connection",
+        common="--registry --registry-ca --token-file",
+        advanced="--registry-http-port --local-registry",
     ),
     OptionGroup(
         "Kubernetes",

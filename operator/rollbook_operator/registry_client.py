@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 
 from rollbook.errors import Problem
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
 from rollbook.model.config_responses import ConfigHistory, PodDeliveries
 from rollbook.model.configs import SOURCE_HEADER, ConfigKey, make_precondition
 from rollbook.model.identifiers import ServiceKey
@@ -35,12 +36,13 @@ from rollbook.net.http_client import (
     service_url_path,
 )
 from rollbook.net.registry_address import make_http_url
-from rollbook_common.api.responses import DriftReport
+from rollbook_common.api.responses import DriftReport, Namespaces
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig, parse_source
+from rollbook_operator.core.resource_kinds import ResourceKind
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from rollbook.model import EntryRef
 
@@ -52,6 +54,17 @@ class RegistryRecords(NamedTuple):
     persistent_instances: dict[EntryRef, PersistentInstance]
     settings: dict[ServiceKey, ServiceSettings]
 
+    def list_resources(self) -> dict[ResourceKind, set[str]]:
+        """Return the namespace and name of each custom resource that has a record."""
+        metadata = {
+            ResourceKind.EXTERNAL: [each.entry.metadata for each in self.persistent_instances.values()],
+            ResourceKind.POLICY: [each.metadata for each in self.settings.values()],
+        }
+        return {
+            kind: {each[RESOURCE_METADATA_KEY] for each in found if RESOURCE_METADATA_KEY in each}
+            for kind, found in metadata.items()
+        }
+
 
 class RegistryClient(HttpClient):
     """An HTTP client for the registry. It must be used as an async context manager.
@@ -62,6 +75,8 @@ class RegistryClient(HttpClient):
     Args:
         session_url: returns the URL that the operator's session is using. HTTP requests go to the same host.
         epoch: the operator's epoch. The registry rejects writes that carry an outdated epoch.
+        verify_claim: raises unless the registry serves this cluster. It runs after each listing of records,
+            so that the controllers never act on the records of another cluster.
     """
 
     def __init__(
@@ -69,10 +84,12 @@ class RegistryClient(HttpClient):
         session_url: Callable[[], str],
         *,
         port: int,
-        epoch: int,
+        epoch: int | None,
         token: Callable[[], str | None],
         ssl_context: Callable[[], ssl.SSLContext] | None,
+        verify_claim: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._verify_claim = verify_claim
         self._session_url = session_url
         self._port = port
         self._epoch = epoch
@@ -92,6 +109,29 @@ class RegistryClient(HttpClient):
     def url(self) -> str:
         return make_http_url(self._session_url(), self._port)
 
+    async def read_claim(self, cluster_id: str) -> tuple[str, str]:
+        """Return the ID of the cluster that the registry serves and the claim's ETag. Both can be empty."""
+        response = await self.send("GET", "/namespaces", headers={CLUSTER_HEADER: cluster_id})
+        for each in self.decode(response, Namespaces).namespaces:
+            if each.namespace == CLAIM_NAMESPACE and each.record is not None:
+                return each.record.description, each.etag.strip('"')
+        return "", ""
+
+    async def write_claim(self, cluster_id: str, replaced_etag: str) -> None:
+        """Claim the registry, unless another operator has changed the claim since it was read."""
+        body = {"title": "Reserved for the operator", "description": cluster_id}
+        try:
+            await self.write(
+                "PUT", f"/namespaces/{CLAIM_NAMESPACE}", body, {}, make_precondition(replaced_etag)
+            )
+        except Problem as problem:
+            if problem.code == "precondition_failed":
+                raise Problem("conflict", "another operator has just claimed the registry") from None
+            raise
+
+    async def is_operator_connected(self) -> bool:
+        return bool((await self.get("/disagreements", DriftReport)).operator_connected)
+
     async def read_records(self) -> RegistryRecords:
         """Read all persistent instances and service settings.
 
@@ -100,6 +140,8 @@ class RegistryClient(HttpClient):
         found = await self.get("/definitions", PersistentInstanceList)
         definitions = [msgspec.structs.replace(definition, made_by="") for definition in found.definitions]
         settings = await self.get("/settings", AllSettings)
+        if self._verify_claim is not None:
+            await self._verify_claim()
         return RegistryRecords(
             {definition.entry.ref: definition for definition in definitions},
             {
@@ -136,9 +178,12 @@ class RegistryClient(HttpClient):
 
     async def read_published_configs(self) -> dict[ConfigKey, PublishedConfig]:
         """List the configurations that were published from ConfigMaps."""
+        configs = await self.list_configs({"source": SOURCE_PREFIX})
+        if self._verify_claim is not None:
+            await self._verify_claim()
         return {
             ConfigKey(c.namespace, c.group, c.data_id): PublishedConfig(c.source, c.md5, c.type, c.tags)
-            for c in await self.list_configs({"source": SOURCE_PREFIX})
+            for c in configs
         }
 
     async def read_last_source(self, key: ConfigKey) -> str:
@@ -185,7 +230,9 @@ class RegistryClient(HttpClient):
     async def _exchange(self, request: HttpRequest) -> HttpResponse:
         if self._http is None:
             raise RuntimeError("use RegistryClient as an async context manager")
-        headers = {EPOCH_HEADER: str(self._epoch), **request.headers}
+        headers = dict(request.headers)
+        if self._epoch is not None:
+            headers[EPOCH_HEADER] = str(self._epoch)
         if token := self._token():
             headers["Authorization"] = f"Bearer {token}"
         try:

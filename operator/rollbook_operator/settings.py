@@ -31,6 +31,12 @@ class OperatorSettings:
         "Comma-separated registry addresses, as HOST[:PORT], or rollbooks://HOST[:PORT] for TLS. The default "
         "port is 7848.",
     )
+    local_registry: tuple[str, ...] = setting(
+        (),
+        "Addresses of a registry that runs in this Kubernetes cluster and shares its store with no other "
+        "cluster. If they equal --registry, the operator takes over a registry that was restored from "
+        "another cluster without asking. The chart sets this unless you use an external etcd.",
+    )
     registry_http_port: int = setting(
         DEFAULT_HTTP_PORT,
         "Port of the registry's HTTP API, which the operator uses to apply custom resources.",
@@ -134,6 +140,8 @@ class OperatorSettings:
 
     def __post_init__(self) -> None:
         check_registry_addresses(self.registry, "--registry")
+        if self.local_registry:
+            check_registry_addresses(self.local_registry, "--local-registry")
         make_tls_context_factory(self.registry_ca, "--registry-ca")
         check_object_name("--lease-name", self.lease_name)
         if self.pod_namespace:

@@ -58,5 +58,8 @@ def test_a_sidecar_lists_the_instances_of_custom_resources(stage, kubectl):
     kubectl("-n", stage.namespace, "delete", "svcreg,extinst,svcpol", "--all", "--timeout=20s")
     stage.wait_for_instances("caller", lambda seen: seen == {}, "nothing", 30)
     log = kubectl("-n", RELEASE_NAMESPACE, "logs", "deployment/rollbook-operator")
+    lease = kubectl.json("-n", RELEASE_NAMESPACE, "get", "lease", "rollbook-operator")
+    cluster_id = kubectl.json("get", "namespace", "kube-system")["metadata"]["uid"]
+    assert lease["metadata"]["annotations"]["rollbook.io/cluster"] == cluster_id
     refused = [line for line in log.splitlines() if "forbidden" in json.dumps(line).lower()]
     assert refused == [], "the chart is missing permissions that the operator needs"

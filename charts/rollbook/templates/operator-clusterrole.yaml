@@ -19,6 +19,12 @@ rules:
   - apiGroups: [""]
     resources: ["nodes"]
     verbs: ["get", "list"]
+  # The UID of this namespace identifies the cluster, so that the operator can recognize a registry that serves
+  # another cluster.
+  - apiGroups: [""]
+    resources: ["namespaces"]
+    resourceNames: ["kube-system"]
+    verbs: ["get"]
   # The operator reports problems, such as invalid pod annotations, as Events.
   - apiGroups: ["events.k8s.io"]
     resources: ["events"]

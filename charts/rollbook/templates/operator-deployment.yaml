@@ -65,6 +65,11 @@ spec:
             - name: ROLLBOOK_REGISTRY_CA
               value: /etc/rollbook/tls/ca.crt
             {{- end }}
+            {{- if not .Values.store.etcd.endpoints }}
+            # No other cluster shares this registry's store, so the operator can take it over after a restore.
+            - name: ROLLBOOK_LOCAL_REGISTRY
+              value: {{ include "rollbook.registryAddress" . }}
+            {{- end }}
             {{- if not .Values.webhook.enabled }}
             # This is a variable because an older operator image would reject an unknown flag.
             - name: ROLLBOOK_EXPECT_SIDECARS

@@ -7,6 +7,7 @@ watches itself, because the package's ``Watch`` supports neither metadata-only o
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypedDict
@@ -163,6 +164,11 @@ class KubeApi:
             proxy=self._configuration.proxy,
             middlewares=(authorize_request,),
         )
+
+    def compute_fingerprint(self) -> str:
+        """Return a digest of the API server's address and CA certificates, which needs no permissions."""
+        authorities = self._open_client.rest_client.ssl_context.get_ca_certs(binary_form=True)
+        return hashlib.sha256(b"".join([self.base_url.encode(), *sorted(authorities)])).hexdigest()[:32]
 
     def service_account_reference(self) -> dict[str, str] | None:
         """Return an ``ownerReferences`` entry for the token's ServiceAccount, or ``None`` if it has none.

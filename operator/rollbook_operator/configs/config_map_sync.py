@@ -28,7 +28,7 @@ from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs.core import config_map_parser
 from rollbook_operator.configs.core.config_map_parser import MAX_REPORTED_PROBLEMS, ProblemList
 from rollbook_operator.configs.core.ownership import ConfigOwners
-from rollbook_operator.core.registry_errors import TRANSIENT_CODES
+from rollbook_operator.core.registry_errors import TRANSIENT_CODES, OtherClusterError
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
@@ -188,6 +188,11 @@ class ConfigPublisher:
             try:
                 await self._reconcile()
                 failures = 0
+            except OtherClusterError as refusal:
+                self._is_stale = True
+                failures += 1
+                self._waiting_maps.update(self._owners.maps)
+                self._report_outage(failures, refusal.detail)
             except Problem as problem:
                 self._is_stale = True
                 failures += 1

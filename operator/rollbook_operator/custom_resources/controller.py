@@ -25,7 +25,7 @@ from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
-from rollbook_operator.core.registry_errors import EPOCH_SUPERSEDED
+from rollbook_operator.core.registry_errors import EPOCH_SUPERSEDED, OtherClusterError
 from rollbook_operator.core.resource_kinds import (
     API_GROUP,
     API_PATH,
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from rollbook import Client
+    from rollbook.errors import Problem
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
@@ -83,6 +84,7 @@ class RegistryOutage:
 
     since: float | None
     reason: str = "no connection has been established yet"
+    is_other_cluster: bool = False
 
 
 class StatusUpdate(NamedTuple):
@@ -227,7 +229,7 @@ class ResourceController:
     def handle_session_event(self, event: events.Event) -> None:
         match event:
             case events.Connected():
-                self._outage.since = None
+                self._outage = RegistryOutage(None)
                 self._registry_reached.set()
                 # This may be a different replica, or a registry that has lost its data.
                 self._record_reconciler.mark_stale()
@@ -239,6 +241,14 @@ class ResourceController:
                     self._changed.set()
             case _:
                 pass
+
+    def handle_claim_problem(self, problem: Problem) -> None:
+        """Record why the operator has not started its session yet."""
+        outage = RegistryOutage(self._outage.since, problem.detail, isinstance(problem, OtherClusterError))
+        if outage.is_other_cluster and outage != self._outage:
+            self._registry_reached.set()
+            self._changed.set()
+        self._outage = outage
 
     def handle_list_event(self, event: events.Event) -> None:
         if isinstance(event, events.ListChanged) and event.service in self._subscribed_services:
@@ -381,6 +391,8 @@ class ResourceController:
 
     def _unless_outage(self, condition: ResourceCondition) -> ResourceCondition:
         outage = self._outage
+        if outage.is_other_cluster:
+            return conditions.other_cluster_condition(outage.reason, condition.type)
         if outage.since is None or time.monotonic() - outage.since < OUTAGE_GRACE_PERIOD:
             return condition
         return conditions.unavailable_condition(f"cannot reach the registry: {outage.reason}", condition.type)

@@ -23,6 +23,7 @@ import structlog
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
+from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -37,6 +38,12 @@ RENEWALS_PER_DURATION: Final = 5
 
 ENTRIES_ANNOTATION: Final = "rollbook.io/entries"
 """Lease annotation that tells the next leader how many instances the current leader has registered."""
+
+CLAIM_ANNOTATION: Final = "rollbook.io/cluster"
+"""Lease annotation that names the claim on the registry that this cluster may replace (cluster_claim.py)."""
+
+NO_CLAIM: Final = "none"
+"""Stands for a registry without a claim. Operators that made no claims left no annotation on their Lease."""
 
 
 class OperatorSuperseded(Exception):  # noqa: N818  # describes an outcome rather than a fault
@@ -75,8 +82,25 @@ class LeaderElector:
         self._now = now
         self._clock = clock
         self._lease: dict[str, Any] = {}
+        self._unsaved_claim: str | None = None
         self.epoch = 0
         self.previous_entries = 0
+
+    @property
+    def reference(self) -> ObjectReference:
+        uid = self._lease["metadata"].get("uid", "")
+        return ObjectReference("coordination.k8s.io/v1", "Lease", self._namespace, self._name, uid)
+
+    @property
+    def replaceable_claim(self) -> str:
+        """The value of ``CLAIM_ANNOTATION``. A new value is saved when the Lease is next renewed."""
+        if self._unsaved_claim is not None:
+            return self._unsaved_claim
+        return str((self._lease["metadata"].get("annotations") or {}).get(CLAIM_ANNOTATION, NO_CLAIM))
+
+    @replaceable_claim.setter
+    def replaceable_claim(self, cluster_id: str) -> None:
+        self._unsaved_claim = cluster_id
 
     async def acquire_leadership(self) -> int:
         """Wait until the Lease is available, acquire it, and return the epoch.
@@ -163,7 +187,12 @@ class LeaderElector:
         if lease is None:
             account = self._kube.service_account_reference()
             owners = [] if account is None else [account]  # uninstalling the chart then deletes the Lease
-            metadata = {"name": self._name, "namespace": self._namespace, "ownerReferences": owners}
+            metadata = {
+                "name": self._name,
+                "namespace": self._namespace,
+                "ownerReferences": owners,
+                "annotations": {CLAIM_ANNOTATION: ""},
+            }
             self._lease = await self._create_lease({"metadata": metadata, "spec": spec})
         else:
             # The request includes the resourceVersion, so only one of several candidates can succeed.
@@ -193,7 +222,12 @@ class LeaderElector:
     async def _renew_once(self, holder: str, entries: int, registry_epoch: int = 0) -> bool:
         """Update the Lease once. Return ``False`` if it was modified but is still held by this operator."""
         metadata = self._lease["metadata"]
-        annotations = {**(metadata.get("annotations") or {}), ENTRIES_ANNOTATION: str(entries)}
+        claim = self.replaceable_claim
+        annotations = {
+            **(metadata.get("annotations") or {}),
+            ENTRIES_ANNOTATION: str(entries),
+            CLAIM_ANNOTATION: claim,
+        }
         spec = {
             **self._lease["spec"],
             "holderIdentity": holder,
@@ -208,6 +242,8 @@ class LeaderElector:
                 raise
             await self._recheck_holder()
             return False
+        if self._unsaved_claim == claim:
+            self._unsaved_claim = None
         return True
 
     async def _recheck_holder(self) -> None:
@@ -215,7 +251,8 @@ class LeaderElector:
         if lease is None:
             # Someone deleted the Lease. Recreate it with the same epoch, because the registry would reject
             # a lower one.
-            metadata = {"name": self._name, "namespace": self._namespace}
+            annotations = {CLAIM_ANNOTATION: self.replaceable_claim}
+            metadata = {"name": self._name, "namespace": self._namespace, "annotations": annotations}
             lease = await self._create_lease({**self._lease, "metadata": metadata})
         spec = _read_spec(lease)
         if (spec.get("holderIdentity"), spec.get("leaseTransitions")) != (self._holder, self.epoch):

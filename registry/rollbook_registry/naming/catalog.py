@@ -90,7 +90,7 @@ class Catalog:
             quotas or Quotas(), self.services, self.groups, self.durable_records, self.leases
         )
         self.superseded = SupersededEntries(self.groups, entries, self.leases)
-        self.operators = OperatorCommands(self.groups, entries, self.leases)
+        self.operators = OperatorCommands(self.groups, entries, self.leases, self.durable_records)
         self.pod_removal = PodRemovalCommands(timings, events, self.groups, self.pods, entries, self.leases)
         self.single_entries = SingleEntryCommands(
             events,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 from rollbook_registry.naming.service_filter import any_service
 from rollbook_registry.naming.services import NamespaceUsage
 
@@ -20,7 +21,7 @@ def find_namespaces(
     """Return the namespaces that have a record or contain anything that the client can read.
 
     Service settings and persistent instances keep their service in the index, but an override can outlive its
-    service.
+    service. The record that holds the operator's claim is not a namespace that anyone uses.
 
     Args:
         with_configs: The namespaces in which the client can read at least one configuration.
@@ -35,7 +36,7 @@ def find_namespaces(
         for n in index.namespaces()
         if can_read is any_service or any(can_read(s.key) for s in index.services_in(n))
     )
-    return {*records.namespaces, *with_services, *with_overrides, *with_configs}
+    return {*(records.namespaces.keys() - {CLAIM_NAMESPACE}), *with_services, *with_overrides, *with_configs}
 
 
 def count_readable_usage(catalog: Catalog, namespace: str, can_read: ServiceFilter) -> NamespaceUsage:

@@ -316,7 +316,7 @@ async def test_operator_stopped_while_taking_the_lease_releases_it(kube, kube_se
     async with asyncio.timeout(60):
         await task
     assert not kube_server.objects[LEASE]["spec"]["holderIdentity"]
-    assert kube_server.objects[LEASE]["metadata"]["annotations"] == {"rollbook.io/entries": "7"}
+    assert kube_server.objects[LEASE]["metadata"]["annotations"]["rollbook.io/entries"] == "7"
     assert len(registry.attached) == 1
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from rollbook.balance.strategies import STRATEGIES
 from rollbook.model.records import ServiceSettings
-from rollbook_operator.core.registry_errors import TRANSIENT_CODES
+from rollbook_operator.core.registry_errors import OTHER_CLUSTER, TRANSIENT_CODES
 from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName, resource_name
 from rollbook_operator.custom_resources.core.older_status import infer_record_owner
 
@@ -115,6 +115,12 @@ def error_condition(problem: Problem) -> ResourceCondition:
     if problem.code in TRANSIENT_CODES:
         return unavailable_condition(problem.detail)
     return ResourceCondition(READY, "False", "Refused", problem.detail, is_warning=True)
+
+
+def other_cluster_condition(message: str, type_: str) -> ResourceCondition:
+    return ResourceCondition(
+        type_, "False" if type_ == READY else "Unknown", OTHER_CLUSTER, message, is_warning=True
+    )
 
 
 def unavailable_condition(reason: str, type_: str = READY) -> ResourceCondition:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE, read_operator_cluster
 from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.leases import NO_REFS, Lease, LeaseKind, LeaseWrite
 from rollbook_registry.naming.merge import group_key, is_refused_by_operator
@@ -17,13 +18,18 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rollbook.model import Entry, EntryRef
+    from rollbook.model.identifiers import LeaseId
+    from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
 
 
 class OperatorCommands:
-    def __init__(self, groups: EntryGroups, entries: EntryTable, leases: LeaseTable) -> None:
+    def __init__(
+        self, groups: EntryGroups, entries: EntryTable, leases: LeaseTable, records: DurableRecords
+    ) -> None:
+        self._records = records
         self._groups = groups
         self._entries = entries
         self._leases = leases
@@ -38,6 +44,17 @@ class OperatorCommands:
         return any(
             o.kind.is_operator and (o.holder is not None or o.attached) for o in self._leases.by_id.values()
         )
+
+    def check_operator_cluster(self, lease: LeaseId) -> None:
+        """Reject an operator from another cluster, whose epoch would otherwise displace the current one."""
+        claim, cluster = self._records.namespaces.get(CLAIM_NAMESPACE), read_operator_cluster(lease)
+        if claim is not None and cluster not in {"", claim.description}:
+            raise Problem(
+                "forbidden",
+                f"the registry serves another Kubernetes cluster ({claim.description}); give this cluster "
+                "its own registry",
+                field="cluster",
+            )
 
     def check_operator_epoch(self, epoch: int) -> None:
         if epoch < self.epoch:

@@ -92,6 +92,7 @@ class RegistrationCommands:
     ) -> AttachedLease:
         """Attach a session to its lease and start a new term, taking over from another replica if needed."""
         if kind is LeaseKind.OPERATOR:
+            self._operators.check_operator_cluster(id_)
             self._operators.check_operator_epoch(epoch)
         lease = self._leases.acquire_lease(id_, kind=kind, term=term, epoch=epoch, now=now)
         if kind is LeaseKind.OPERATOR:

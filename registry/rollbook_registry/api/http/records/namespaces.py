@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
 from rollbook_common.api.responses import Namespaces, NamespaceShown
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
@@ -103,6 +104,8 @@ class NamespacesApi:
         found = find_namespaces(
             self._registry.catalog, await self._configs.count_readable(identity), can_read
         )
+        if CLUSTER_HEADER in request.headers:
+            found.add(CLAIM_NAMESPACE)
         names = await run_paced(sort_in_steps(list(found)))
         return await make_list_response(
             "namespaces",

@@ -1,0 +1,25 @@
+"""Describes how a registry remembers which Kubernetes cluster it serves.
+
+The claim is stored as the description of a reserved Rollbook namespace, and the operator's lease ID starts
+with the ID of its cluster. Neither needs a new field, so older registries accept and preserve both.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+CLAIM_NAMESPACE: Final = "_kubernetes-cluster"
+
+CLUSTER_HEADER: Final = "Rollbook-Kubernetes-Cluster"
+"""Carries the ID of the operator's cluster. Without it, the list of namespaces omits the claim."""
+
+_SEPARATOR: Final = "_op_"
+
+
+def make_operator_lease_id(cluster_id: str, suffix: str) -> str:
+    return f"{cluster_id}{_SEPARATOR}{suffix}"
+
+
+def read_operator_cluster(lease_id: str) -> str:
+    """Return the cluster ID in an operator's lease ID, or an empty string if the operator is too old."""
+    return lease_id.rpartition(_SEPARATOR)[0]
