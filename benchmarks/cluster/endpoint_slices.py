@@ -142,7 +142,8 @@ async def run(options: Options) -> Result:
         await stack.enter_async_context(temporary_namespace(kube))
         registry = stack.enter_context(Registry())
         flags = ("--endpoint-slices=true", f"--endpoint-slices-namespaces={NAMESPACE}")
-        stack.enter_context(Operator(kubeconfig, registry.session_port, *flags))
+        http_port = f"--registry-http-port={registry.port}"
+        stack.enter_context(Operator(kubeconfig, registry.session_port, http_port, *flags))
         client = await stack.enter_async_context(Client(f"127.0.0.1:{registry.session_port}"))
         view = (await client.subscribe("unused")).view
         await until(lambda: view.settled, "the registry has completed its initial sync")

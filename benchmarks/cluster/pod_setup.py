@@ -283,7 +283,7 @@ async def set_up(services: Iterable[str], simulated: Iterable[str]) -> AsyncIter
         await stack.enter_async_context(nodes(kube, simulated))
         await stack.enter_async_context(temporary_namespace(kube))
         registry = stack.enter_context(Registry())
-        operator = Operator(kubeconfig, registry.session_port)
+        operator = Operator(kubeconfig, registry.session_port, f"--registry-http-port={registry.port}")
         stack.callback(operator.stop)
         bare = BaselineOperator(kubeconfig)
         stack.callback(bare.stop)

@@ -264,6 +264,7 @@ class OperatorApp:
         client.listen(resource_controller.handle_session_event)
         status_client.listen(resource_controller.handle_list_event)
         client.listen(pod_controller.handle_entry_event)
+        claim.waiting_listeners.append(resource_controller.handle_claim_problem)
         client.listen(claim.handle_session_event)
         client.listen(self._on_session_event)
 
@@ -272,9 +273,7 @@ class OperatorApp:
             await reconciler.reconcile_periodically()
 
         tasks: dict[str, Callable[[], Coroutine[Any, Any, Any]]] = {
-            "claim": lambda: claim.guard_session(
-                start_session=client.start, on_waiting=resource_controller.handle_claim_problem
-            ),
+            "claim": lambda: claim.guard_session(client.start),
             "pod controller": pod_controller.process_queue,
             "kopf": lambda: kopf_runner.run_handlers(OperatorMemo(kopf_runner, pod_controller, trackers)),
             "unmanaged pod watch": unmanaged.follow_changes,
@@ -317,6 +316,7 @@ class OperatorApp:
             slice_controller = SliceController(
                 kube, client, event_recorder, metrics, chosen, pods_listed=reconciler.listed
             )
+            claim.waiting_listeners.append(lambda _: slice_controller.mark_unreachable())
             pod_controller.on_changes = slice_controller.handle_pod_changes
             tasks["EndpointSlices"] = slice_controller.reconcile_services
         return _LeaderComponents(

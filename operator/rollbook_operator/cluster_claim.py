@@ -96,6 +96,8 @@ class ClusterClaim:
         self._settings = settings
         self._urls = [parse_session_url(address) for address in settings.registry]
         self.client = create_client(lambda: self.session_url)
+        self.waiting_listeners: list[Callable[[Problem], None]] = []
+        """Notified after each failed check until the session starts, since it emits no events before that."""
         self._lock = asyncio.Lock()
         self._check_requested = asyncio.Event()
         self._is_held = False
@@ -114,9 +116,7 @@ class ClusterClaim:
             self._urls.sort(key=lambda url: url != event.url)
             self._check_requested.set()
 
-    async def guard_session(
-        self, *, start_session: Callable[[], object], on_waiting: Callable[[Problem], None]
-    ) -> None:
+    async def guard_session(self, start_session: Callable[[], object]) -> None:
         """Start the session once the claim is held, and then check the claim periodically.
 
         An operator that can reach only the session port still registers its pods. It cannot touch any records
@@ -125,7 +125,7 @@ class ClusterClaim:
         Raises:
             OperatorSuperseded: The session has started, but the registry serves another cluster.
         """
-        await self._wait_for_claim(on_waiting)
+        await self._wait_for_claim()
         self._has_session = True
         start_session()
         while True:
@@ -146,14 +146,15 @@ class ClusterClaim:
             self._check_requested.set()
             raise
 
-    async def _wait_for_claim(self, on_waiting: Callable[[Problem], None]) -> None:
+    async def _wait_for_claim(self) -> None:
         attempt, reachable_since = 0, None
         while True:
             try:
                 return await self._acquire()
             except Problem as problem:
                 self._report(problem)
-                on_waiting(problem)
+                for listener in self.waiting_listeners:
+                    listener(problem)
                 if isinstance(problem, OtherClusterError) or not await self._is_session_port_open():
                     reachable_since = None
                 elif reachable_since is None:
@@ -210,7 +211,7 @@ class ClusterClaim:
 
     async def _find_unknown_source(self) -> str:
         """Name a resource that has a record in the registry but does not exist in this cluster."""
-        sources = [
+        sources: list[tuple[str, str, dict[str, str], set[str]]] = [
             (kind.manifest_kind, f"{API_PATH}/{kind.value}", {}, names)
             for kind, names in (await self.client.read_records()).list_resources().items()
         ]

@@ -1742,3 +1742,13 @@ def test_incomplete_single_sign_on_values_are_rejected(render, changes, message)
     done = render({"registry": {"oidc": OIDC | changes}})
     assert done.returncode != 0
     assert message in done.stderr
+
+
+def test_the_registry_counts_as_local_unless_its_etcd_is_external(objects):
+    def find_local_registry(found):
+        (container,) = found["Deployment/rollbook-operator"]["spec"]["template"]["spec"]["containers"]
+        return variables(container).get("ROLLBOOK_LOCAL_REGISTRY")
+
+    found = objects()
+    assert find_local_registry(found) == flags_of(found, "Deployment/rollbook-operator")["--registry"]
+    assert find_local_registry(objects(EXTERNAL_ETCD)) is None

@@ -100,7 +100,12 @@ async def running_components(directory, api_server):
         kube = await stack.enter_async_context(KubeApi(Configuration(host=api_server.url)))
         common = {"pod_namespace": "rollbook", "health_port": 0}
         operator = OperatorApp(
-            OperatorSettings(registry=(three[0].address,), reconcile_interval=1, **common),
+            OperatorSettings(
+                registry=(three[0].address,),
+                registry_http_port=three[0].server.http_port,
+                reconcile_interval=1,
+                **common,
+            ),
             kube,
             health_host="127.0.0.1",
         )

@@ -175,7 +175,7 @@ async def test_closing_the_terminal_stops_all_demo_processes():
 @pytest.mark.slow
 async def test_config_map_is_synced_to_a_file(world, tmp_path):
     registry = await world.registry()
-    await world.operator(registry, "--configs=true", f"--registry-http-port={registry.http_port}")
+    await world.operator(registry, "--configs=true")
     file = tmp_path / "files" / "app.yaml"
 
     def publish(text):

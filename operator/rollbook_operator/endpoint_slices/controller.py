@@ -185,7 +185,12 @@ class SliceController:
                 self._request_sync(name, changes)
         elif isinstance(event, events.Connected):
             self._is_unreachable = False
-        elif isinstance(event, events.Disconnected | events.Unreachable) and not self._is_unreachable:
+        elif isinstance(event, events.Disconnected | events.Unreachable):
+            self.mark_unreachable()
+
+    def mark_unreachable(self) -> None:
+        """Update the slices from the pods alone until the session connects."""
+        if not self._is_unreachable:
             self._is_unreachable = True
             for name in self._services:
                 self._request_sync(name)

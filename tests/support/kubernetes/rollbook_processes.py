@@ -116,7 +116,8 @@ class World:
         return await self._stack.enter_async_context(Sidecar(addresses, self.http, **variables))
 
     async def operator(self, registry, *flags):
-        operator = await self._part("rollbook_operator.cli", "--registry", registry.address, *flags)
+        addresses = f"--registry={registry.address}", f"--registry-http-port={registry.http_port}"
+        operator = await self._part("rollbook_operator.cli", *addresses, *flags)
         await operator.wait_for_log_event("reconciled")
         return operator
 

@@ -33,6 +33,7 @@ def settings(registry, tmp_path, *, interval=60.0, **more):
     token.write_text("proof\n")
     return OperatorSettings(
         registry=(registry.address,),
+        registry_http_port=int(registry.address.rpartition(":")[2]),
         token_file=token,
         pod_namespace="rollbook",
         health_port=0,
@@ -644,4 +645,5 @@ async def test_operator_writes_only_its_lease_and_events(
     writes = {(m, p) for m, p, _ in kube_server.requests if m not in {"GET", "WATCH"}}
     assert writes == {("POST", LEASE.rsplit("/", 1)[0]), ("PUT", LEASE)}
     read = {p for m, p, _ in kube_server.requests if m in {"GET", "WATCH"}}
-    assert not any("namespaces" in p and "pods" not in p and "leases" not in p for p in read)
+    others = {p for p in read if "namespaces" in p and "pods" not in p and "leases" not in p}
+    assert others == {"/api/v1/namespaces/kube-system"}
