@@ -354,19 +354,19 @@ class SidecarSettings(SidecarTuning):
             for name, port in extra.ports or ports
         ]
         entries: dict[EntryRef, Entry] = {}
-        for key, name, port, pairs in instances:
+        for service, name, port, pairs in instances:
             instance_id = self.instance_id.format(
-                service=key.name,
+                service=service.name,
                 port=port,
                 host=self.pod_name or host,
                 pod=self.pod_name or host,
                 node=self.node_name or host,
-                namespace=key.namespace,
+                namespace=service.namespace,
             )
             entry = Entry(
-                service=key.name,
-                namespace=key.namespace,
-                group=key.group,
+                service=service.name,
+                namespace=service.namespace,
+                group=service.group,
                 cluster=self.cluster,
                 ip=ip,
                 port=port,

@@ -153,10 +153,13 @@ def _format_explanation(answer: ExplainedInstance) -> str:
     explanation = answer.explanation
     parts = [f"{answer.key}: {make_visible(explanation.because)}"]
     if explanation.entries:
-        rows = [("PUBLISHER", "SHOWN", "LAST SEEN", "REASON")]
+        rows: list[tuple[str, ...]] = [("PUBLISHER", "SHOWN", "LAST SEEN", "REASON")]
         for entry in explanation.entries:
             age = "" if entry.silent_for is None else f"{entry.silent_for:.1f} s ago"
             rows.append((entry.publisher, "yes" if entry.shown else "no", age, entry.because))
+        services = [entry.service for entry in explanation.entries]
+        if len(set(services)) > 1:  # the entries cover all the services of the instance's pod
+            rows = [(service, *row) for service, row in zip(["SERVICE", *services], rows, strict=True)]
         parts.append(format_table(rows))
     if explanation.override is not None:
         override = explanation.override

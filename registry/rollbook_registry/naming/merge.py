@@ -10,7 +10,7 @@ depend on the order in which their entries arrive, so all replicas compute the s
   unhealthy if there is no probe. This ensures that a replacement pod is healthy by the time Kubernetes can
   delete the old one.
 - An operator entry with ``beats_required`` produces an instance only while the pod's sidecar sends
-  heartbeats.
+  heartbeats. If the sidecar does not check its port, it is unhealthy when all the checked ports are failing.
 - An operator entry with ``NOT_LISTED_KEY`` excludes the pod from all services.
 - If several publishers in a pod report the same endpoint, the newest takes precedence. A restarted sidecar
   therefore has to check its application again.

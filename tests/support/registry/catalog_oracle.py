@@ -293,7 +293,9 @@ class Oracle:
                 else:
                     alive = s.entry.probed and s.entry.ready is True
             elif publishers:
-                alive = not all(p.silent for p in publishers)
+                alive = any(
+                    not p.silent and not (s.entry.beats_required and p.proven and p.down) for p in publishers
+                )
             elif s.entry.beats_required:
                 continue
             else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.servers import starter
@@ -12,6 +13,8 @@ from tests.support.registry.servers import starter
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook_cli.services.explain_and_events import _format_explanation
+from rollbook_common.api.responses import ExplainedInstance
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.configs.core.write_request import Author
@@ -117,7 +120,9 @@ async def test_services_are_added_and_removed_while_one_is_denied(
             annotate(admin="9090", checkout="9091")
             await eventually(lambda: healthy_services() == allowed)
             _, body, _ = await registry.request("GET", "/services/checkout/instances/10.1.0.1:9091/explain")
-            assert body["explanation"]["because"].startswith("it is healthy")
+            summary, table = _format_explanation(msgspec.convert(body, ExplainedInstance)).split("\n\n")[:2]
+            assert "it is healthy" in summary
+            assert {row.split()[0] for row in table.splitlines()} == {"SERVICE", *allowed}
         checkout = registry.catalog.get_service(ServiceKey("public", "DEFAULT_GROUP", "checkout"))
         version = checkout.version
         async with running_operator(kube, registry, tmp_path, kubernetes_namespaces=rules) as second:

@@ -407,6 +407,17 @@ async def test_excluded_pods_are_not_added_during_a_registry_outage(scene):
             await scene.expect("10.1.0.4", "10.1.0.5")
 
 
+async def test_slices_follow_an_extra_service_of_a_pod(scene):
+    main = make_pod()["metadata"]["annotations"] | {"rollbook.io/service": "main"}
+    async with scene.running_registry(), scene.running_operator():
+        for number in (1, 2):
+            scene.put_pod(number, annotations=main | {"services.rollbook.io/orders": "9090"})
+        await scene.expect("10.1.0.1", "10.1.0.2")
+        assert [port["port"] for item in scene.api.slices() for port in item["ports"]] == [9090]
+        scene.put_pod(1, annotations=main)
+        await scene.expect("10.1.0.2")
+
+
 async def test_the_last_pod_serves_until_it_is_gone(scene):
     async with scene.running_registry(), scene.running_operator():
         scene.put_pod(1)

@@ -168,11 +168,13 @@ def test_expired_instance_is_restored_by_its_sidecar_not_by_the_operator(state):
 
 
 def test_port_unknown_to_the_sidecar_inherits_the_pod_liveness(state):
-    operator(state, an_entry(**POD, beats_required=True), an_entry(81, **POD, beats_required=True))
+    # The operator requires heartbeats on such a port only if it belongs to an extra service.
+    extra = an_entry(82, **POD, beats_required=True)
+    operator(state, an_entry(**POD, beats_required=True), an_entry(81, **POD), extra)
     state.enter("a", an_entry(**POD))
-    assert [i.alive for i in state.shown().values()] == [True, True]
+    assert [i.alive for i in state.shown().values()] == [True, True, True]
     state.send_heartbeat("a", down=[a_ref(**POD)])
-    assert {i.port: i.alive for i in state.shown().values()} == {8080: False, 81: True}
+    assert {i.port: i.alive for i in state.shown().values()} == {8080: False, 81: True, 82: False}
     state.wait(15.0, "operator")
     assert not any(i.alive for i in state.shown().values())
 
