@@ -32,6 +32,7 @@ from rollbook.model import ServiceList
 from rollbook_bridge.cli import main as bridge
 from rollbook_cli.commands import main as rollbook
 from rollbook_common.api.responses import ExplainedInstance
+from rollbook_common.kubernetes.extra_services import parse_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_operator.cli import main as operator
 from rollbook_operator.configs.core.config_map_parser import parse_config_map
@@ -199,7 +200,11 @@ def test_yaml_blocks_are_valid_manifests_or_chart_values(block):
             (kind,) = [k for k in kinds if k["spec"]["names"]["kind"] == item["kind"]]
             jsonschema.validate(item, kind["spec"]["versions"][0]["schema"]["openAPIV3Schema"])
         elif "metadata" in item:
-            assert item["metadata"]["annotations"].keys() <= {*pod_annotations.KNOWN_ANNOTATIONS}
+            extra_services, _ = parse_extra_services(item)
+            assert item["metadata"]["annotations"].keys() <= {
+                *pod_annotations.KNOWN_ANNOTATIONS,
+                *extra_services,
+            }
         elif not any(key.startswith(("scrape_configs", "spring.")) for key in item):
             check_values(item)
 
