@@ -66,6 +66,7 @@ async def read_cluster_id(kube: KubeApi) -> str:
             return str((await kube.get("/api/v1/namespaces/kube-system"))["metadata"]["uid"])
         except retry.API_ERRORS as error:
             if _is_denied_or_missing(error):
+                log.info("cluster_identified_by_api_server", error=str(error))
                 return kube.compute_fingerprint()
             log.warning("cluster_id_not_read", attempt=failures, error=str(error) or repr(error))
         await retry.wait_before_retry(failures)

@@ -181,7 +181,9 @@ async def test_rbac_permissions_are_necessary_and_sufficient(
     recorder.hidden = ""
 
     # The operator exits if it cannot access its Lease at startup, so withhold those permissions later.
-    recorder.withheld = permissions - reviews - leases
+    # It reads the cluster's ID only once, and works without it.
+    cluster_id = {Permission("get", "", "namespaces")}
+    recorder.withheld = permissions - reviews - leases - cluster_id
     async with RegistryProcess(tmp_path) as registry:
         flags = [f"--registry={registry.address}", f"--registry-http-port={registry.http_port}"]
         flags += [f"--token-file={tmp_path / 'token'}", "--reconcile-interval=1s"]
