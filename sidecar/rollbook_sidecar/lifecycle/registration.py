@@ -78,6 +78,7 @@ class Registrar:
         self._heartbeat_interval = heartbeat_interval
         self._entries: dict[EntryRef, Entry] = {}
         self._rejected_refs: set[EntryRef] = set()
+        self._decided_refs: set[EntryRef] = set()
         self._rejection_count = 0
         self._retry_timer: asyncio.TimerHandle | None = None
 
@@ -86,6 +87,7 @@ class Registrar:
             return
         previous, self._entries = self._entries, {e.ref: e for e in entries}
         self._rejected_refs.intersection_update(self._entries)
+        self._decided_refs.clear()
         if self._entries:
             self.state = "registering"
             self._client.put(*self._entries.values())
@@ -96,6 +98,20 @@ class Registrar:
         """Include the reason for a failed check in the next heartbeats. An empty reason means success."""
         self._failures[refs] = failure
         self._client.session.check_failure = ", ".join(sorted(set(self._failures.values()) - {""}))
+        if not failure:
+            self._decided_refs.update(refs)
+        elif self._is_unopened_extra_port(refs):
+            # Until a port's state changes, the registry trusts the pod's readiness probe. That probe says
+            # nothing about an extra service's port, so register the failure explicitly.
+            self._decided_refs.update(refs)
+            self._client.put(*(msgspec.structs.replace(self._entries[ref], alive=False) for ref in refs))
+
+    def _is_unopened_extra_port(self, refs: tuple[EntryRef, ...]) -> bool:
+        """Return whether only extra services use this port, and the application has started without it."""
+        if self.state in _FINAL_STATES or not self._entries.keys() - self._decided_refs >= set(refs):
+            return False
+        main = next(iter(self._entries.values()))
+        return bool(main.alive) and all(ref.service_key != main.service_key for ref in refs)
 
     def update_health(self, refs: Iterable[EntryRef], alive: bool) -> None:  # noqa: FBT001
         for ref in refs:

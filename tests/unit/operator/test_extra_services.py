@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import json
 
 import jsonpatch
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import starter
 
 from rollbook.errors import Problem
 from rollbook.events import Confirmed, Rejected
@@ -24,6 +28,7 @@ from rollbook_operator.core.desired_state import compute_desired_state
 from rollbook_operator.core.pod_entries import read_sidecar_environment
 from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.webhook.core.injection import InjectedSidecarSettings, inject_sidecar
+from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.lifecycle.health_checks import list_check_targets
 from rollbook_sidecar.lifecycle.registration import list_registered_services
 from rollbook_sidecar.settings import SidecarSettings
@@ -224,6 +229,43 @@ def test_sidecar_checks_each_port_once(check, main_check):
         main_check: ["orders", "new"],
         "tcp 127.0.0.1 port 9090": ["admin"],
     }
+
+
+@pytest.mark.slow
+async def test_port_that_never_opens_is_unhealthy_despite_the_readiness_probe(tmp_path, eventually):
+    def health():
+        group = registry.catalog.groups.get("uid-a")
+        return {one.service.name: one.instance.healthy for one in group.listed} if group else {}
+
+    application = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    port = str(application.sockets[0].getsockname()[1])
+    pod = pod_with(
+        {"admin": str(free_port()), "checkout": ""},
+        {"rollbook.io/port": port},
+        status__podIP="127.0.0.1",
+        status__podIPs=[{"ip": "127.0.0.1"}],
+        spec__containers=[{"name": "app", "readinessProbe": {"tcpSocket": {"port": int(port)}}}],
+    )
+    pod = admit(pod)
+    async with application, starter(tmp_path) as start:
+        registry = await start(auth="none")
+        operator = await registry.open_raw_session()
+        await operator.attach("operator", kind="operator", epoch=1)
+        await operator.register(*compute_desired_state(pod, "").entries)
+        settings = dataclasses.replace(
+            sidecar_of(pod),
+            registry=(registry.address,),
+            ip="127.0.0.1",
+            owner="uid-a",
+            lookup_port=0,
+            hooks_port=0,
+            linger=0.0,
+        )
+        sidecar = Sidecar(settings)
+        async with sidecar.running():
+            await eventually(lambda: health() == {"orders": True, "checkout": True, "admin": False})
+            assert (await sidecar.drain.wait_until_drained()).outcome == "acknowledged"
+            assert health() == {"orders": False, "checkout": False, "admin": False}
 
 
 def test_older_sidecar_starts_and_registers_only_the_main_service():
