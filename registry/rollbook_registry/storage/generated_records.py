@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token"})
+CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
+"""The record in which an operator claims the registry for its Kubernetes cluster."""
+
+_GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token", CLAIM_KEY})
 _LOGOUT_PREFIX: Final = "logout/"
 
 
 def is_generated(key: str) -> bool:
-    """Return whether a registry creates this record by itself, or when someone logs out of the console."""
+    """Return whether Rollbook creates this record by itself, or when someone logs out of the console."""
     return key in _GENERATED_KEYS or key.startswith(_LOGOUT_PREFIX)
 
 

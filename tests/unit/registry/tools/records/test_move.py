@@ -34,6 +34,7 @@ pytestmark = pytest.mark.slow
 
 RECORDS = {"a": b"1", "b": b"1", "c": b"1", "d": b"1"}
 LOGOUT = "logout/" + "0" * 32
+CLAIM = {"namespace/_kubernetes-cluster": b"one"}
 META, TEXT = "config/public/G/app/formal", "config-text/public/G/app/formal"
 
 
@@ -482,6 +483,29 @@ async def test_records_that_a_new_replica_generates_do_not_hide_that_etcd_was_em
             replace_etcd()
         await until(lambda: store.state is StoreState.LAST_KNOWN and store.failure == "not_loaded")
         assert served == records
+
+
+async def test_the_operators_claim_does_not_hide_that_etcd_was_emptied(site):
+    records = await site.serve(RECORDS | CLAIM | {META: b"1"}, etcd=True)
+    site.wipe_etcd()
+    site.write_in_etcd(CLAIM)
+    async with site.registry(etcd=True, etcd_start_wait=0.3) as (store, served):
+        assert (store.state, served) == (StoreState.LAST_KNOWN, records)
+
+
+async def test_losing_only_the_operators_claim_needs_no_restore(site):
+    await site.serve(CLAIM, etcd=True)
+    site.wipe_etcd()
+    async with site.registry(etcd=True) as (store, served):
+        assert (store.state, served) == (StoreState.CURRENT, {})
+
+
+async def test_the_operators_claim_does_not_make_a_store_count_as_used(site):
+    await site.serve(RECORDS | CLAIM, etcd=True)
+    site.wipe_etcd()
+    site.write_in_etcd(CLAIM)
+    await site.run("move", "--if-empty", file=site.copy)
+    assert site.in_etcd() == RECORDS | CLAIM
 
 
 async def test_deleting_everything_but_the_signing_key_is_not_a_loss(site):
