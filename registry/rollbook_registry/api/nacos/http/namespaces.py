@@ -13,6 +13,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model import identifiers, limits
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
@@ -154,7 +155,7 @@ class NamespaceHandlers:
                 raise _unknown_namespace(id_)
             return
         identifiers.check_namespace(id_, "namespaceId")
-        if id_ in named or id_ == DEFAULT_NAMESPACE:
+        if id_ in named or id_ in {DEFAULT_NAMESPACE, CLAIM_NAMESPACE}:
             raise _existing_namespace(id_)
         if len(named) >= MAX_NAMED_NAMESPACES:
             raise Problem(

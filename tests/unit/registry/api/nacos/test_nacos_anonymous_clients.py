@@ -118,6 +118,13 @@ async def test_anonymous_client_cannot_change_an_administrators_namespace(launch
     assert registry.catalog.durable_records.namespaces["dev"].title == "Dev"
 
 
+async def test_anonymous_client_cannot_claim_the_registry_before_the_operator(launch):
+    registry = await launch()
+    claim = {"customNamespaceId": "_kubernetes-cluster", "namespaceName": "x", "namespaceDesc": "other"}
+    await Nacos(registry).ask("POST", "/console/namespaces", **claim)
+    assert not registry.catalog.durable_records.namespaces
+
+
 async def test_anonymous_client_can_change_anonymously_created_records(launch):
     registry = await launch()
     nacos = Nacos(registry)
