@@ -187,8 +187,13 @@ class ClusterClaim:
                 if holder or not self._is_held:
                     self._is_held = False
                     await self._check_may_replace(holder)
-                await self.client.write_claim(self._cluster_id, etag)
-                log.info("registry_claimed", cluster=self._cluster_id, before=holder or NO_CLAIM)
+                try:
+                    await self.client.write_claim(self._cluster_id, etag)
+                    log.info("registry_claimed", cluster=self._cluster_id, before=holder or NO_CLAIM)
+                except Problem as problem:
+                    # Several replicas without etcd cannot store a claim, but have no records to protect.
+                    if problem.code != "not_supported":
+                        raise
             self._is_held, self._last_report = True, ""
             self._elector.replaceable_claim = self._cluster_id
 

@@ -15,12 +15,14 @@ from tests.support.kubernetes.fake_api_server import PUBLISH, FakeKube, make_pod
 from tests.support.programs.processes import RegistryProcess
 
 from rollbook.client import Client
+from rollbook.errors import Problem
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE, CLUSTER_HEADER
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
 from rollbook_operator import cluster_claim
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.configs import config_map_sync
 from rollbook_operator.kube_clients.leader_election import CLAIM_ANNOTATION, OperatorSuperseded
+from rollbook_operator.registry_client import RegistryClient
 from rollbook_operator.settings import OperatorSettings
 
 pytestmark = pytest.mark.slow
@@ -246,6 +248,15 @@ async def test_upgraded_operator_claims_its_registry(world):
     async with world.operator(first):
         await world.wait_for(FIRST - {"policy shop/first"})
     assert await world.claim() == "one"
+
+
+async def test_registry_that_stores_no_records_needs_no_claim(world, monkeypatch):
+    async def reject(*_):
+        raise Problem("not_supported", "3 replicas need etcd")
+
+    monkeypatch.setattr(RegistryClient, "write_claim", reject)
+    async with world.operator(await world.cluster("one")):
+        await world.wait_for(FIRST)
 
 
 async def test_operator_that_makes_no_claim_is_not_displaced(world):
