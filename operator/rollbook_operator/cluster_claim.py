@@ -6,8 +6,8 @@ registry by storing its cluster's ID there, and an operator with another ID neit
 
 The ID is the UID of the ``kube-system`` namespace, which changes if the cluster is restored object by object.
 An annotation on the leader election Lease names the one claim that the operator may replace. The operator
-keeps it equal to its own claim, so a restored Lease carries the right over, and an administrator can set it
-to move the registry to another cluster.
+keeps its own cluster ID in the annotation, so a cluster that is restored with its Lease can replace the claim
+under its old ID. An administrator can also set the annotation to move the registry to another cluster.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ def find_namespaces(
     """Return the namespaces that have a record or contain anything that the client can read.
 
     Service settings and persistent instances keep their service in the index, but an override can outlive its
-    service. The record that holds the operator's claim is not a namespace that anyone uses.
+    service. The operator's claim is omitted, because it only borrows the format of a namespace record.
 
     Args:
         with_configs: The namespaces in which the client can read at least one configuration.

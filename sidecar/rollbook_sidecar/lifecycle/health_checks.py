@@ -36,8 +36,8 @@ def list_check_targets(settings: SidecarSettings, entries: Sequence[Entry]) -> l
     kind, path = settings_formats.parse_health_check(settings.health_check)
     if kind == "none":
         return [HealthCheckTarget(_pass_check, tuple(e.ref for e in entries), "none")]
-    # Each port is checked once, however many services share it. An HTTP check stands for all the ports of the
-    # main service, and says nothing about the ports of extra services.
+    # Each port is checked once, however many services share it. An HTTP check covers all the ports of the
+    # main service, but not the ports of extra services.
     main_ports = settings_formats.parse_ports(settings.ports)
     http_ports = {port for _, port in main_ports} if kind == "http" else set()
     targets = [
