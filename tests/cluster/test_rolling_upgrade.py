@@ -15,6 +15,7 @@ import time
 import pytest
 
 from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.generated_records import CLAIM_KEY
 from scenes import etcd
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5
@@ -138,7 +139,10 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
         wait_until(lambda: has_settled(kubectl, tag), what=f"all pods run {tag}", seconds=300, every=1)
 
         assert_every_replica_returns(registry, responses)
-        assert export_settled_records(registry) == records
+        # The first upgrade adds the operator's claim, which must then survive like any other record.
+        exported = export_settled_records(registry)
+        (claim,) = [record for record in exported if record["key"] == CLAIM_KEY]
+        assert [record for record in exported if record != claim or claim in records] == records
         assert registry.nacos("POST", "/auth/login", **ALICE)[0] == 200
         assert all(count_successes(stage, caller) > count + 100 for caller, count in calls.items())
         assert len(publisher.acknowledged) > published + 20
