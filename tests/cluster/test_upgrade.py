@@ -7,6 +7,7 @@ import json
 import pytest
 
 from clusters import Helm
+from rollbook_registry.storage.generated_records import CLAIM_KEY
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5, yaml_of_size
 from scenes.release import LATEST_RELEASE, RELEASE_NAMESPACE, upgrade
@@ -44,6 +45,10 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     def release_tags():
         return image_tags(kubectl.json("get", "pods", namespace=RELEASE_NAMESPACE)["items"], prefix="")
 
+    def export_records():
+        """Omit the header, and the claim that the operator adds if the previous release made none."""
+        return [line for line in registry.records("export").splitlines()[1:] if CLAIM_KEY not in line]
+
     def as_alice(method, data_id, **more):
         """Call the Nacos API with the token that the previous release issued."""
         parameters = {"dataId": data_id, "group": "DEFAULT_GROUP", "accessToken": token, **more}
@@ -62,14 +67,14 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
     instances, states_seen = stage.last("watcher"), len(stage.seen("watcher"))
     responses = {path: fetch_stored(registry, path) for path in (*STORED, "/persistent-instances")}
     roles = json.loads(fetch_stored(registry, "/roles"))["roles"]
-    records = registry.records("export")
+    records = export_records()
     requests_before = {caller: count_successes(stage, caller) for caller in callers}
 
     upgrade(helm, *VALUES)
     registry.wait_until_ready()
 
     assert release_tags() == {"dev"}
-    assert registry.records("export").splitlines()[1:] == records.splitlines()[1:]
+    assert export_records() == records
     assert {path: fetch_stored(registry, path) for path in responses} == responses
     # Compare only the roles, because the new response also reports whether service permissions are enforced.
     assert json.loads(fetch_stored(registry, "/roles"))["roles"] == roles
