@@ -290,6 +290,7 @@ async def test_standby_responds_to_probes_and_can_be_stopped(
     kube, kube_server, registry, tmp_path, monkeypatch, eventually
 ):
     async with running(kube, kube_server, registry, tmp_path):
+        await eventually(lambda: registry.synced)
         monkeypatch.setenv("HOSTNAME", "another")
         chosen = settings(registry, tmp_path)
         waiting = OperatorApp(chosen, kube, health_host="127.0.0.1")
@@ -303,9 +304,11 @@ async def test_standby_responds_to_probes_and_can_be_stopped(
     assert len(registry.attached) == 1
 
 
-async def test_operator_stopped_while_taking_the_lease_releases_it(kube, kube_server, registry, tmp_path):
+async def test_operator_stopped_while_taking_the_lease_releases_it(
+    kube, kube_server, registry, tmp_path, eventually
+):
     async with running(kube, kube_server, registry, tmp_path):
-        pass
+        await eventually(lambda: registry.synced)
     kube_server.objects[LEASE]["metadata"]["annotations"] = {"rollbook.io/entries": "7"}
     answered = kube_server.slow["PUT", LEASE] = asyncio.Event()
     late = OperatorApp(settings(registry, tmp_path), kube, health_host="127.0.0.1")
