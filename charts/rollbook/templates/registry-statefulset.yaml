@@ -159,6 +159,10 @@ spec:
             {{- end }}
             {{- if and $store (not .Values.store.etcd.moveBack) }}
             {{- include "rollbook.etcdEnv" . | nindent 12 }}
+            {{- if .Values.etcd.enabled }}
+            - name: ROLLBOOK_ETCD_MAINTENANCE
+              value: "true"
+            {{- end }}
             {{- else if not .Values.registry.persistence.enabled }}
             # This ConfigMap exists only if a later revision has moved the durable records to etcd. It keeps
             # the registry from starting empty after a rollback to this revision.
