@@ -1,12 +1,15 @@
 # Values for production. They require TLS and logins, deny anonymous access, enforce service permissions, keep
 # each pod's registrations and configurations in the Rollbook namespace named after its Kubernetes namespace,
-# and store records on a volume.
+# and store encrypted records on a volume.
 #
 # In your own values.yaml, set either `tls.certManager.issuer` or `tls.existingSecret`. Then store a password of
-# at least 8 characters for the administrator, `nacos`, and install the chart:
+# at least 8 characters for the administrator, `nacos`, and an encryption key, and install the chart. Keep a copy
+# of the file `keys`, because the records and their backups cannot be read without it.
 #
 #   kubectl create namespace rollbook
 #   kubectl -n rollbook create secret generic rollbook-admin --from-literal=password=PASSWORD
+#   openssl rand -base64 32 >> keys
+#   kubectl -n rollbook create secret generic rollbook-keys --from-file=keys
 #   helm upgrade --install rollbook charts/rollbook -n rollbook \
 #     -f charts/rollbook/values-production.yaml -f values.yaml
 #
@@ -21,6 +24,10 @@ tls:
 # If you set your own rules, repeat this one at the end, because Helm replaces lists.
 kubernetesNamespaces:
   - "*=./*"
+store:
+  encryption:
+    # If the release already contains records, finish with the steps in docs/guides/encryption.md.
+    existingSecret: rollbook-keys
 configs:
   # This lets the operator read all ConfigMaps. You can disable it if you use only service discovery.
   enabled: true

@@ -257,6 +257,11 @@ registry:
 store:
   # -- Require etcd when the registry has more than one replica. If disabled, replicas can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
   required: true
+  encryption:
+    # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
+    existingSecret: ""
+    # -- Key in the Secret whose value lists the encryption keys.
+    key: keys
   etcd:
     # -- Member URLs of an external etcd cluster, such as `https://etcd-0.example:2379`. To use the bundled etcd instead, set `etcd.enabled`.
     endpoints: []

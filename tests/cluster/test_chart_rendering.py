@@ -50,6 +50,7 @@ FULL_BRIDGE = BRIDGE | {
 # Turns on everything that is off by default.
 EVERYTHING = {
     "tls": {"existingSecret": "registry-tls"},
+    "store": {"encryption": {"existingSecret": "record-keys"}},
     "networkPolicy": {"enabled": True, "clients": [{"namespaceSelector": {}}]},
     "registry": {
         "replicas": 3,
@@ -504,6 +505,55 @@ def test_production_values_combine_with_other_files_in_any_order(objects, more, 
     }
     assert flags_of(found, "StatefulSet/rollbook-registry").items() >= expected.items()
     assert found["StatefulSet/rollbook-registry"]["spec"]["volumeClaimTemplates"]
+    assert encryption_keys_of(found)["registry"] == ("rollbook-keys", "keys")
+
+
+def encryption_keys_of(objects):
+    """Return the Secret and its key from which each of the registry's containers reads encryption keys."""
+    pod = objects["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
+    secrets = {volume["name"]: volume.get("secret") for volume in pod.get("volumes", ())}
+    found = {}
+    for container in (*pod.get("initContainers", ()), *pod["containers"]):
+        env = {variable["name"]: variable.get("value") for variable in container.get("env", ())}
+        if file := env.get("ROLLBOOK_ENCRYPTION_KEYS_FILE"):
+            directory, _, name = file.rpartition("/")
+            (mount,) = (mount for mount in container["volumeMounts"] if mount["mountPath"] == directory)
+            secret = secrets[mount["name"]]
+            (key,) = (item["key"] for item in secret["items"] if item["path"] == name)
+            found[container["name"]] = (secret["secretName"], key)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("options", "containers"),
+    [
+        ("registry.persistence.enabled=false", ["registry"]),
+        ("registry.persistence.enabled=true", ["registry"]),
+        ("registry.persistence.enabled=true,store.etcd.moved=true", ["records", "registry"]),
+        ("registry.persistence.enabled=true,etcd.enabled=true", ["records", "registry"]),
+        (
+            "registry.persistence.enabled=true,etcd.enabled=true,store.etcd.moved=true",
+            ["records-copy", "records", "registry"],
+        ),
+    ],
+)
+def test_every_container_that_opens_the_store_receives_the_encryption_keys(objects, options, containers):
+    values = {"store": {"encryption": {"existingSecret": "123", "key": "ring"}}}
+    found = objects(values, more=[f"--set={options}"])
+    assert encryption_keys_of(found) == dict.fromkeys(containers, ("123", "ring"))
+
+
+def test_values_of_releases_without_encryption_can_be_reused(objects):
+    assert "encryption" not in json.dumps(objects()["StatefulSet/rollbook-registry"])
+    checked = {"preflight": {"requireSecrets": True}}
+    assert objects({"store": {"encryption": None}, **checked}) == objects()
+    found = objects({"store": {"encryption": {"existingSecret": "ours", "key": None}}, **checked})
+    assert encryption_keys_of(found) == {"registry": ("ours", "keys")}
+
+
+def test_production_values_allow_encryption_to_be_disabled(objects):
+    values = "--set=tls.existingSecret=ours,store.encryption.existingSecret="
+    assert encryption_keys_of(objects(more=[PRODUCTION, values])) == {}
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,11 @@ The Spring application runs on the node and connects to the registry's Service.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import http.client
 import json
+import os
 import urllib.request
 
 import pytest
@@ -34,6 +36,10 @@ SECRET_CONFIG = "password: only-for-the-shop"
 
 def manifest(kind, name, api="v1", **fields):
     return {"apiVersion": api, "kind": kind, "metadata": {"name": name}, **fields}
+
+
+def encryption_keys():
+    return manifest("Secret", "rollbook-keys", stringData={"keys": base64.b64encode(os.urandom(32)).decode()})
 
 
 def published(name, content, **annotations):
@@ -88,17 +94,22 @@ def test_helm_names_missing_secrets_and_keys(rejection, kubectl, namespace):
     for error in (rejection(tls), rejection(tls, "--create-namespace", namespace="not-created-yet")):
         assert "create secret generic rollbook-admin --from-file=password=FILE" in error
         assert 'The Secret "our-tls" (tls.existingSecret) does not exist' in error
+        assert "create secret generic rollbook-keys --from-file=keys=FILE" in error
+        assert "generate a key with `openssl rand -base64 32`" in error
     assert rejection(tls, "--set=preflight.requireSecrets=false") == ""
 
     kubectl.apply(
         manifest("Secret", "rollbook-admin", stringData={"pasword": PASSWORD}),
         manifest("Secret", "our-tls", stringData={"tls.crt": "a", "tls.key": "b", "ca.crt": ""}),
+        manifest("Secret", "rollbook-keys", stringData={"key": "a"}),
         namespace=namespace,
     )
     error = rejection(tls)
     assert f"adminPassword.existingSecret) in the namespace {namespace} has no value for password." in error
     assert f"(tls.existingSecret) in the namespace {namespace} has no value for ca.crt." in error
-    assert rejection(tls, "--set=tls.caKey=,registry.nacos.adminPassword.key=pasword") == ""
+    assert f"encryption.existingSecret) in the namespace {namespace} has no value for keys." in error
+    other_keys = "--set=tls.caKey=,registry.nacos.adminPassword.key=pasword,store.encryption.key=key"
+    assert rejection(tls, other_keys) == ""
 
     error = rejection(
         tls,
@@ -112,7 +123,8 @@ def test_helm_names_missing_secrets_and_keys(rejection, kubectl, namespace):
 
 
 def test_helm_accepts_secrets_from_extra_objects(rejection):
-    extra = [manifest("Secret", "rollbook-admin"), manifest("Secret", "{{ .Release.Name }}-tls")]
+    names = ("rollbook-admin", "rollbook-keys", "{{ .Release.Name }}-tls")
+    extra = [manifest("Secret", name) for name in names]
     extra_objects = f"--set-json=extraObjects={json.dumps(extra)}"
     assert rejection("--set=tls.existingSecret=checked-tls", extra_objects) == ""
     assert 'The Secret "other"' in rejection("--set=tls.existingSecret=other", extra_objects)
@@ -120,7 +132,9 @@ def test_helm_accepts_secrets_from_extra_objects(rejection):
 
 def test_helm_names_a_missing_issuer(rejection, kubectl, namespace):
     kubectl.apply(
-        manifest("Secret", "rollbook-admin", stringData={"password": PASSWORD}), namespace=namespace
+        manifest("Secret", "rollbook-admin", stringData={"password": PASSWORD}),
+        encryption_keys(),
+        namespace=namespace,
     )
     issuer = "--set=tls.certManager.issuer=our-ca"
     cluster_wide = "--set=tls.certManager.kind=ClusterIssuer"
@@ -185,13 +199,13 @@ def production(request, cluster, images, kubectl, helm, tmp_path_factory):
     kubectl.apply(
         manifest("Secret", "rollbook-admin", stringData={"password": PASSWORD}),
         manifest("Secret", "rollbook-tls", stringData=files),
+        encryption_keys(),
         namespace=RELEASE_NAMESPACE,
     )
     monitors = {"ServiceMonitor": "Namespaced", "PodMonitor": "Namespaced"}
     with contextlib.ExitStack() as stack:
-        stack.callback(
-            kubectl.within(RELEASE_NAMESPACE), "delete", "secret", "rollbook-admin", "rollbook-tls"
-        )
+        secrets = ("rollbook-admin", "rollbook-tls", "rollbook-keys")
+        stack.callback(kubectl.within(RELEASE_NAMESPACE), "delete", "secret", *secrets)
         stack.callback(kubectl, "delete", "namespace", SHOP)
         stack.enter_context(third_party_definitions(kubectl, "monitoring.coreos.com", **monitors))
         stack.enter_context(volumes(cluster, kubectl))

@@ -167,6 +167,9 @@ skip them. See docs/guides/high-availability.md for the safe procedures.
 {{- fail "\n\nThe durable records are stored in etcd, but these values configure no etcd. Move the records back to SQLite first: upgrade with your etcd settings plus --set registry.replicas=1,store.etcd.moveBack=true --wait, as described in docs/guides/change-topology.md. If etcd is gone, set store.etcd.moved=true for this upgrade to continue with the registry's local copy." -}}
 {{- end -}}
 {{- include "rollbook.preflightEtcd" (dict "root" . "registry" $registry) -}}
+{{- if or $usesEtcd $registry.spec.volumeClaimTemplates -}}
+{{- include "rollbook.preflightEncryption" (dict "root" . "registry" $registry) -}}
+{{- end -}}
 {{- $bound := false -}}
 {{- range (first $registry.spec.template.spec.containers).args -}}
 {{- if hasPrefix "--kubernetes-namespaces=" . -}}{{- $bound = true -}}{{- end -}}

@@ -84,6 +84,7 @@ even for a namespace that does not exist, but nothing under `helm template`.
 {{- $client := $registry.oidc.clientSecret -}}
 {{- $all = append $all (list "registry.oidc.clientSecret" $client (list ($client.key | default "client-secret") $client.caKey)) -}}
 {{- end -}}
+{{- $all = append $all (list "store.encryption" (.Values.store.encryption | default dict) (list (include "rollbook.encryptionSecretKey" .))) -}}
 {{- if $etcd.endpoints -}}
 {{- $all = append $all (list "store.etcd.tls" $etcd.tls (ternary (list "ca.crt" "tls.crt" "tls.key") (list "ca.crt") $etcd.tls.clientCertificate)) -}}
 {{- if $etcd.login.user -}}{{- $all = append $all (list "store.etcd.login" $etcd.login (list $etcd.login.key)) -}}{{- end -}}
@@ -146,6 +147,9 @@ Argument: (dict "root" $ "secret" <an item of "rollbook.requiredSecrets">)
 {{- printf "The Secret %q (%s) does not exist in the namespace %s. Create the namespace if necessary, and then the Secret:\n\n  kubectl --namespace %s create secret generic %s %s" .name .value $namespace $namespace .name (join " " $files) -}}
 {{- else if $missing -}}
 {{- printf "The Secret %q (%s) in the namespace %s has no value for %s. Add each missing key with a command such as this one:\n\n  kubectl --namespace %s patch secret %s --patch '{\"stringData\":{\"%s\":\"VALUE\"}}'" .name .value $namespace (join ", " $missing) $namespace .name (first $missing) -}}
+{{- end -}}
+{{- if and $missing (eq .value "store.encryption.existingSecret") -}}
+{{- print "\n\nThis Secret contains the keys that encrypt the registry's records. If the records are already encrypted, restore their keys. Otherwise, generate a key with `openssl rand -base64 32` and keep a copy, because backups cannot be restored without it. To continue without encryption, set store.encryption.existingSecret=\"\". See docs/guides/encryption.md." -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -3,6 +3,7 @@
 {{- $store := include "rollbook.etcdEndpoints" . | fromJsonArray -}}
 {{- $moves := include "rollbook.recordMoves" . | fromJsonArray -}}
 {{- $oidc := .Values.registry.oidc | default dict -}}
+{{- $keys := include "rollbook.encryptionSecret" . -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -53,9 +54,14 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["rollbook-records"]
           args: {{ toJson $args }}
-          {{- if $store }}
+          {{- if or $store $keys }}
           env:
+            {{- if $store }}
             {{- include "rollbook.etcdEnv" . | nindent 12 }}
+            {{- end }}
+            {{- if $keys }}
+            {{- include "rollbook.encryptionEnv" . | nindent 12 }}
+            {{- end }}
           {{- end }}
           resources:
             {{- toYaml .Values.registry.resources | nindent 12 }}
@@ -64,6 +70,9 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/rollbook
+            {{- if $keys }}
+            {{- include "rollbook.encryptionMount" . | nindent 12 }}
+            {{- end }}
             {{- if $store }}
             {{- with include "rollbook.etcdMounts" . }}
             {{- . | nindent 12 }}
@@ -146,6 +155,9 @@ spec:
           env:
             - name: ROLLBOOK_DATA_DIR
               value: /var/lib/rollbook
+            {{- if $keys }}
+            {{- include "rollbook.encryptionEnv" . | nindent 12 }}
+            {{- end }}
             {{- if include "rollbook.tlsSecret" . }}
             # Use the Service name rather than localhost, so that the host name matches the certificate.
             {{- include "rollbook.commandLineEnv" . | nindent 12 }}
@@ -231,6 +243,9 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/rollbook
+            {{- if $keys }}
+            {{- include "rollbook.encryptionMount" . | nindent 12 }}
+            {{- end }}
             {{- if include "rollbook.tlsSecret" . }}
             {{- include "rollbook.tlsMount" . | nindent 12 }}
             {{- end }}
@@ -257,12 +272,15 @@ spec:
             {{- with .Values.registry.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $replicated .Values.registry.extraVolumes }}
+      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $keys $replicated .Values.registry.extraVolumes }}
       volumes:
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
           emptyDir:
             sizeLimit: {{ include "rollbook.dataSizeLimit" . }}
+        {{- end }}
+        {{- if $keys }}
+        {{- include "rollbook.encryptionVolume" . | nindent 8 }}
         {{- end }}
         {{- with include "rollbook.tlsVolume" . }}
         {{- . | nindent 8 }}
