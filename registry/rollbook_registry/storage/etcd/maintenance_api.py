@@ -1,17 +1,19 @@
-"""The requests that report and reclaim etcd's space, and that check its quorum."""
+"""The requests that report and reclaim etcd's space, check its quorum, and erase its history."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from urllib.parse import urlsplit
 
 import msgspec
 
 from rollbook_common.api.installation import EtcdQuorum
-from rollbook_registry.storage.core.interface import StoreOutcome
+from rollbook_registry.storage.core.interface import KeyChange, StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.space_planner import (
     DEFRAGMENTATION_TIMEOUT,
     MemberSpace,
@@ -19,9 +21,11 @@ from rollbook_registry.storage.etcd.core.space_planner import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from rollbook_registry.storage.etcd.client import EtcdClient
+
+T = TypeVar("T")
 
 STATUS_PATH: Final = "/v3/maintenance/status"
 ALARM_PATH: Final = "/v3/maintenance/alarm"
@@ -34,9 +38,13 @@ QUORUM_TIMEOUT: Final = 2.0
 
 SPACE_ALARM: Final = "NOSPACE"
 
-_QUOTA_METRIC: Final = re.compile(
-    rb"^etcd_server_quota_backend_bytes (\d{1,20}(?:\.\d+)?(?:e\+\d\d)?)$", re.MULTILINE
-)
+FILLER_KEY: Final = ".filler"
+"""A key that never exists, because no record key starts with a dot."""
+
+
+class WholeCluster(NamedTuple):
+    urls: list[str]  # one for each member, starting with the leader
+    term: int  # changes with every election
 
 
 class _Header(msgspec.Struct):
@@ -51,10 +59,12 @@ class _Status(msgspec.Struct, rename="camel"):
     db_size_quota: int | None = None  # added in etcd 3.6
     errors: list[str] = []
     leader: int = 0
+    raft_term: int = 0
 
 
 class _Member(msgspec.Struct, rename="camel"):
     member_id: int = msgspec.field(default=0, name="ID")
+    name: str = ""
     is_learner: bool = False
 
 
@@ -116,10 +126,64 @@ class EtcdMaintenanceApi:
             members = listed.members
         return status, members
 
+    async def survey_whole_cluster(self) -> WholeCluster:
+        """Raise `EtcdError` unless every member responds at one of the URLs and one of them is the leader."""
+        found: dict[int, tuple[str, _Status]] = {}
+        for url in self._urls:
+            status = await self._post(url, STATUS_PATH, {}, _decode_status)
+            found.setdefault(status.header.member_id, (url, status))
+        leader = next((member for key, member in found.items() if member[1].leader == key), None)
+        listed = await self._post(self._urls[0], MEMBERS_PATH, {"linearizable": True}, _decode_members)
+        if missing := [m.name or f"{m.member_id:x}" for m in listed.members if m.member_id not in found]:
+            raise EtcdError(
+                StoreOutcome.UNREACHABLE, f"no endpoint leads to these members: {', '.join(missing)}"
+            )
+        if leader is None:
+            raise EtcdError(StoreOutcome.UNREACHABLE, "etcd has no leader")
+        followers = [url for url, _ in found.values() if url != leader[0]]
+        return WholeCluster([leader[0], *followers], leader[1].raft_term)
+
+    async def fetch_revision(self, url: str, prefix: bytes) -> int:
+        """Return a revision that includes every write that etcd has acknowledged."""
+        body = json_codec.encode_range_request(prefix + FILLER_KEY.encode())
+        found = await self._post(url, json_codec.RANGE_PATH, body, json_codec.decode_range_response)
+        return found.header.revision
+
+    async def append_filler(self, url: str, prefix: bytes, size: int) -> None:
+        """Add ``size`` bytes to the write-ahead log with a transaction whose precondition always fails."""
+        batch = [KeyChange(FILLER_KEY, None)], {FILLER_KEY: bytes(size)}
+        body = json_codec.encode_txn_request([batch], prefix=prefix)
+        await self._post(url, json_codec.TXN_PATH, body, json_codec.decode_txn_response)
+
+    async def fetch_metric(self, url: str, name: str) -> float:
+        """Return a member's metric, or 0 if it does not report it."""
+        pattern = rb"^%s (\d{1,20}(?:\.\d+)?(?:e\+\d\d)?)$" % name.encode()
+        found = re.search(pattern, await self._client.fetch_metrics(url), re.MULTILINE)
+        return float(found[1]) if found else 0.0
+
+    async def fetch_certificate_units(self, url: str) -> list[str]:
+        """Return the organizational units in a member's certificate."""
+        address = urlsplit(url)
+        if address.scheme != "https":
+            return []
+        try:
+            context = self._client.tls_context.get_tls_context()
+            async with asyncio.timeout(self._client.timeout):
+                _, writer = await asyncio.open_connection(address.hostname, address.port or 443, ssl=context)
+        except OSError as error:
+            raise EtcdError(
+                StoreOutcome.UNREACHABLE, f"{url}: cannot read its certificate: {error!r}"
+            ) from error
+        subject = writer.get_extra_info("peercert")["subject"]
+        writer.transport.abort()
+        return [value for part in subject for name, value in part if name == "organizationalUnitName"]
+
     async def compact_member(self, url: str, revision: int) -> None:
         """Compact the cluster, and wait until this member has freed the pages of the discarded revisions."""
         try:
-            await self._post(url, COMPACT_PATH, {"revision": str(revision), "physical": True})
+            await self._post(
+                url, COMPACT_PATH, {"revision": str(revision), "physical": True}, msgspec.json.decode
+            )
         except EtcdError as error:
             # Another replica was faster. The member still waits for that compaction before it responds.
             if not error.has_text("has been compacted"):
@@ -128,7 +192,7 @@ class EtcdMaintenanceApi:
     async def defragment_member(self, url: str) -> None:
         # The member serves no requests meanwhile, so send this replica's writes elsewhere.
         self._client.endpoints.mark_endpoint_failed(url)
-        await self._post(url, DEFRAGMENT_PATH, {})
+        await self._post(url, DEFRAGMENT_PATH, {}, msgspec.json.decode)
 
     async def disarm_space_alarms(self, url: str) -> None:
         """Disarm the NOSPACE alarm of every member. Unlike ``etcdctl``, this leaves CORRUPT alarms active."""
@@ -136,11 +200,15 @@ class EtcdMaintenanceApi:
         for alarm in found.alarms:
             if alarm.alarm == SPACE_ALARM:
                 body = {"action": "DEACTIVATE", "memberID": str(alarm.member_id), "alarm": SPACE_ALARM}
-                await self._post(url, ALARM_PATH, body)
+                await self._post(url, ALARM_PATH, body, msgspec.json.decode)
 
-    async def _post(self, url: str, path: str, body: dict[str, Any]) -> None:
-        await self._client.request_maintenance(
-            url, path, msgspec.json.encode(body), msgspec.json.decode, timeout=DEFRAGMENTATION_TIMEOUT
+    async def _post(
+        self, url: str, path: str, body: bytes | dict[str, Any], decode: Callable[[bytes], T]
+    ) -> T:
+        """Send a request, and wait for a member that may be busy with a defragmentation."""
+        data = body if isinstance(body, bytes) else msgspec.json.encode(body)
+        return await self._client.request_maintenance(
+            url, path, data, decode, timeout=DEFRAGMENTATION_TIMEOUT
         )
 
     async def _fetch_status(self, url: str) -> MemberSpace | StoreOutcome:
@@ -165,6 +233,7 @@ class EtcdMaintenanceApi:
         """Read the quota from the metrics of an older member. Return 0 if they are unavailable."""
         if url not in self._scraped_quotas:
             with contextlib.suppress(EtcdError):
-                found = _QUOTA_METRIC.search(await self._client.fetch_metrics(url))
-                self._scraped_quotas[url] = int(float(found[1])) if found else 0
+                self._scraped_quotas[url] = int(
+                    await self.fetch_metric(url, "etcd_server_quota_backend_bytes")
+                )
         return self._scraped_quotas.get(url, 0)

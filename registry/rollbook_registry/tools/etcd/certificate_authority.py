@@ -58,15 +58,18 @@ class DerivedAuthority:
         builder = builder.add_extension(self._identifier, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM_ENCODING)
 
-    def issue_certificate(self, name: str, hosts: Sequence[str] = ()) -> CertificateAndKey:
+    def issue_certificate(self, name: str, hosts: Sequence[str] = (), *, unit: str = "") -> CertificateAndKey:
         """Issue a certificate for a member, or for a client if ``hosts`` is empty.
 
         Client certificates omit host names because etcd would otherwise require the client's address to match
         one of them. Member certificates also include 127.0.0.1, because members connect to themselves.
+        ``unit`` becomes the subject's organizational unit.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(self._identifier)
-        builder = _make_certificate_builder(_make_common_name(name), self._name, key.public_key(), ca=False)
+        units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit)] if unit else []
+        subject = x509.Name([*units, *_make_common_name(name)])
+        builder = _make_certificate_builder(subject, self._name, key.public_key(), ca=False)
         builder = builder.add_extension(issuer, critical=False)
         if hosts:
             names = [*map(_make_subject_alternative_name, hosts), x509.IPAddress(LOOPBACK_ADDRESS)]

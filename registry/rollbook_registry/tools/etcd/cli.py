@@ -21,6 +21,7 @@ from rollbook_common.program import logs
 from rollbook_common.settings.command_group import CommandGroup
 from rollbook_common.settings.declarations import option_type
 from rollbook_registry.replication.core.peer_handshake import read_peer_secrets
+from rollbook_registry.storage.etcd.history_eraser import SHORT_LOG_LABEL
 from rollbook_registry.tools.etcd import certificate_authority, joining
 from rollbook_registry.tools.etcd.members import EtcdClusterClient, EtcdClusterError, search_domain
 
@@ -126,14 +127,19 @@ def member(directory: Path, secret_file: Path, **options: Any) -> None:
     own = addresses[options["ordinal"]]
     secrets = _read_peer_secrets(secret_file)
     authority = certificate_authority.DerivedAuthority(secrets[0])
+    unit = SHORT_LOG_LABEL if joining.has_short_log(settings) else ""
     server = _write_certificate(
-        directory, "server", authority.issue_certificate(own.host, [own.host]), ca=secrets
+        directory, "server", authority.issue_certificate(own.host, [own.host], unit=unit), ca=secrets
     )
     client = _write_certificate(directory, "tls", authority.issue_certificate(own.host), ca=secrets)
     members: Sequence[EtcdMember] | None = None
     has_data = any((options["data_dir"] / "member" / "wal").glob("*.wal"))
     if has_data:
         log.info("has_data", member=own.host)
+        # A crash can leave copies of the log and the database behind, which etcd never reads or deletes.
+        for pattern in ("member/wal/*.broken", "member/snap/tmp*"):
+            for leftover in options["data_dir"].glob(pattern):
+                leftover.unlink()
     else:
         context = ssl.create_default_context(cafile=str(client["trusted-ca-file"]))
         context.load_cert_chain(client["cert-file"], client["key-file"])

@@ -17,13 +17,17 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+SNAPSHOT_COUNT: Final = 50
+
 DEFAULT_ETCD_SETTINGS: Final = {
     # Old revisions are only needed to resume interrupted watches.
     "auto-compaction-mode": "periodic",
     "auto-compaction-retention": "1h",
     # etcd counts Raft entries rather than bytes, and an entry can be 1.5 MiB. A member keeps the entries
     # since its last snapshot in memory and in its write-ahead log, and reads all of them when it restarts.
-    "snapshot-count": 50,
+    "snapshot-count": SNAPSHOT_COUNT,
+    # Old segments of the log contain old values. etcd always keeps those that it needs in order to restart.
+    "max-wals": 1,
     # These entries stay in memory too. A member that falls further behind receives the whole database.
     "snapshot-catchup-entries": 100,
     # A compaction blocks writes while it hashes a batch of revisions, and holds the changed pages in memory.
@@ -38,6 +42,12 @@ DEPRECATED_SETTING_NAMES: Final = {
     "experimental-compaction-sleep-interval": "compaction-sleep-interval",
 }
 """Other names of the default settings. etcd refuses to start if a setting is given under two names."""
+
+
+def has_short_log(settings: Mapping[str, Any]) -> bool:
+    """Return whether a member with these additional settings discards its log as early as by default."""
+    effective = {**DEFAULT_ETCD_SETTINGS, **settings}
+    return effective["max-wals"] == 1 and effective["snapshot-count"] in range(1, SNAPSHOT_COUNT + 1)
 
 
 class EtcdMember(
