@@ -105,6 +105,7 @@ nav:
       - guides/single-sign-on.md
       - guides/audit-trail.md
       - guides/tls.md
+      - guides/encryption.md
   - Operations:
       - guides/monitoring.md
       - guides/backup-and-restore.md

@@ -83,6 +83,8 @@ RUN = {
     "curl",
     "echo",
     "export",
+    "head",
+    "openssl",
     "python3 -m http.server",
 }
 DEVELOPER_TOOLS = {".ci/run", ".venv/bin/pytest", ".venv/bin/python", "python", "eval"}
