@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from rollbook_common.api.encryption import EncryptionStatus
 from rollbook_common.api.store_failures import EtcdSpace
 
 
@@ -68,6 +69,8 @@ class ClusterView(msgspec.Struct, kw_only=True):
             member reports its status.
         temporary_records: Whether the durable records are on an ``emptyDir`` volume, so that they are lost
             when the registry's pod is replaced. Older registries omit this field.
+        encryption: The encryption of the durable records. Null if this replica has no keys file. Older
+            registries omit this field.
     """
 
     ordinal: int
@@ -85,3 +88,4 @@ class ClusterView(msgspec.Struct, kw_only=True):
     store_copy_failure: str = ""
     etcd_space: EtcdSpace | None = None
     temporary_records: bool | None = None
+    encryption: EncryptionStatus | None = None

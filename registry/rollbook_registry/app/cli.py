@@ -119,7 +119,7 @@ OPTION_GROUPS: Final = (
     ),
     OptionGroup(
         "Storage",
-        common="--data-dir --etcd-endpoints",
+        common="--data-dir --etcd-endpoints --encryption-keys-file",
         advanced="--snapshot-interval --store-timeout --etcd-*",
     ),
     OptionGroup(

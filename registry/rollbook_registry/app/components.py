@@ -38,6 +38,7 @@ from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.runtime.metrics import MetricsRegistry, RuntimeMetrics
+from rollbook_registry.storage.encrypted_store import EncryptedStore, read_keys_file
 from rollbook_registry.storage.metrics import add_store_gauges, make_outcome_counter
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.store_factory import make_store
@@ -82,7 +83,10 @@ class RegistryComponents:
             ordinal=settings.replica_ordinal,
             replicas=max(1, len(settings.peer_addresses)),
         )
-        self.record_service = RecordService(self.record_store, RECORD_CODEC)
+        self.encrypted_store = EncryptedStore(
+            self.record_store, read_keys_file(settings.encryption_keys_file)
+        )
+        self.record_service = RecordService(self.encrypted_store, RECORD_CODEC)
         self.record_sync = RecordSync(self.registry, self.record_service)
         self.auth_records = AuthRecords()
         self.record_service.listeners.append(self.auth_records.apply_changes)

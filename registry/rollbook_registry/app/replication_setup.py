@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from typing import TYPE_CHECKING
 
@@ -31,7 +32,9 @@ def make_replication(
     return Replication(
         registry,
         expected_replicas=frozenset(settings.peer_addresses),
-        config=settings.distro_config,
+        config=dataclasses.replace(
+            settings.distro_config, encryption_key=parts.encrypted_store.keys.first_id
+        ),
         hide_share=settings.self_preservation_share,
         rng=random.Random(),  # noqa: S311  # not used for security
         clock=parts.time,

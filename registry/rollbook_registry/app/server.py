@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 
 import structlog
 
+from rollbook.errors import Problem
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.http.serving.aiohttp_routes import make_aiohttp_route
 from rollbook_registry.api.http.serving.fast_path import FastPath
@@ -238,6 +239,7 @@ class RegistryServer(RegistryComponents):
         settings = self.settings
         await self.record_service.load_records()
         self._stack.push_async_callback(self.record_service.close)
+        await self._follow_encryption_keys()
         self.record_sync.start()
         self._stack.push_async_callback(self.record_sync.close)
         self._stack.push_async_callback(self.instance_checks.close)
@@ -248,6 +250,16 @@ class RegistryServer(RegistryComponents):
                 lambda: warn_of_unowned_records(self.registry.catalog.durable_records),
                 "records without a creator",
             )
+
+    async def _follow_encryption_keys(self) -> None:
+        store = self.encrypted_store
+        if self.replication is not None:
+            # This is a true cycle: the replicator reports on clients, whose data comes from the store.
+            store.list_peer_keys = self.replication.list_encryption_keys
+        # Mark the store before serving. If it cannot be written now, the task and the next write try again.
+        with contextlib.suppress(Problem):
+            await store.adopt_first_key()
+        self._start_task(store.follow_keys(), "encryption keys")
 
     async def _track_outages(self) -> None:
         monitor = OutageMonitor(self.registry)  # created first, so that it logs the restored outages

@@ -215,6 +215,9 @@ class Replication:
     def positions_to_save(self) -> dict[int, StreamPosition]:
         return self._protocol.anti_entropy.positions_to_save()
 
+    def list_encryption_keys(self) -> list[str | None]:
+        return self._protocol.membership.list_encryption_keys(self._registry.now())
+
     def describe_cluster(self) -> ClusterView:
         protocol, now = self._protocol, self._registry.now()
         membership, anti_entropy = protocol.membership, protocol.anti_entropy

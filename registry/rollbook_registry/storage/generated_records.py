@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
+from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -12,7 +13,10 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
 """The record in which an operator claims the registry for its Kubernetes cluster."""
 
-_GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token", CLAIM_KEY})
+RECREATED_KEYS: Final = frozenset({CLAIM_KEY, *RESERVED_KEYS})
+"""The records that return with the same value if the store is lost, so their presence proves nothing."""
+
+_GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token", *RECREATED_KEYS})
 _LOGOUT_PREFIX: Final = "logout/"
 
 

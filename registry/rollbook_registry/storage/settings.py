@@ -28,6 +28,15 @@ class StorageSettings(SettingsGroup):
         maximum=300.0,
         formula="With etcd, use at least 8s, because etcd takes 5 to 7 seconds to report a lost write.",
     )
+    encryption_keys_file: Path | None = setting(
+        None,
+        "File with the keys that encrypt durable records and exports, one per line, each as printed by "
+        "`openssl rand -base64 32`. The first key encrypts, and every key decrypts. To stop encrypting, put "
+        "the line `none` first. The file is read at startup.",
+        formula="After you change the first key, run `rollbook-records reencrypt` to rewrite the existing "
+        "records.",
+        danger="Records and backups cannot be recovered without their key.",
+    )
     records_moved_notice: str = setting(
         "",
         "If set, a registry without --etcd-endpoints refuses to start and logs this text. The Helm chart "

@@ -74,6 +74,7 @@ def make_etcd_store_without_copy(settings: StorageSettings) -> RecordStore:
         timeout=settings.store_timeout,
         answer_timeout=settings.etcd_timeout,
         start_wait=settings.etcd_start_wait,
+        may_compact=settings.etcd_maintenance,
     )
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome, StoreState
 from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
 from rollbook_registry.storage.generated_records import is_generated
@@ -173,4 +174,6 @@ async def _read_digests(store: RecordStore) -> dict[str, bytes] | None:
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(store.close)
         await store.open_store(lambda changes: found.update((c.key, digest_value(c.value)) for c in changes))
+        for key in RESERVED_KEYS:
+            found.pop(key, None)
         return found if store.state is StoreState.CURRENT else None

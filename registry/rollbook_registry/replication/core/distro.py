@@ -286,7 +286,13 @@ class DistroProtocol:
     def _send_hello(self, peer: ReplicaPeer) -> None:
         self.outbox.send_to(
             peer.ordinal,
-            Hello(proto=PROTOCOL_VERSION, ordinal=self.ordinal, boot=self.boot, rules=MERGE_RULES_VERSION),
+            Hello(
+                proto=PROTOCOL_VERSION,
+                ordinal=self.ordinal,
+                boot=self.boot,
+                rules=MERGE_RULES_VERSION,
+                encryption_key=self._config.encryption_key,
+            ),
         )
 
     def _handle_hello(self, peer: ReplicaPeer, hello: Hello, now: float) -> None:
@@ -306,6 +312,7 @@ class DistroProtocol:
             self.barriers.forget_peer_barriers(peer.ordinal)
             peer.reset_for_boot(hello.boot)
             peer.rules_version = hello.rules
+            peer.encryption_key = hello.encryption_key
             self._send_hello(peer)
         self._send_ping(peer, now)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from rollbook_common.api.encryption import NO_KEY
 from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
 
 
@@ -24,6 +25,7 @@ class DistroConfig:
         heartbeat_timeout: The time within which a plain HTTP client must send a heartbeat to some replica.
         reconnect_time: The time that clients are given to reconnect after a restart.
         log_writes: The number of recent writes kept per origin, so that lagging peers can catch up.
+        encryption_key: The ID of the first key in this replica's keys file, which it announces to its peers.
     """
 
     ping_interval: float = 0.5
@@ -40,3 +42,4 @@ class DistroConfig:
     log_bytes: int = 4 * 1024 * 1024
     part_bytes: int = 256 * 1024
     part_entries: int = 500
+    encryption_key: str = NO_KEY

@@ -64,6 +64,7 @@ class ReplicaPeer:
         self.left = False
         self.mismatch_rounds = 0
         self.rules_version = 1
+        self.encryption_key: str | None = None
 
     def update_from_ping(self, ping: PeerPing, now: float) -> None:
         self.last_ping_at = now
@@ -103,6 +104,14 @@ class Membership:
 
     def all_replicas_linked(self, now: float) -> bool:
         return all(self.is_linked(o, now) for o in self.expected_replicas if o != self.ordinal)
+
+    def list_encryption_keys(self, now: float) -> list[str | None]:
+        """Return the first key of each peer, or ``None`` for a configured peer that cannot be heard."""
+        return [
+            peer.encryption_key if self.hears_peer(o, now) else None
+            for o, peer in self.peers.items()
+            if o in self.expected_replicas or self.hears_peer(o, now)
+        ]
 
     def peers_linked_to(self, ordinal: int, now: float) -> list[ReplicaPeer]:
         return [self.peers[o] for o in self.linked_ordinals(now) if ordinal in self.peers[o].linked_peers]

@@ -17,6 +17,7 @@ from rollbook.model import EntryRef  # noqa: TC001  # msgspec reads annotations 
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
+from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.discovery.outage_detection import OutageState
@@ -93,6 +94,7 @@ class Hello(PeerMessage, frozen=True, kw_only=True):
     ordinal: int
     boot: str
     rules: int = 1
+    encryption_key: str = NO_KEY
 
 
 class Refusal(PeerMessage, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from rollbook.errors import Problem, bad_value
+from rollbook_registry.storage.core.encryption import MAGIC, OVERHEAD
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -210,6 +211,21 @@ class RecordStore(ABC):
                 certain, and with "not acknowledged" if the batch may still be committed.
         """
 
+    async def replace_large_value(self, key: str, *, old: bytes, new: bytes) -> None:
+        """Like `write_batch` for one record, but its ``old`` value does not count toward the limit."""
+        await self.write_batch([KeyChange(key, new)], expect={key: old})
+
+    async def erase_history(self) -> str:
+        """Remove overwritten and deleted values from the store's files.
+
+        Returns:
+            What an administrator still has to do, or an empty string if no such value remains.
+
+        Raises:
+            Problem: 503 ``store_unavailable``.
+        """
+        raise Problem("not_supported", "this store cannot erase its history")
+
     @abstractmethod
     async def close(self) -> None:
         """Finish the writes already accepted, and close the store. It is safe to call this twice."""
@@ -222,12 +238,17 @@ class RecordStore(ABC):
             log.exception("store_sink_failed", keys=[change.key for change in changes])
 
 
+def _measure_value(value: bytes | None) -> int:
+    """Count only the plaintext, so that every batch still fits once it is encrypted."""
+    return 0 if value is None else len(value) - OVERHEAD * value.startswith(MAGIC)
+
+
 def measure_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> int:
     """Return the number of bytes that count toward `MAX_BATCH_BYTES`."""
     size = 0
     for key, value in (*changes, *expect.items()):
         try:
-            size += len(key if key.isascii() else key.encode()) + len(value or b"")
+            size += len(key if key.isascii() else key.encode()) + _measure_value(value)
         except UnicodeEncodeError:
             raise bad_value("key", key, "a string that can be encoded as UTF-8") from None
     return size
@@ -265,9 +286,9 @@ def split_into_batches(
     batch: list[KeyChange] = []
     size = 0
     for change in changes:
-        bytes_ = len(change.key.encode()) + len(change.value or b"")
+        bytes_ = len(change.key.encode()) + _measure_value(change.value)
         if expect is not None:
-            bytes_ += len(change.key.encode()) + len(expect.get(change.key) or b"")
+            bytes_ += len(change.key.encode()) + _measure_value(expect.get(change.key))
         if batch and (len(batch) == MAX_CHANGES or size + bytes_ > MAX_BATCH_BYTES):
             yield batch
             batch, size = [], 0

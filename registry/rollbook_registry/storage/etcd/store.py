@@ -24,6 +24,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
+from rollbook_registry.storage.core.encryption import STATE_KEY
 from rollbook_registry.storage.core.interface import (
     KeyChange,
     RecordStore,
@@ -95,6 +96,7 @@ class EtcdStore(RecordStore):
         count_outcome: Called with the outcome of each read and write.
         space_policy: Whether to maintain etcd's space, or ``None`` to not even monitor it.
         location_check: The check to run when the store opens, if any.
+        may_compact: Whether `erase_history` may compact etcd, which affects all of its users.
     """
 
     def __init__(
@@ -110,6 +112,7 @@ class EtcdStore(RecordStore):
         count_outcome: Callable[[StoreOutcome], None] = lambda _: None,
         space_policy: SpacePolicy | None = None,
         location_check: LocationCheck | None = None,
+        may_compact: bool = False,
     ) -> None:
         super().__init__()
         self._prefix = prefix.encode()
@@ -135,6 +138,7 @@ class EtcdStore(RecordStore):
         self._has_copy = False
         self._health = StoreHealth(self._probe)
         self._location_check = location_check
+        self._maintained_urls = access.endpoints if may_compact else ()
         self._space_monitor: SpaceMonitor | None = None
         if space_policy is not None:
             self._space_monitor = SpaceMonitor(self._client, access.endpoints, self._health, space_policy)
@@ -254,6 +258,22 @@ class EtcdStore(RecordStore):
             await self._space_monitor.run_write(
                 write, batch, has_preconditions=bool(expected), retry_for=self._timeout
             )
+
+    async def replace_large_value(self, key: str, *, old: bytes, new: bytes) -> None:
+        found = await self._run_counted(lambda progress: self._read_current_value(key, progress), "read")
+        if not found.kvs or found.kvs[0].value != old:
+            raise Problem("conflict", f"{key} was modified concurrently; read it again and retry")
+        revision = json_codec.Revision(b"%d" % found.kvs[0].mod_revision)
+        await self.write_batch([KeyChange(key, new)], expect={key: revision})
+
+    async def erase_history(self) -> str:
+        from rollbook_registry.storage.etcd import history_eraser  # noqa: PLC0415  # registries never need it
+
+        if not self._maintained_urls:
+            return history_eraser.MANUAL_STEPS
+        return await history_eraser.erase_etcd_history(
+            self._client, self._maintained_urls, prefix=self._prefix
+        )
 
     async def close(self) -> None:
         if self._space_monitor is not None:
@@ -439,6 +459,9 @@ class EtcdStore(RecordStore):
                 self._idle.set()
 
     def _on_etcd_changes(self, changes: Sequence[KeyChange]) -> None:
+        if (self._has_copy or self._watcher.loaded.is_set()) and any(c.key == STATE_KEY for c in changes):
+            # Updating the file would leave the values from before the encryption in its free pages.
+            self._copy.request_rebuild()
         self._copy.queue_changes(changes)
         self._pass_to_sink(changes)
 

@@ -36,7 +36,7 @@ from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
 from rollbook_registry.storage.etcd.loader import RecordLoader
 from rollbook_registry.storage.etcd.paging import RecordPages
-from rollbook_registry.storage.generated_records import CLAIM_KEY, are_all_generated, is_generated
+from rollbook_registry.storage.generated_records import RECREATED_KEYS, are_all_generated, is_generated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -308,13 +308,12 @@ class EtcdWatcher:
     async def _has_lost_records(self, url: str) -> bool:
         """Return whether etcd has lost its data, ignoring records that a replica has generated since."""
         synced, is_empty = self.synced_records, True
-        # The operator recreates its claim with the same value, so neither its loss nor its presence matters.
-        claim = CLAIM_KEY.encode()
-        if len(synced) == 1 and claim in synced.copy_keys():
+        recreated = {key.encode() for key in RECREATED_KEYS}
+        if synced.copy_keys().keys() <= recreated:
             return False
         async for page in self.open_pages(url).read():
             for key, value in page:
-                if key == claim:
+                if key in recreated:
                     continue
                 # If a known generated record has survived, the other records were deleted deliberately.
                 if not is_generated(key.decode(errors="replace")) or synced.has_value(key, value):

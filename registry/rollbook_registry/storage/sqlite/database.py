@@ -23,12 +23,14 @@ from urllib.parse import quote
 import xxhash
 
 from rollbook_common.files.durable_files import PRIVATE_FILE_MODE, sync_directory
+from rollbook_registry.storage.core.encryption import STATE_KEY
 from rollbook_registry.storage.core.interface import (
     MAX_BATCH_BYTES,
     KeyChange,
     StoreOpenError,
     StoreOutcome,
 )
+from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 
 if TYPE_CHECKING:
     import asyncio
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
 
 APPLICATION_ID: Final = 0x526C626B  # "Rlbk", stored in the SQLite file header
 SCHEMA_VERSION: Final = 1
+ENCRYPTED_SCHEMA_VERSION: Final = 2
+"""The version of a file that contains `STATE_KEY`. Older versions refuse to open such a file."""
 
 BUSY_TIMEOUT: Final = 1.0
 MAX_PATH_BYTES: Final = 500
@@ -155,6 +159,12 @@ class ProbeJob:
         self.result = JobResult(StoreOutcome.CLOSED)
 
 
+class VacuumJob(ProbeJob):
+    """Replaces the file with one that contains only the current records."""
+
+    __slots__ = ()
+
+
 DatabaseJob = WriteJob | ReadJob | PageJob | ProbeJob
 
 
@@ -208,16 +218,18 @@ class SqliteDatabase:
             self._note_own_modification()
         # A failed write closes the connection, so the reads may have to reopen it.
         others = [job for job in jobs if not isinstance(job, WriteJob)]
-        if others and (connection := self._connect_or_fail(others)):
+        if others and self._connect_or_fail(others):
             for job in others:
                 if self._connection is None:
                     job.result = JobResult(
                         StoreOutcome.IO_ERROR, f"{self.path} was closed after a previous operation failed"
                     )
                 elif isinstance(job, ReadJob | PageJob):
-                    job.result = self._run_read_job(connection, job)
+                    job.result = self._run_read_job(self._connection, job)
+                elif isinstance(job, VacuumJob):
+                    job.result = self._run_vacuum(self._connection)
                 else:
-                    job.result = self._run_probe(connection)
+                    job.result = self._run_probe(self._connection)
                     self._note_own_modification()
 
     def take_committed_changes(self) -> list[KeyChange]:
@@ -258,8 +270,7 @@ class SqliteDatabase:
             )
         # Create the database under a temporary name, so that a crash cannot leave an incomplete file.
         new = _sibling_path(self.path, ".new")
-        for name in (new, _sibling_path(new, "-journal")):
-            name.unlink(missing_ok=True)
+        _remove_new_file(new)
         new.touch(mode=PRIVATE_FILE_MODE)
         with contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection:
             connection.executescript(_SCHEMA_SQL)
@@ -267,6 +278,8 @@ class SqliteDatabase:
         sync_directory(self.path.parent)
 
     def _open_connection(self) -> tuple[sqlite3.Connection, int, int]:
+        # Do this first, because another process can replace the file while this one waits for the lock.
+        status = self.path.stat()
         connection = sqlite3.connect(
             f"file:{quote(str(self.path))}?mode=rw", uri=True, isolation_level=None, timeout=BUSY_TIMEOUT
         )
@@ -277,7 +290,6 @@ class SqliteDatabase:
                 # Some builds overwrite freed pages by default, which sends all of them through the log.
                 connection.execute("PRAGMA secure_delete = FAST")
             self._check_database(connection)
-            status = self.path.stat()
             self._inode = (status.st_dev, status.st_ino)
             self.has_uncheckpointed_commits = True
             return connection, *self._verify_records(connection)
@@ -291,11 +303,11 @@ class SqliteDatabase:
                 StoreOutcome.DAMAGED, f"{self.path} is not a Rollbook database; {_DAMAGED_FILE_ADVICE}"
             )
         version = _run_pragma(connection, "user_version")
-        if version != SCHEMA_VERSION:
+        if version not in {SCHEMA_VERSION, ENCRYPTED_SCHEMA_VERSION}:
             raise StoreOpenError(
                 StoreOutcome.NEWER,
-                f"{self.path} uses schema {version}, but this version of Rollbook only supports schema "
-                f"{SCHEMA_VERSION}; run the version that wrote the file",
+                f"{self.path} uses schema {version}, but this version only supports schemas up to "
+                f"{ENCRYPTED_SCHEMA_VERSION}; run the version that wrote the file",
             )
         if _run_pragma(connection, "journal_mode = WAL") != "wal":
             raise StoreOpenError(
@@ -437,13 +449,46 @@ class SqliteDatabase:
             # A nearly full disk still accepts a small commit, so also check that the failed write would fit.
             _write_scratch_file(_sibling_path(self.path, ".probe"), self._failed_write_bytes)
             # Rewriting the header is a real commit that leaves the records alone.
-            connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+            connection.execute(f"PRAGMA user_version = {_run_pragma(connection, 'user_version')}")
         except (sqlite3.Error, OSError) as error:
             failed = self._make_failed_result(error)
             self._reset_after_failure(connection, failed)
             return failed
         self.has_uncheckpointed_commits = True
         self._failed_write_bytes = 0
+        return JobResult(StoreOutcome.COMMITTED)
+
+    def _run_vacuum(self, connection: sqlite3.Connection) -> JobResult:
+        """Copy the records to a new file, because a plain ``VACUUM`` would build its copy in memory."""
+        path = self.path.resolve()
+        new = _sibling_path(path, ".new")
+        try:
+            _remove_new_file(new)
+            _checkpoint(connection)
+            status = path.stat()
+            if measure_room(path.parent) < status.st_size:
+                return JobResult(
+                    StoreOutcome.REFUSED,
+                    f"{path.parent} has no room for a second copy of the database "
+                    f"({format_mib(status.st_size)}); {advise_on_space(path.parent)}",
+                )
+            new.touch(mode=PRIVATE_FILE_MODE)
+            with contextlib.suppress(PermissionError, AttributeError):  # only root needs this, on Unix
+                os.chown(new, status.st_uid, status.st_gid)
+            new.chmod(status.st_mode)
+            connection.execute("VACUUM INTO ?", (str(new),))
+            with new.open("rb+") as file:
+                os.fsync(file.fileno())
+            # The log is empty, so it cannot be applied to the wrong file after a crash.
+            new.replace(path)
+            self.close()
+            sync_directory(path.parent)
+            self._get_connection()
+        except (sqlite3.Error, OSError) as error:
+            self.close()
+            with contextlib.suppress(OSError):
+                _remove_new_file(new)
+            return self._make_failed_result(error)
         return JobResult(StoreOutcome.COMMITTED)
 
     def _reset_after_failure(self, connection: sqlite3.Connection, failed: JobResult) -> None:
@@ -573,6 +618,9 @@ def _prepare_transaction(
         _WRITE_SQL,
         [(key, value, checksums[key]) for key, value in changed.items() if value is not None],
     )
+    if STATE_KEY in changed:
+        version = SCHEMA_VERSION if changed[STATE_KEY] is None else ENCRYPTED_SCHEMA_VERSION
+        connection.execute(f"PRAGMA user_version = {version}")
     return results, _Transaction(changed, digest)
 
 
@@ -596,6 +644,11 @@ def _execute_for_rows(connection: sqlite3.Connection, sql: str, rows: Sequence[t
         statement = sql.replace("*", ",".join([row] * len(some)))
         found += connection.execute(statement, [*itertools.chain.from_iterable(some)]).fetchall()
     return found
+
+
+def _remove_new_file(path: Path) -> None:
+    for name in (path, _sibling_path(path, "-journal")):
+        name.unlink(missing_ok=True)
 
 
 def _checkpoint(connection: sqlite3.Connection) -> None:

@@ -70,7 +70,16 @@ class _PageRequest(msgspec.Struct, array_like=True, tag="page"):
     """Requests the next page of the connection's snapshot. An empty page marks the end."""
 
 
-_Request = _WriteRequest | _ReadRequest | _PageRequest
+class _ReplaceRequest(msgspec.Struct, array_like=True, tag="replace"):
+    key: str
+    old: bytes
+    new: bytes
+
+
+class _EraseRequest(msgspec.Struct, array_like=True, tag="erase"): ...
+
+
+_Request = _WriteRequest | _ReadRequest | _PageRequest | _ReplaceRequest | _EraseRequest
 
 
 class _Response(msgspec.Struct, array_like=True):
@@ -191,6 +200,10 @@ async def _serve_store_client(
                     response.records = await anext(pages, [])
                 elif isinstance(request, _ReadRequest):
                     response.records = [KeyChange(request.key, await store.read_value(request.key))]
+                elif isinstance(request, _ReplaceRequest):
+                    await store.replace_large_value(request.key, old=request.old, new=request.new)
+                elif isinstance(request, _EraseRequest):
+                    await store.erase_history()
                 else:
                     changes = [KeyChange(*change) for change in request.changes]
                     await store.write_batch(changes, expect=request.expect)
@@ -291,6 +304,13 @@ class SocketStore(RecordStore):
         check_batch(changes, expect or {})
         request = _WriteRequest([(change.key, change.value) for change in changes], dict(expect or {}))
         await self._request(request, "written")
+
+    async def replace_large_value(self, key: str, *, old: bytes, new: bytes) -> None:
+        await self._request(_ReplaceRequest(key, old, new), "written")
+
+    async def erase_history(self) -> str:
+        await self._request(_EraseRequest(), "erased")
+        return ""
 
     async def close(self) -> None:
         if self._connection is not None:

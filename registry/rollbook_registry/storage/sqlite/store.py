@@ -37,6 +37,7 @@ from rollbook_registry.storage.sqlite.database import (
     ProbeJob,
     ReadJob,
     SqliteDatabase,
+    VacuumJob,
     WriteJob,
 )
 from rollbook_registry.storage.sqlite.snapshot import MAX_SAVED_BYTES, SqliteSnapshot
@@ -179,6 +180,19 @@ class SqliteStore(RecordStore):
         future: asyncio.Future[JobResult] = asyncio.get_running_loop().create_future()
         job = WriteJob(tuple(changes), expect=dict(expect or {}), size=size, future=future)
         await self._run_job(job, "written")
+
+    async def replace_large_value(self, key: str, *, old: bytes, new: bytes) -> None:
+        changes, future = (KeyChange(key, new),), asyncio.get_running_loop().create_future()
+        job = WriteJob(changes, expect={key: old}, size=check_batch(changes, {}), future=future)
+        await self._run_job(job, "written")
+
+    async def erase_history(self) -> str:
+        """Vacuum the file. This has no timeout, because it takes longer the more records there are."""
+        job = VacuumJob(future=asyncio.get_running_loop().create_future())
+        result = self._enqueue_job(job) or await job.future
+        if result.outcome is not StoreOutcome.COMMITTED:
+            raise Problem("store_unavailable", f"the old values were not erased: {result.text}")
+        return ""
 
     async def close(self) -> None:
         with self._jobs_changed:
@@ -330,7 +344,7 @@ class SqliteStore(RecordStore):
                 job.future.set_result(job.result)
 
     def _report_if_failed(self, result: JobResult) -> None:
-        if result.outcome is not StoreOutcome.COMMITTED and result.outcome is not StoreOutcome.CONFLICT:
+        if result.outcome not in {StoreOutcome.COMMITTED, StoreOutcome.CONFLICT, StoreOutcome.REFUSED}:
             self._health.report_failure(result.outcome, result.text)
 
 

@@ -1,4 +1,4 @@
-"""The ``rollbook-records`` command, which exports, imports, and moves durable records.
+"""The ``rollbook-records`` command, which exports, imports, moves, and encrypts durable records.
 
 The command accesses the store directly instead of using the HTTP API, so it works whether or not a registry
 is running. A running registry locks its SQLite database; in that case, the command goes through the
@@ -29,12 +29,14 @@ from rollbook_registry.auth.core.password_rules import check_new_password
 from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
+from rollbook_registry.storage.core.encryption import KEYS_FLAG, NO_KEYS
 from rollbook_registry.storage.core.interface import (
     KeyChange,
     StoreOpenError,
     StoreOutcome,
     StoreState,
 )
+from rollbook_registry.storage.encrypted_store import EncryptedStore, find_leftover_files, read_keys_file
 from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
 from rollbook_registry.storage.move_state import (
     describe_etcd,
@@ -53,6 +55,7 @@ from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.import_plan import plan_import
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 from rollbook_registry.tools.records.password_reset import replace_password
+from rollbook_registry.tools.records.reencrypt import reencrypt_records
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
@@ -85,17 +88,28 @@ async def open_place(
     *,
     sink: Callable[[Sequence[KeyChange]], None] | None = None,
     use_socket: bool = True,
-) -> AsyncIterator[RecordStore]:
-    """Open a store, using the socket of a running registry if there is one."""
-    store = _make_store_for_place(_resolve_place(place, settings), settings)
-    if use_socket and isinstance(store, SqliteStore) and store_socket_path(store.path).exists():
-        running = SocketStore(store.path)
+    is_moving: bool = False,
+) -> AsyncIterator[EncryptedStore]:
+    """Open a store, using the socket of a running registry if there is one.
+
+    Registries decide which key is used for writing. The command decides only if no registry can be using
+    the store: it has locked the file, or it is moving the records that the registries will start with.
+    """
+    keys = read_keys_file(settings.encryption_keys_file)
+    inner = _make_store_for_place(_resolve_place(place, settings), settings)
+    store = EncryptedStore(inner, keys)
+    if use_socket and isinstance(inner, SqliteStore) and store_socket_path(inner.path).exists():
+        running = EncryptedStore(SocketStore(inner.path), keys)
         # A registry that was killed leaves a stale socket behind. Fall back to opening the file.
         with contextlib.suppress(StoreOpenError):
             await running.open_store(sink)
             store = running
+    if store.inner is not inner:
+        store.list_peer_keys = lambda: [running.write_key]
+    elif inner.is_etcd and not is_moving:
+        store.list_peer_keys = lambda: [None]
     try:
-        if not isinstance(store, SocketStore):
+        if store.inner is inner:
             await store.open_store(sink)
         if store.state is not StoreState.CURRENT:
             raise StoreOpenError(StoreOutcome.NOT_LOADED, "etcd did not respond; check --etcd-endpoints")
@@ -106,7 +120,7 @@ async def open_place(
 
 @contextlib.asynccontextmanager
 async def open_records(
-    place: str, settings: StorageSettings, *, use_socket: bool = True
+    place: str, settings: StorageSettings, *, use_socket: bool = True, is_moving: bool = False
 ) -> AsyncIterator[IndexedStore]:
     """Open a store and compute the digests of its records."""
     digests: dict[str, bytes] = {}
@@ -119,7 +133,7 @@ async def open_records(
             elif key != ORIGIN_KEY:
                 digests[sys.intern(key)] = digest_value(value)
 
-    async with open_place(place, settings, sink=sink, use_socket=use_socket) as store:
+    async with open_place(place, settings, sink=sink, use_socket=use_socket, is_moving=is_moving) as store:
         is_loading = False
         yield IndexedStore(store, digests)
 
@@ -173,7 +187,7 @@ def _run_records_command(
 @click.group("rollbook-records", cls=CommandGroup, context_settings={"max_content_width": 110})
 @click.version_option(__version__, prog_name="rollbook-records")
 def main() -> None:
-    """Back up, restore, and move the registry's durable records.
+    """Back up, restore, move, and encrypt the registry's durable records.
 
     Durable records include configurations, persistent instances, overrides, service settings, namespaces,
     roles, users, and signing keys. You can export and import them while registries are running, and imported
@@ -184,17 +198,20 @@ def main() -> None:
 
 @main.command(epilog=_PLACE_HELP)
 @click.argument("place", default="")
+@click.option("--plaintext", is_flag=True, help="Do not encrypt the output, for example to edit it.")
 @_add_store_options
-def export(place: str, **values: Any) -> None:
+def export(place: str, *, plaintext: bool, **values: Any) -> None:
     """Write all records in PLACE to standard output, one per line.
 
-    Keep the output secret: it contains password hashes and the key that signs tokens.
+    With --encryption-keys-file, the values are encrypted with the first key, and importing them requires that
+    key. Otherwise, keep the output secret: it contains password hashes and the key that signs tokens.
     """
 
     async def work(settings: StorageSettings) -> str:
         _check_place_exists(place, settings)
-        encoder = ExportEncoder()
         async with open_place(place, settings) as store, contextlib.aclosing(store.read_pages()) as pages:
+            # While encryption is being disabled, the first key is `none`, so the export is plaintext too.
+            encoder = ExportEncoder(NO_KEYS if plaintext else store.keys)
             with Progress("Exporting records") as progress:
                 async for page in pages:
                     # A slow reader must not block the event loop, or requests to etcd would time out.
@@ -255,7 +272,10 @@ def import_(
 
     async def work(settings: StorageSettings) -> str:
         directory = _choose_spool_directory(place, settings)
-        wanted = ImportInput(sys.stdin.buffer, spool_directory=directory, keep_unreadable=keep_unreadable)
+        keys_in_file = read_keys_file(settings.encryption_keys_file)
+        wanted = ImportInput(
+            sys.stdin.buffer, spool_directory=directory, keep_unreadable=keep_unreadable, keys=keys_in_file
+        )
         with contextlib.closing(wanted):
             await wanted.validate(lambda: _peek_at_digests(place, settings))
             for note in wanted.notes:
@@ -278,10 +298,14 @@ def import_(
     click.echo(_run_records_command(work, values), err=True)
 
 
+def _find_data_directory(place: str, settings: StorageSettings) -> Path:
+    place = _resolve_place(place, settings)
+    return settings.data_dir if place == ETCD_PLACE else Path(place).parent
+
+
 def _choose_spool_directory(place: str, settings: StorageSettings) -> Path:
     """Prefer the data directory, which is the only writable directory in the registry's pod."""
-    place = _resolve_place(place, settings)
-    directory = settings.data_dir if place == ETCD_PLACE else Path(place).parent
+    directory = _find_data_directory(place, settings)
     if not directory.is_dir():
         with contextlib.suppress(OSError):
             return Path(tempfile.gettempdir())
@@ -340,7 +364,7 @@ def move(file: Path, place: str, *, prefer: Side | None, if_empty: bool, **value
 
     async def work(settings: StorageSettings) -> str:
         mover = _make_mover(file, place, settings, prefer=prefer)
-        plan = await mover.move_out(open_records(place, settings), if_empty=if_empty)
+        plan = await mover.move_out(open_records(place, settings, is_moving=True), if_empty=if_empty)
         if plan is None:
             return f"{mover.place} already contains records; nothing to move"
         return f"{_summarize_import(plan)}; renamed {file} to {file.name}{MOVED_SUFFIX}"
@@ -405,6 +429,37 @@ def reset_password(place: str, *, username: str, password_file: Path | None, **v
     click.echo(_run_records_command(work, values), err=True)
 
 
+@main.command(epilog=_PLACE_HELP)
+@click.argument("place", default="")
+@_add_store_options
+def reencrypt(place: str, **values: Any) -> None:
+    """Rewrite all records in PLACE with the first key in --encryption-keys-file.
+
+    Run this command after you have restarted the registry with a new first key, to encrypt existing records
+    or to finish a rotation. If the first line of the file is 'none', it decrypts the records instead.
+
+    The registry keeps running. The command also erases the old values from the store's files, and it is safe
+    to repeat if it is interrupted.
+    """
+
+    async def work(settings: StorageSettings) -> str:
+        if settings.encryption_keys_file is None:
+            raise click.UsageError(
+                f"{KEYS_FLAG} is required (with Helm, set store.encryption.existingSecret)"
+            )
+        _check_place_exists(place, settings)
+        summary = await reencrypt_records(
+            lambda: open_place(place, settings, sink=lambda _: None), lambda text: click.echo(text, err=True)
+        )
+        directory = _find_data_directory(place, settings)
+        for name in find_leftover_files(directory):
+            text = "was not rewritten and may contain plaintext; delete it if you no longer need it"
+            click.echo(f"warning: {directory / name} {text}", err=True)
+        return summary
+
+    click.echo(_run_records_command(work, values), err=True)
+
+
 def _make_mover(file: Path, place: str, settings: StorageSettings, *, prefer: Side | None) -> Mover:
     place = _resolve_place(place, settings)
     if place == ETCD_PLACE:
@@ -417,6 +472,7 @@ def _make_mover(file: Path, place: str, settings: StorageSettings, *, prefer: Si
         prefer=prefer,
         open_file=lambda path: open_records(str(path.absolute()), settings, use_socket=False),
         report=lambda text: click.echo(text, err=True),
+        keys=read_keys_file(settings.encryption_keys_file),
     )
 
 

@@ -1,7 +1,8 @@
 """The export file format.
 
 An export is an ASCII file with one JSON object per line. Each object holds a record's ``key`` and either its
-JSON ``value`` or, if the value cannot be embedded as JSON, its ``base64`` encoding.
+JSON ``value`` or, if the value cannot be embedded as JSON, its ``base64`` encoding. An encrypted value has
+the same form as in a store.
 
 To make truncation detectable, the first line also contains ``"records":null``, and a closing line contains
 the number of records. Handwritten files can omit both.
@@ -19,13 +20,17 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from rollbook.errors import Problem, bad_value
+from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding, explain_decoding_error
 from rollbook_common.program.wording import format_count
+from rollbook_registry.storage.core.encryption import NO_KEYS, RESERVED_KEYS, MissingKeyError, read_key_id
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
 from rollbook_registry.tools.records.record_validation import check_imported_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from rollbook_registry.storage.core.encryption import KeyRing
 
 EXPORT_FORMAT: Final = 1
 """Increment this only if older versions would misinterpret an export."""
@@ -47,11 +52,12 @@ class _ExportLine(msgspec.Struct, omit_defaults=True):
 class ExportEncoder:
     """Encodes an export line by line. Without its closing line, an export cannot be imported."""
 
-    def __init__(self) -> None:
+    def __init__(self, keys: KeyRing = NO_KEYS) -> None:
+        self._key_ring = keys
         self.count = 0
 
     def encode_record(self, key: str, value: bytes) -> bytes:
-        line = _make_export_line(key, value)
+        line = _make_export_line(key, self._key_ring.encrypt(key, value, self._key_ring.first_id))
         line.records = UNSET if self.count else None
         self.count += 1
         return _escape_non_ascii(msgspec.json.encode(line).decode()).encode() + b"\n"
@@ -68,9 +74,11 @@ class ExportReader:
     Args:
         stream: The input.
         keep_unreadable: Accept records that this version cannot parse or would reject.
+        keys: The keys for encrypted values.
     """
 
-    def __init__(self, stream: IO[bytes], *, keep_unreadable: bool) -> None:
+    def __init__(self, stream: IO[bytes], *, keep_unreadable: bool, keys: KeyRing = NO_KEYS) -> None:
+        self._key_ring = keys
         self._stream = stream
         self._keep_unreadable = keep_unreadable
         self._encoding = ""
@@ -92,6 +100,8 @@ class ExportReader:
             text = self._decode_line(number, data)
             try:
                 record = self._parse_line(number, text) if text.strip() else None
+            except MissingKeyError:
+                raise
             except Problem as problem:
                 fault_count += 1
                 if fault_count <= MAX_REPORTED_LINES:
@@ -114,7 +124,7 @@ class ExportReader:
         self._stream.seek(offset)
         try:
             text = self._stream.read(length).decode(self._encoding).removeprefix(BYTE_ORDER_MARK)
-            return _decode_line_value(_parse_export_line(text))
+            return self._read_line_value(_parse_export_line(text))
         except (Problem, UnicodeDecodeError):
             return None
 
@@ -166,9 +176,11 @@ class ExportReader:
         self._is_export |= line.records is None
         if line.key is None:
             raise Problem("bad_value", "missing key: must be a record key, such as namespace/test")
+        if line.key in RESERVED_KEYS:
+            raise Problem("bad_value", f"the key {line.key} is reserved: must be a record key")
         if line.key in self._keys:
             raise Problem("bad_value", f"duplicate key {line.key}: each key must appear only once")
-        key, value = sys.intern(line.key), _decode_line_value(line)
+        key, value = sys.intern(line.key), self._read_line_value(line)
         self._keys.add(key)
         if not self._keep_unreadable:
             self.notes += [f"line {number}: {note}" for note in check_imported_record(key, value)]
@@ -177,6 +189,16 @@ class ExportReader:
                 "bad_value", f"{key}: the record is {size} bytes, but the limit is {MAX_BATCH_BYTES} bytes"
             )
         return key, value
+
+    def _read_line_value(self, line: _ExportLine) -> bytes:
+        value = _decode_line_value(line)
+        self._key_ring.check_has_key(read_key_id(value), "the input")
+        value = self._key_ring.decrypt(line.key or "", value)
+        if read_key_id(value) != NO_KEY and not self._keep_unreadable:
+            raise Problem(
+                "bad_value", f"{line.key}: the encrypted value is corrupted or belongs to another record"
+            )
+        return value
 
 
 def _check_export_complete(found: int, count: int | None, *, is_export: bool) -> None:

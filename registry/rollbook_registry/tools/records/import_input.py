@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
     from pathlib import Path
 
+    from rollbook_registry.storage.core.encryption import KeyRing
+
 MEMORY_BYTES: Final = 4 * 1024 * 1024
 """The size of the first part of the spool, which stays in memory so that small imports need no disk."""
 SEGMENT_BYTES: Final = 32 * 1024 * 1024
@@ -39,9 +41,11 @@ class ImportInput:
         digests: The digest of each record, once `validate` has returned.
     """
 
-    def __init__(self, stream: IO[bytes], *, spool_directory: Path, keep_unreadable: bool) -> None:
-        self._reader = ExportReader(stream, keep_unreadable=keep_unreadable)
-        self._spool = None if stream.seekable() else _Spool(spool_directory)
+    def __init__(
+        self, stream: IO[bytes], *, spool_directory: Path, keep_unreadable: bool, keys: KeyRing
+    ) -> None:
+        self._reader = ExportReader(stream, keep_unreadable=keep_unreadable, keys=keys)
+        self._spool = None if stream.seekable() else _Spool(spool_directory, keys)
         self._lines: dict[str, tuple[int, int]] = {}
         self.digests: dict[str, bytes] = {}
 
@@ -99,7 +103,8 @@ class _Segment:
 
 
 class _Spool:
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, keys: KeyRing) -> None:
+        self._keys = keys
         self._directory = directory
         self._segments = [_Segment(io.BytesIO(), MEMORY_BYTES)]
         self._positions: dict[str, tuple[_Segment, int, int]] = {}
@@ -109,7 +114,7 @@ class _Spool:
         return key in self._positions
 
     def add_value(self, key: str, value: bytes) -> None:
-        data = zlib.compress(value, 1)
+        data = self._keys.encrypt(key, zlib.compress(value, 1), self._keys.first_id)
         segment = self._segments[-1]
         try:
             if self.size >= MEMORY_BYTES and measure_room(self._directory) < len(data):
@@ -135,7 +140,7 @@ class _Spool:
     def read_value(self, key: str) -> bytes:
         segment, offset, length = self._positions[key]
         segment.file.seek(offset)
-        return zlib.decompress(segment.file.read(length))
+        return zlib.decompress(self._keys.decrypt(key, segment.file.read(length)))
 
     def release_value(self, key: str) -> None:
         segment, _, _ = self._positions.pop(key)

@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
+    from rollbook_registry.storage.core.encryption import KeyRing
     from rollbook_registry.storage.core.interface import RecordStore
     from rollbook_registry.tools.records.move_plan import MovePlan, Side
 
@@ -72,6 +73,7 @@ class Mover(NamedTuple):
     prefer: Side | None
     open_file: Callable[[Path], OpenedRecords]
     report: Callable[[str], None]
+    keys: KeyRing
 
     async def move_out(self, target: OpenedRecords, *, if_empty: bool = False) -> ImportPlan | None:
         """Move the records out of the file. Return ``None`` if ``if_empty`` prevented the move."""
@@ -193,7 +195,7 @@ class Mover(NamedTuple):
                 f"in {moved_path(file)}"
             )
         if won := [unit for unit, side in plan.conflicts.items() if side == "sqlite"]:
-            saved = await _export_next_to(file, other, plan)
+            saved = await _export_next_to(file, other, plan, self.keys)
             self.report(
                 f"keeping the version in {file} of {name_conflicts(won)}; the replaced records are exported "
                 f"to {saved}"
@@ -331,9 +333,9 @@ def _free_moved_path(file: Path) -> Path:
     return moved
 
 
-async def _export_next_to(file: Path, other: IndexedStore | None, plan: MovePlan) -> Path:
+async def _export_next_to(file: Path, other: IndexedStore | None, plan: MovePlan, keys: KeyRing) -> Path:
     path = _find_unused_path(file.with_name(file.name + ".replaced"))
-    encoder = ExportEncoder()
+    encoder = ExportEncoder(keys)
     with AtomicFile(path) as export:
         if other is not None:
             async for key, value in other.read_values(sorted(key for key, _ in plan.changes)):

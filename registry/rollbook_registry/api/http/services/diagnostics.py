@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -31,8 +32,11 @@ from rollbook_registry.naming.drift import find_drifting_pods
 from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE
 from rollbook_registry.naming.explanations import explain_instance
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
+from rollbook_registry.storage.encrypted_store import find_leftover_files
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aiohttp import web
 
     from rollbook_registry.api.context import ApiContext
@@ -41,7 +45,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.naming.event_history import PastEvent
     from rollbook_registry.replication.replicator import Replication
-    from rollbook_registry.storage.core.interface import RecordStore
+    from rollbook_registry.storage.encrypted_store import EncryptedStore
 
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
@@ -73,11 +77,15 @@ async def collect_rejections(
 
 
 class DiagnosticsApi:
-    def __init__(self, context: ApiContext, replication: Replication | None, store: RecordStore) -> None:
+    def __init__(
+        self, context: ApiContext, replication: Replication | None, store: EncryptedStore, data_dir: Path
+    ) -> None:
         self._context = context
         self._registry = context.registry
         self._replication = replication
-        self._store = store
+        self._store = store.inner
+        self._encrypted_store = store
+        self._data_dir = data_dir
 
     def routes(self) -> list[Route]:
         return [
@@ -285,6 +293,9 @@ class DiagnosticsApi:
         view.store_copy_failure = self._store.copy_failure or ""
         view.etcd_space = self._store.etcd_space
         view.temporary_records = self._context.has_temporary_records
+        if self._encrypted_store.keys.ids:
+            leftovers = await asyncio.to_thread(find_leftover_files, self._data_dir)
+            view.encryption = self._encrypted_store.describe(leftovers)
         return make_json_response(view)
 
     def _make_service_event(self, past: PastEvent) -> ServiceEvent:

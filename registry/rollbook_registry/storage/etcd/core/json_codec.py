@@ -161,6 +161,12 @@ def encode_range_request(
     )
 
 
+class Revision(bytes):
+    """A precondition that a key was last modified at this revision, given in decimal digits."""
+
+    __slots__ = ()
+
+
 ConditionalBatch = tuple["Sequence[KeyChange]", "Mapping[str, bytes | None]"]
 
 
@@ -195,6 +201,8 @@ def _make_txn(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None], 
 def _make_comparison(key: bytes, value: bytes | None) -> dict[str, Any]:
     if value is None:
         return {"key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
+    if isinstance(value, Revision):
+        return {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": value.decode()}
     return {"key": key, "target": "VALUE", "result": "EQUAL", "value": value}
 
 

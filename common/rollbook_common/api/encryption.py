@@ -1,0 +1,36 @@
+"""What a registry reports about the encryption of its durable records."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+NO_KEY: Final = "none"
+"""The key ID of plaintext. It is also the line in a keys file that disables encryption."""
+
+HISTORY_PENDING: Final = "pending"
+HISTORY_ERASED: Final = "erased"
+HISTORY_MANUAL: Final = "manual"
+
+
+class EncryptionStatus(msgspec.Struct, kw_only=True):
+    """The encryption of the durable records, as seen by one replica. Keys appear only as their IDs.
+
+    Attributes:
+        keys: The keys in this replica's keys file, in order. The ID `none` stands for plaintext.
+        write_key: The key that encrypts new records. It changes to the first key once that key is the first
+            on every replica.
+        records: The number of records that each key protects. Keys without records are omitted.
+        history: Whether the store may still contain values from before `write_key` took effect. It is
+            `pending` until `rollbook-records reencrypt` has finished, and then `erased`, or `manual` if an
+            administrator of etcd has to erase them.
+        leftover_files: The names of old databases and exports in the data directory. They are never
+            rewritten, so they can contain plaintext.
+    """
+
+    keys: list[str]
+    write_key: str
+    records: dict[str, int]
+    history: str
+    leftover_files: list[str] = []

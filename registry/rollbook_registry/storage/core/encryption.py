@@ -1,0 +1,137 @@
+"""The keys that encrypt durable records, and the stored form of an encrypted value.
+
+An encrypted value consists of `MAGIC`, the 4-byte ID of its key, and the output of AES-SIV (RFC 5297). The
+record's key is the associated data, so a value cannot be moved to another record.
+
+AES-SIV is deterministic. A writer can therefore compute the stored bytes of the value that it expects, and
+the stores' compare-and-swap works without reading them first. There is also no nonce that could repeat. The
+price is that an observer can tell when a record returns to an earlier value.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from rollbook.errors import Problem
+from rollbook_common.api.encryption import HISTORY_PENDING, NO_KEY
+from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+KEYS_FLAG: Final = "--encryption-keys-file"
+KEY_BYTES: Final = 32
+MAX_KEYS: Final = 32
+
+MAGIC: Final = b"\0RB1"
+"""The start of every encrypted value. A plaintext value is JSON, which cannot start with a zero byte."""
+_HEADER_BYTES: Final = len(MAGIC) + 4
+OVERHEAD: Final = _HEADER_BYTES + 16
+
+STATE_KEY: Final = ".encryption"
+RESERVED_KEYS: Final = frozenset({STATE_KEY, *GUARD_RECORDS})
+"""The records that mark a store as encrypted. They are neither encrypted nor exported."""
+
+
+class EncryptionState(msgspec.Struct, frozen=True):
+    """The value of `STATE_KEY`. See `EncryptionStatus` for ``write_key`` and ``history``."""
+
+    write_key: str
+    history: str = HISTORY_PENDING
+
+
+class MissingKeyError(Problem):
+    """Data is encrypted with a key that this process does not have."""
+
+
+def read_key_id(value: bytes) -> str:
+    """Return the ID of the key that protects a stored value, or `NO_KEY` for plaintext."""
+    if value.startswith(MAGIC) and len(value) >= OVERHEAD:
+        return value[len(MAGIC) : _HEADER_BYTES].hex()
+    return NO_KEY
+
+
+class KeyRing:
+    """The keys of one keys file, by ID. An empty ring leaves values as they are and imports no cipher."""
+
+    def __init__(self, ciphers: Mapping[str, AESSIV | None] | None = None) -> None:
+        self._ciphers = dict(ciphers or {})
+        self.ids = list(self._ciphers)
+        self.first_id = next(iter(self.ids), NO_KEY)
+
+    def check_has_key(self, key_id: str, subject: str) -> None:
+        if key_id != NO_KEY and key_id not in self._ciphers:
+            found = f"contains only {', '.join(self.ids)}" if self.ids else "is not set"
+            raise MissingKeyError(
+                "store_unavailable",
+                f"{subject} is encrypted with the key {key_id}, but {KEYS_FLAG} {found}; add that key to the "
+                "file (with Helm, to the Secret in store.encryption.existingSecret), as described in "
+                "docs/guides/encryption.md",
+            )
+
+    def encrypt(self, key: str, value: bytes, key_id: str) -> bytes:
+        """Return the stored form of a value. A value that `decrypt` has rejected stays as it is."""
+        if key_id == NO_KEY or read_key_id(value) != NO_KEY:
+            return value
+        self.check_has_key(key_id, "the store")
+        cipher = self._ciphers[key_id]
+        # Some versions of OpenSSL cannot encrypt an empty value, which has nothing to hide anyway.
+        if cipher is None or not value:
+            return value
+        return b"".join((MAGIC, bytes.fromhex(key_id), cipher.encrypt(value, [key.encode()])))
+
+    def decrypt(self, key: str, value: bytes) -> bytes:
+        """Return the plaintext of a stored value.
+
+        A value that fails authentication is returned as it is. Like any other corrupted record, it is then
+        reported as unreadable, and it can be exported, overwritten, or deleted.
+
+        Raises:
+            MissingKeyError: The value's key is not in this ring.
+        """
+        key_id = read_key_id(value)
+        if (cipher := self._ciphers.get(key_id)) is None:
+            self.check_has_key(key_id, key)
+            return value
+        try:
+            return cipher.decrypt(memoryview(value)[_HEADER_BYTES:], [key.encode()])
+        except Exception:  # noqa: BLE001  # InvalidTag, which is not imported while encryption is off
+            return value
+
+
+NO_KEYS: Final = KeyRing()
+
+
+def parse_keys(text: str) -> KeyRing:
+    """Parse a keys file. Raises `ValueError` with a message that never contains a key."""
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV  # noqa: PLC0415  # uses 9 MiB
+
+    ciphers: dict[str, AESSIV | None] = {}
+    for number, full_line in enumerate(text.splitlines(), 1):
+        line = full_line.partition("#")[0].strip()
+        if line.lower() == NO_KEY:
+            ciphers[NO_KEY] = None
+        elif line:
+            secret = _decode_key(line, number)
+            ciphers[hashlib.sha256(secret).hexdigest()[:8]] = AESSIV(secret)
+        if len(ciphers) > MAX_KEYS:
+            raise ValueError(f"the file contains more than {MAX_KEYS} keys")
+    if not ciphers:
+        raise ValueError("the file contains no keys")
+    return KeyRing(ciphers)
+
+
+def _decode_key(line: str, number: int) -> bytes:
+    try:
+        secret = base64.b64decode(line, validate=True)
+    except ValueError:
+        raise ValueError(f"line {number} is not Base64") from None
+    if len(secret) != KEY_BYTES:
+        raise ValueError(f"line {number} encodes {len(secret)} bytes instead of {KEY_BYTES}")
+    return secret

@@ -1,0 +1,120 @@
+"""Rewrites all records with the first key, while registries keep serving them.
+
+Each record is replaced by compare-and-swap, so a concurrent write wins and an interruption loses nothing. The
+store remembers that its history is pending until the old values have been erased, which makes it safe to
+repeat the command. The command succeeds only after a fresh load has found nothing left to do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_MANUAL, HISTORY_PENDING, NO_KEY
+from rollbook_common.program.progress import Progress
+from rollbook_common.program.wording import format_count
+from rollbook_registry.storage.core.encryption import KEYS_FLAG, EncryptionState, read_key_id
+from rollbook_registry.storage.core.interface import (
+    MAX_BATCH_BYTES,
+    KeyChange,
+    measure_batch,
+    split_into_batches,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    from rollbook_registry.storage.encrypted_store import EncryptedStore
+
+MAX_PASSES: Final = 10
+CONCURRENT_READS: Final = 16
+AGREEMENT_CHECKS: Final = 20
+AGREEMENT_CHECK_INTERVAL: Final = 0.5
+
+
+async def reencrypt_records(
+    open_store: Callable[[], AbstractAsyncContextManager[EncryptedStore]], report: Callable[[str], None]
+) -> str:
+    """Do the whole job and return its summary. ``report`` receives what is left to an administrator."""
+    rewritten: set[str] = set()
+    has_erased = False
+    for _ in range(MAX_PASSES):
+        async with open_store() as store:
+            await _wait_for_first_key(store)
+            first, state = store.write_key, store.encryption
+            if keys := sorted(key for key, key_id in store.key_ids.items() if key_id != first):
+                await store.write_state(EncryptionState(first, HISTORY_PENDING))
+                await _rewrite_records(store, keys)
+                rewritten.update(keys)
+                has_erased = False
+            elif first == NO_KEY and state is not None:
+                await store.write_state(None)
+            elif state is not None and state.history != HISTORY_ERASED and not has_erased:
+                if remaining_steps := await store.inner.erase_history():
+                    report(remaining_steps)
+                history = HISTORY_MANUAL if remaining_steps else HISTORY_ERASED
+                has_erased = await store.write_state(EncryptionState(first, history))
+            else:
+                form = "in plaintext" if first == NO_KEY else f"encrypted with the key {first}"
+                return f"{format_count(len(rewritten), 'record')} rewritten; all records are {form}"
+    raise Problem("conflict", "the records keep changing to another key; run `rollbook doctor` for the cause")
+
+
+async def _wait_for_first_key(store: EncryptedStore) -> None:
+    """Give replicas that have just restarted time to agree on the key."""
+    await store.adopt_first_key()
+    for _ in range(AGREEMENT_CHECKS):
+        if store.write_key == store.keys.first_id:
+            return
+        await asyncio.sleep(AGREEMENT_CHECK_INTERVAL)
+        await store.read_state()
+    raise Problem(
+        "conflict",
+        f"nothing was rewritten, because the first key in {KEYS_FLAG} is {store.keys.first_id}, but the "
+        f"registry writes with {store.write_key}; restart every replica with this file, wait until all of "
+        "them are ready, and run the command again",
+    )
+
+
+async def _rewrite_records(store: EncryptedStore, keys: Sequence[str]) -> None:
+    corrupted = []
+    with Progress("Rewriting records", len(keys)) as progress:
+        for start in range(0, len(keys), CONCURRENT_READS):
+            some = keys[start : start + CONCURRENT_READS]
+            old = dict(zip(some, await asyncio.gather(*map(store.inner.read_value, some)), strict=True))
+            changes = []
+            for key, value in old.items():
+                if value is None or read_key_id(value) == store.write_key:
+                    continue
+                plain = store.keys.decrypt(key, value)
+                if read_key_id(plain) != NO_KEY:
+                    corrupted.append(key)
+                    continue
+                change = KeyChange(key, new := store.keys.encrypt(key, plain, store.write_key))
+                if measure_batch([change], {key: value}) <= MAX_BATCH_BYTES:
+                    changes.append(change)
+                    continue
+                with _leave_conflict_to_next_pass():
+                    await store.inner.replace_large_value(key, old=value, new=new)
+            for batch in split_into_batches(changes, old):
+                with _leave_conflict_to_next_pass():
+                    await store.inner.write_batch(batch, expect={key: old[key] for key, _ in batch})
+            progress.advance(len(some))
+    if corrupted:
+        raise Problem(
+            "bad_value",
+            f"cannot decrypt {format_count(len(corrupted), 'corrupted record')}, including {corrupted[0]}; "
+            "restore a backup or write the records again, and then repeat the command",
+        )
+
+
+@contextlib.contextmanager
+def _leave_conflict_to_next_pass() -> Iterator[None]:
+    try:
+        yield
+    except Problem as problem:
+        if problem.code != "conflict":
+            raise
