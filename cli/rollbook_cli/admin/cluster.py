@@ -31,17 +31,23 @@ async def show_cluster(api: ApiClient, output: str) -> None:
     shows what the first registry reports about it.
     """
     first = await api.fetch_json("/cluster", ClusterView, scoped=False)
+    statuses = await fetch_replica_views(api, first)
+    print_result(
+        output,
+        [_select_status_fields(status) for _, status in sorted(statuses.items())],
+        lambda: format_cluster_status(statuses, first.ordinal),
+    )
+
+
+async def fetch_replica_views(api: ApiClient, first: ClusterView) -> dict[int, ClusterView]:
+    """Return ``first`` and the view of each of its peers that responds, by ordinal."""
     peers = [peer for peer in first.members if peer.address]
     answers = await asyncio.gather(*(_fetch_replica_status(api.for_replica(p.address)) for p in peers))
     statuses = {first.ordinal: first}
     for peer, status in zip(peers, answers, strict=True):
         if status is not None and status.ordinal == peer.ordinal:
             statuses[peer.ordinal] = status
-    print_result(
-        output,
-        [_select_status_fields(status) for _, status in sorted(statuses.items())],
-        lambda: format_cluster_status(statuses, first.ordinal),
-    )
+    return statuses
 
 
 def _select_status_fields(status: ClusterView) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import MAX_PORT, format_url_host
+from rollbook_cli.admin.cluster import fetch_replica_views
 from rollbook_cli.connection.api_client import (
     ApiClient,
     RefusedError,
@@ -40,6 +41,7 @@ from rollbook_cli.connection.connection_errors import explain_session_errors
 from rollbook_cli.connection.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
+from rollbook_cli.diagnose.doctor_encryption import check_encryption
 from rollbook_cli.diagnose.doctor_findings import Level
 from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum, check_replicas, check_security
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
@@ -47,8 +49,9 @@ from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, print_result
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
 from rollbook_common.api.bridge_report import BridgeReport
-from rollbook_common.api.cluster_view import MemberView
+from rollbook_common.api.cluster_view import ClusterView, MemberView
 from rollbook_common.api.config_delivery import describe_state, group_problems
+from rollbook_common.api.encryption import EncryptionStatus
 from rollbook_common.api.installation import InstallationReport
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
@@ -134,6 +137,7 @@ class _StoreHealth(msgspec.Struct):
     store_copy_failure: str = ""
     etcd_space: EtcdSpace | None = None
     members: list[MemberView] = []
+    encryption: EncryptionStatus | None = None
 
 
 _port = option_type(int, minimum=1, maximum=MAX_PORT)
@@ -183,8 +187,9 @@ def run_doctor(context: click.Context, /, *, strict: bool, **options: Any) -> No
     Checks whether the server is usable from this machine, and suggests a fix for each problem. Exits with 1
     if any check reports an error. Security gaps are reported too, but cause a failure only with --strict.
 
-    The command connects only to the host given by --at. By default, it checks the registry or sidecar that
-    runs on this machine. With --cluster, it also connects to the Kubernetes API server.
+    The command connects to the host given by --at. By default, it checks the registry or sidecar that runs
+    on this machine. If the registry has encryption keys, the command also queries the other replicas. With
+    --cluster, it connects to the Kubernetes API server as well.
     """
     findings = asyncio.run(_collect_findings(context.obj, strict=strict, **options))
     if options["output"] == JSON:
@@ -363,6 +368,18 @@ class _Server:
         if reason := health.store_copy_failure:
             detail = f"cannot be updated ({reason}); a restart while etcd is down would serve stale records"
             yield Finding("warning", "local copy of etcd", detail, get_store_advice(reason))
+        if health.encryption is not None:
+            async for finding in self._check_encryption():
+                yield finding
+
+    async def _check_encryption(self) -> AsyncIterator[Finding]:
+        try:
+            first = await self._api.fetch_json("/cluster", ClusterView, scoped=False)
+        except click.ClickException as error:
+            yield Finding("unchecked", "encryption", f"could not be checked: {error.message}")
+            return
+        for fields in check_encryption(first, await fetch_replica_views(self._api, first)):
+            yield Finding(*fields)
 
     async def _check_installation(self) -> AsyncIterator[Finding]:
         try:

@@ -64,7 +64,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *ConfigVersionsApi(parts.configs).routes(),
         *ConfigClientsApi(parts.configs, replication).routes(),
         *DiagnosticsApi(parts.api, replication, parts.encrypted_store, parts.settings.data_dir).routes(),
-        *InstallationApi(parts.api, parts.configs, parts.logins, records, parts.record_store).routes(),
+        *InstallationApi(parts.api, parts.configs, parts.logins, records, parts.encrypted_store).routes(),
         *OutagesApi(parts.registry, parts.service_access, parts.outage_file).routes(),
         *PrometheusDiscoveryApi(parts.registry).routes(),
         *NamespaceInstancesApi(parts.api).routes(),

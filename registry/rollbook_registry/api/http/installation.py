@@ -8,6 +8,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD
+from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.api.installation import InstallationReport, SecurityCheck
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
 from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.storage.core.interface import RecordStore
+    from rollbook_registry.storage.encrypted_store import EncryptedStore
     from rollbook_registry.storage.record_service import RecordService
 
 
@@ -35,13 +36,14 @@ class InstallationApi:
         configs: ConfigCenter,
         logins: LoginService,
         records: RecordService,
-        store: RecordStore,
+        store: EncryptedStore,
     ) -> None:
         self._context = context
         self._access = configs.access
         self._logins = logins
         self._records = records
-        self._store = store
+        self._store = store.inner
+        self._encrypted_store = store
 
     def routes(self) -> list[Route]:
         response = ResponseSpec(200, "The report of the replica that responds.", type=InstallationReport)
@@ -62,12 +64,16 @@ class InstallationApi:
         return make_json_response(InstallationReport(security=checks, etcd=etcd))
 
     def _read_records(self, is_open: Callable[[], bool]) -> bool | None:
-        """Evaluate a check that depends on users or roles, unless they have not been loaded."""
+        """Evaluate a check that depends on durable records, unless they have not been loaded."""
         try:
             self._records.check_records_known()
         except Problem:
             return None
         return is_open()
+
+    def _stores_plaintext(self) -> bool:
+        status = self._encrypted_store.describe(leftover_files=[])
+        return status.write_key == NO_KEY or NO_KEY in status.records
 
     def _check_security(self) -> list[SecurityCheck]:
         settings, access = self._context.settings, self._access
@@ -144,5 +150,12 @@ class InstallationApi:
                 risk="users, roles and configurations are not stored durably",
                 remedy="Set registry.persistence.enabled=true (--data-dir), or etcd.enabled=true "
                 "(--etcd-endpoints) if there are several replicas.",
+            ),
+            SecurityCheck(
+                name="encryption at rest",
+                is_open=settings.encryption_keys_file is None or self._read_records(self._stores_plaintext),
+                risk="configurations and the key that signs tokens can be stored and backed up in plaintext",
+                remedy="Set store.encryption.existingSecret (--encryption-keys-file), and run "
+                "`rollbook-records reencrypt`.",
             ),
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 
 import pytest
@@ -47,6 +48,7 @@ async def test_an_older_registry_is_unchecked(start, monkeypatch):
     registry = await start()
     status, found = await doctor(registry)
     assert (status, found["security"]) == (0, "unchecked")
+    assert not any("encryption" in subject for subject in found)
     assert (await doctor(registry, "--strict"))[0] == 1
 
 
@@ -55,6 +57,7 @@ async def check_production(start, tmp_path):
     """Return a function that runs ``doctor --strict`` against the production settings with some changes."""
     key, authority, token = Key("k1"), Authority(tmp_path), tmp_path / "token"
     (tmp_path / "password").write_text("a long password")
+    (tmp_path / "keys").write_bytes(base64.b64encode(bytes(32)))
     api = ApiServer(key)
     settings = {
         "auth": "kubernetes",
@@ -62,6 +65,7 @@ async def check_production(start, tmp_path):
         "nacos_auth": True,
         "nacos_admin_password_file": tmp_path / "password",
         "service_roles": True,
+        "encryption_keys_file": tmp_path / "keys",
         "kubernetes_namespaces": ("*=./*",),
         **authority.settings(),
     }
@@ -98,6 +102,7 @@ async def test_production_settings_pass_only_for_a_privileged_client(
         ({"anonymous_configs": "read"}, ["anonymous access to configurations"]),
         ({"anonymous_role": {"grants": (Grant(access=READ),)}}, ["anonymous access to configurations"]),
         ({"service_roles": False}, ["service permissions", "anonymous access to services"]),
+        ({"encryption_keys_file": None}, ["encryption at rest"]),
         ({"kubernetes_namespaces": ()}, ["pod namespaces"]),
         ({"kubernetes_namespaces": ("*=./*", "*=public/orders")}, ["pod namespaces"]),
     ],

@@ -1,0 +1,107 @@
+"""The checks of ``rollbook doctor`` for encryption keys and the progress of a key rotation.
+
+Whether encryption is enabled at all is one of the security checks, which the registry evaluates itself.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Final
+
+from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_MANUAL, NO_KEY
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+    from rollbook_common.api.cluster_view import ClusterView
+    from rollbook_common.api.encryption import EncryptionStatus
+
+_REENCRYPT_ADVICE: Final = "Run `rollbook-records reencrypt` in a registry pod, or on the registry's host."
+
+
+def check_encryption(first: ClusterView, views: Mapping[int, ClusterView]) -> Iterator[ClusterFinding]:
+    """Check the encryption of the replica ``first``. ``views`` contains every replica that responded."""
+    status = first.encryption
+    if status is None:
+        return
+    yield _describe_records(first, status)
+    unfinished = _check_write_key(views) or _check_rewrite(views)
+    if unfinished is not None:
+        yield unfinished
+    elif unused := _check_unused_keys(first, views):
+        yield unused
+    if status.history == HISTORY_MANUAL:
+        advice = (
+            "Unless you have already done so, follow the steps that `rollbook-records reencrypt` prints. The "
+            "registry cannot verify them."
+        )
+        yield "warning", "etcd history", "old values remain until an etcd administrator erases them", advice
+    for ordinal, own in _list_statuses(views):
+        if own.leftover_files:
+            place = f"the data directory of replica {ordinal}" if first.members else "the data directory"
+            detail = f"{place} contains files that may hold plaintext: {shlex.join(own.leftover_files)}"
+            yield "warning", "leftover files", detail, "Delete these files once you no longer need them."
+
+
+def _list_statuses(views: Mapping[int, ClusterView]) -> list[tuple[int, EncryptionStatus]]:
+    return [(n, view.encryption) for n, view in sorted(views.items()) if view.encryption is not None]
+
+
+def _describe_form(key: str) -> str:
+    return "in plaintext" if key == NO_KEY else f"with key {key}"
+
+
+def _describe_records(view: ClusterView, status: EncryptionStatus) -> ClusterFinding:
+    if view.store_failure:
+        return "unchecked", "encryption", "could not be checked: the store is failing", ""
+    counts = ", ".join(
+        f"{format_count(status.records.get(key, 0), 'record')} {_describe_form(key)}"
+        for key in dict.fromkeys([*status.keys, *status.records, NO_KEY])
+    )
+    return "ok", "encryption", f"{counts}; new records are written {_describe_form(status.write_key)}", ""
+
+
+def _check_write_key(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
+    subject = "first encryption key"
+    first_keys = {n: view.encryption.keys[0] if view.encryption else NO_KEY for n, view in views.items()}
+    if len(set(first_keys.values())) > 1:
+        keys = ", ".join(f"{key} on replica {n}" for n, key in sorted(first_keys.items()))
+        advice = "Restart every replica with the same keys file and a version that supports encryption."
+        return "warning", subject, f"differs between the replicas: {keys}", advice
+    for _, status in _list_statuses(views):
+        if status.write_key != status.keys[0]:
+            advice = "The replicas switch once all of them have this first key and can reach the store."
+            return "warning", subject, f"{status.keys[0]} is not used for writing yet", advice
+    return None
+
+
+def _check_rewrite(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
+    statuses = [status for _, status in _list_statuses(views)]
+    left = max(sum(s.records.values()) - s.records.get(s.write_key, 0) for s in statuses)
+    if left:
+        detail = f"{format_count(left, 'record')} must still be rewritten"
+    elif any(status.history not in {HISTORY_ERASED, HISTORY_MANUAL} for status in statuses):
+        detail = "the store may still contain old values from before the last key change"
+    else:
+        return None
+    return "warning", "re-encryption", detail, _REENCRYPT_ADVICE
+
+
+def _check_unused_keys(first: ClusterView, views: Mapping[int, ClusterView]) -> ClusterFinding | None:
+    """Report the keys that can be removed, given that the replicas in ``views`` use only their first key."""
+    subject = "unused encryption keys"
+    others = (key for _, status in _list_statuses(views) for key in status.keys[1:] if key != NO_KEY)
+    keys = ", ".join(dict.fromkeys(others))
+    if not keys:
+        return None
+    # A replica reads its local copy of etcd at startup, so a stale copy can still need an old key.
+    current = {n for n, view in views.items() if not view.store_failure and not view.store_copy_failure}
+    if unknown := {first.ordinal, *(peer.ordinal for peer in first.members)} - current:
+        replicas = ", ".join(map(str, sorted(unknown)))
+        detail = f"do not remove {keys} yet: these replicas are unreachable or not up to date: {replicas}"
+        advice = "Fix any store failures, and run the command where it can reach every replica."
+        return "warning", subject, detail, advice
+    advice = "Keep a copy elsewhere for as long as you keep backups from before the last key change."
+    return "ok", subject, f"{keys} can be removed from the keys file", advice
