@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import http.server
 import importlib
@@ -1057,7 +1058,10 @@ def api_server(objects, values, more_answers=None, *, ready=1):
         "/api/v1": {
             "kind": "APIResourceList",
             "groupVersion": "v1",
-            "resources": [{"name": "configmaps", "namespaced": True, "kind": "ConfigMap"}],
+            "resources": [
+                {"name": "configmaps", "namespaced": True, "kind": "ConfigMap"},
+                {"name": "secrets", "namespaced": True, "kind": "Secret"},
+            ],
         },
         "/apis/apps/v1": {
             "kind": "APIResourceList",
@@ -1142,6 +1146,30 @@ def test_persistence_change_is_rejected_with_instructions(upgrade, before, after
 def test_namespace_rule_that_would_hide_running_pods_is_rejected(upgrade, before, after, refused):
     error = upgrade({"kubernetesNamespaces": before}, {"kubernetesNamespaces": after})
     assert 'First upgrade with "*=public/*" as the last rule' in error if refused else not error, error
+
+
+@pytest.mark.parametrize(
+    ("keys", "name", "refused"),
+    [
+        ("KEY\n", "", True),
+        ("# none\nKEY\nnone\n", "", True),
+        ("\n# disabled\n None # for the rollback\r\nKEY\n", "", False),
+        ("KEY\n", "renamed", False),
+    ],
+)
+def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys, name, refused):
+    def values(secret):
+        encryption = {"existingSecret": secret, "key": "ring"}
+        return {"registry": {"persistence": {"enabled": True}}, "store": {"encryption": encryption}}
+
+    secret = {
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "data": {"ring": base64.b64encode(keys.encode()).decode()},
+    }
+    answers = {"/api/v1/namespaces/rollbook/secrets/ours": secret}
+    error = upgrade(values("ours"), values(name), more_answers=answers)
+    assert "first disable encryption" in error if refused else not error, error
 
 
 def on_etcd(**values):

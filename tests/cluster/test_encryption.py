@@ -96,7 +96,8 @@ def follow(cluster, helm, tmp_path):
             else:
                 text = command.text.replace("-n rollbook ", f"-n {RELEASE_NAMESPACE} ")
                 shell = ["bash", "-o", "pipefail", "-c", text]
-                output += run(shell, cwd=tmp_path, env=tool_env(cluster), timeout=300).stdout
+                done = run(shell, cwd=tmp_path, env=tool_env(cluster), timeout=300)
+                output += done.stdout + done.stderr
         print(f"{time.strftime('%X')} {block.where}\n{output}")
         return output
 
