@@ -4,7 +4,7 @@ An old value survives in three places:
 
 - **Old revisions.** Compaction discards them, for all keys and not only for Rollbook's.
 - **Free pages of the database.** Defragmentation replaces the file. It stalls a member, so the members take
-  turns, and all of them must be up.
+  turns, and all of them must be up. Requests wait meanwhile, and fail only if it exceeds ``--store-timeout``.
 - **The write-ahead log.** etcd starts a new segment after 64 MB, and a task that runs every 30 seconds
   deletes the segments that are older than the last snapshot and exceed ``max-wals``. No request triggers any
   of this, so the log is filled with transactions whose precondition fails, which change no data. Each
@@ -57,8 +57,9 @@ _SNAPSHOTS_METRIC: Final = "etcd_debugging_snap_save_total_duration_seconds_coun
 
 _LOG_STEPS: Final = (
     "The write-ahead log (member/wal) keeps old values until etcd has replaced its segments, which can take "
-    "months. To remove them now, replace the members one at a time: remove a member, delete its data "
-    "directory, and add it again. If there is only one member, restore a new snapshot into an empty directory."
+    "months. To remove them now, stop all clients of etcd, save a snapshot of the defragmented database, "
+    "restore it into a new data directory on every member, and delete the old directories. Replacing one "
+    "member at a time is not enough, because a new member can receive the old log from the others."
 )
 
 MANUAL_STEPS: Final = f"""\

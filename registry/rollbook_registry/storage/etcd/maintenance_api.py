@@ -36,6 +36,9 @@ MEMBERS_PATH: Final = "/v3/cluster/member/list"
 QUORUM_TIMEOUT: Final = 2.0
 """Seconds after which a quorum check counts a silent member as down."""
 
+SURVEY_TIMEOUT: Final = 20.0
+"""Seconds after which a survey of the whole cluster counts a silent member as down."""
+
 SPACE_ALARM: Final = "NOSPACE"
 
 FILLER_KEY: Final = ".filler"
@@ -129,8 +132,9 @@ class EtcdMaintenanceApi:
     async def survey_whole_cluster(self) -> WholeCluster:
         """Raise `EtcdError` unless every member responds at one of the URLs and one of them is the leader."""
         found: dict[int, tuple[str, _Status]] = {}
+        request = self._client.request_maintenance
         for url in self._urls:
-            status = await self._post(url, STATUS_PATH, {}, _decode_status)
+            status = await request(url, STATUS_PATH, b"{}", _decode_status, timeout=SURVEY_TIMEOUT)
             found.setdefault(status.header.member_id, (url, status))
         leader = next((member for key, member in found.items() if member[1].leader == key), None)
         listed = await self._post(self._urls[0], MEMBERS_PATH, {"linearizable": True}, _decode_members)
