@@ -396,3 +396,14 @@ async def _error_code(writing) -> str:
     except Problem as problem:
         return problem.code
     return ""
+
+
+async def test_a_large_value_is_replaced_only_if_it_is_unchanged(start_etcd, open_store):
+    etcd = await start_etcd(1)
+    store, _ = await open_store(*etcd.urls)
+    old, new = b"a" * 1_400_000, b"b" * 1_400_000
+    await store.write_batch([KeyChange("large", old)])
+    await store.replace_large_value("large", old=old, new=new)
+    with pytest.raises(Problem, match="modified concurrently"):
+        await store.replace_large_value("large", old=old, new=b"c")
+    assert await contents(etcd) == {"large": new}

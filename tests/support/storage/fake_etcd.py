@@ -169,6 +169,8 @@ class ScriptedEtcd:
             known = there.get(data(compare["key"]))
             if compare["target"] == "CREATE":
                 return known is None
+            if compare["target"] == "MOD":
+                return known is not None and known.revision == int(compare["mod_revision"])
             return known is not None and known.value == data(compare.get("value", ""))
 
         if not all(map(holds, asked.get("compare", []))):
