@@ -46,8 +46,8 @@ def test_upgrade_from_previous_release_loses_no_data_or_requests(registry, helm,
         return image_tags(kubectl.json("get", "pods", namespace=RELEASE_NAMESPACE)["items"], prefix="")
 
     def export_records():
-        """Omit the header, and the claim that the operator adds if the previous release made none."""
-        return [line for line in registry.records("export").splitlines()[1:] if CLAIM_KEY not in line]
+        """Omit the header, the record count, and the claim that the upgraded operator may add."""
+        return [line for line in registry.records("export").splitlines()[1:-1] if CLAIM_KEY not in line]
 
     def as_alice(method, data_id, **more):
         """Call the Nacos API with the token that the previous release issued."""
