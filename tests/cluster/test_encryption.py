@@ -146,7 +146,9 @@ def test_encryption_is_enabled_rotated_and_disabled_without_a_failed_request(
 
         follow(rotate)
         new_key, old_key = key_ids(tmp_path / "keys")
-        assert new_key in follow(check)
+        report = " ".join(follow(check).split())
+        assert f" 0 records with key {old_key}" in report
+        assert f"new records are written with key {new_key}" in report
         follow(remove_old_key)
 
         backup = registry.records("export")
