@@ -215,6 +215,10 @@ class Replication:
     def positions_to_save(self) -> dict[int, StreamPosition]:
         return self._protocol.anti_entropy.positions_to_save()
 
+    def reject_older_replicas(self, is_store_encrypted: Callable[[], bool]) -> None:
+        """Keep versions without encryption from joining for as long as the store is encrypted."""
+        self._protocol.is_store_encrypted = is_store_encrypted
+
     def list_encryption_keys(self) -> list[str | None]:
         return self._protocol.membership.list_encryption_keys(self._registry.now())
 

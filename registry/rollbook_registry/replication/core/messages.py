@@ -95,6 +95,7 @@ class Hello(PeerMessage, frozen=True, kw_only=True):
     boot: str
     rules: int = 1
     encryption_key: str = NO_KEY
+    supports_encryption: bool = False
 
 
 class Refusal(PeerMessage, frozen=True, kw_only=True):

@@ -3,11 +3,12 @@
 Such a version refuses an encrypted SQLite database because of its schema version. It has no equivalent check
 for etcd, and no record can make it exit: it catches every error from decoding or applying a record, and it
 replaces a local copy that it cannot open. It therefore starts, and treats each encrypted value as a corrupted
-record.
+record. During a rolling downgrade, the remaining replicas reject it (see ``DistroProtocol._check_hello``), so
+it never becomes ready and the rollout stops. The guard is for an older registry that has no such peers.
 
-That handling is safe for the most part, because record keys remain readable. Reading or publishing an
-existing configuration fails with 503, so clients keep their cached copies, and no user can log in. However,
-if the store has no users, any client could create the first administrator. That account would be stored in
+That registry cannot do much harm, because record keys remain readable. Reading or publishing an existing
+configuration fails with 503, so clients keep their cached copies, and no user can log in. However, if the
+store has no users, any client could create the first administrator. That account would be stored in
 plaintext, so it would still work once a newer version serves the configurations again.
 
 The guard closes this gap. Older versions count every key that starts with ``user/`` as an existing user, even
