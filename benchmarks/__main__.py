@@ -27,6 +27,7 @@ SUBJECTS: Final = {
         "configs",
         "checks",
         "store",
+        "encryption",
         "commands",
         "silence",
         "catalog_size",
