@@ -23,6 +23,7 @@ from urllib.parse import quote
 import xxhash
 
 from rollbook_common.files.durable_files import ReplaceableFile
+from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
 from rollbook_registry.storage.generated_records import are_all_generated
@@ -116,7 +117,8 @@ def summarize_database(file: Path) -> DatabaseSummary:
     try:
         modified_at = max(path.stat().st_mtime_ns for path in (file, log_path(file)) if path.exists())
         with _connect(file) as connection:
-            keys = [key for (key,) in connection.execute("SELECT key FROM records") if key != ORIGIN_KEY]
+            rows = connection.execute("SELECT key FROM records")
+            keys = [key for (key,) in rows if key != ORIGIN_KEY and key not in RESERVED_KEYS]
             origin = connection.execute("SELECT value FROM records WHERE key = ?", (ORIGIN_KEY,)).fetchone()
             is_in_use = _select_in_use(connection)
     except OSError:

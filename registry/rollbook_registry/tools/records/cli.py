@@ -18,6 +18,7 @@ import click
 
 from rollbook import __version__
 from rollbook.errors import Problem
+from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.program import logs
 from rollbook_common.program.progress import Progress
 from rollbook_common.program.terminal_output import STATUS_LINE
@@ -93,7 +94,8 @@ async def open_place(
     """Open a store, using the socket of a running registry if there is one.
 
     Registries decide which key is used for writing. The command decides only if no registry can be using
-    the store: it has locked the file, or it is moving the records that the registries will start with.
+    the store: it has locked the file, or it is moving the records that the registries will start with. A move
+    keeps the key of an etcd that is already encrypted, because other replicas may still be running.
     """
     keys = read_keys_file(settings.encryption_keys_file)
     inner = _make_store_for_place(_resolve_place(place, settings), settings)
@@ -106,8 +108,8 @@ async def open_place(
             store = running
     if store.inner is not inner:
         store.list_peer_keys = lambda: [running.write_key]
-    elif inner.is_etcd and not is_moving:
-        store.list_peer_keys = lambda: [None]
+    elif inner.is_etcd:
+        store.list_peer_keys = lambda: [] if is_moving and store.write_key == NO_KEY else [None]
     try:
         if store.inner is inner:
             await store.open_store(sink)

@@ -22,6 +22,7 @@ from rollbook_registry.storage.core.interface import (
     measure_batch,
     split_into_batches,
 )
+from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -45,7 +46,8 @@ async def reencrypt_records(
         async with open_store() as store:
             await _wait_for_first_key(store)
             first, state = store.write_key, store.encryption
-            if keys := sorted(key for key, key_id in store.key_ids.items() if key_id != first):
+            # A registry discards a local copy of etcd whose origin it cannot read.
+            if keys := sorted({key for key, used in store.key_ids.items() if used != first} - {ORIGIN_KEY}):
                 await store.write_state(EncryptionState(first, HISTORY_PENDING))
                 await _rewrite_records(store, keys)
                 rewritten.update(keys)
