@@ -153,7 +153,7 @@ class InstallationApi:
             ),
             SecurityCheck(
                 name="encryption at rest",
-                is_open=settings.encryption_keys_file is None or self._read_records(self._stores_plaintext),
+                is_open=not self._encrypted_store.keys.ids or self._read_records(self._stores_plaintext),
                 risk="configurations and the key that signs tokens can be stored and backed up in plaintext",
                 remedy="Set store.encryption.existingSecret (--encryption-keys-file), and run "
                 "`rollbook-records reencrypt`.",

@@ -232,6 +232,24 @@ def test_adjacent_protocol_versions_are_accepted(net, proto, refused):
     assert replica.distro.membership.get_or_add_peer(1).boot == ("" if refused else "x")
 
 
+def test_only_a_serving_replica_with_an_encrypted_store_rejects_older_versions(net):
+    def is_accepted(boot, **fields):
+        hello = Hello(proto=PROTOCOL_VERSION, ordinal=1, boot=boot, **fields)
+        replica.do(lambda r: r.distro.handle_peer_message(1, hello, net.now))
+        return replica.distro.membership.get_or_add_peer(1).refusal is None
+
+    replica = net.start(0)
+    replica.distro.is_store_encrypted = lambda: True
+    # After a full rollback, the first upgraded replica has only older peers, and it must keep them.
+    assert is_accepted("running")
+    replica.distro.anti_entropy.rank = ReplicaRank.READY
+    assert is_accepted("running")
+    assert not is_accepted("rolled back")
+    assert is_accepted("upgraded", supports_encryption=True)
+    replica.distro.is_store_encrypted = lambda: False
+    assert is_accepted("rolled back")
+
+
 def test_mutual_rejections_do_not_loop(net):
     old = net.start(0)
     new = net.start(1)
