@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections import Counter
+from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -94,7 +94,7 @@ class EncryptedStore(RecordStore):
         self.list_peer_keys: Callable[[], Sequence[str | None]] = tuple
         self.encryption: EncryptionState | None = None
         self._stored_state: bytes | None = None
-        self._counts: Counter[str] = Counter()
+        self._counts: defaultdict[str, int] = defaultdict(int)
         self._error: Problem | None = None
         self._changed = asyncio.Event()
         inner.on_outdated = lambda keys: self.on_outdated([k for k in keys if k not in RESERVED_KEYS])
@@ -108,7 +108,7 @@ class EncryptedStore(RecordStore):
         return EncryptionStatus(
             keys=self.keys.ids,
             write_key=self.write_key,
-            records=dict(+self._counts),
+            records={key_id: count for key_id, count in self._counts.items() if count},
             history=HISTORY_ERASED if self.encryption is None else self.encryption.history,
             leftover_files=leftover_files,
         )
@@ -195,12 +195,10 @@ class EncryptedStore(RecordStore):
         plain = []
         try:
             for change in changes:
-                if change.key == STATE_KEY:
+                if change.key not in RESERVED_KEYS:
+                    plain.append(self._decrypt_and_track(change))
+                elif change.key == STATE_KEY:
                     self._set_state(change.value)
-                elif change.key not in RESERVED_KEYS:
-                    plain.append(self._decrypt(change))
-                    if self.keys.ids:
-                        self._track_key(change)
         except Problem as problem:
             self._error = problem
             self._changed.set()
@@ -211,16 +209,24 @@ class EncryptedStore(RecordStore):
         if self._error is None:
             self.on_reloaded()
 
-    def _track_key(self, change: KeyChange) -> None:
-        if (previous := self.key_ids.pop(change.key, None)) is not None:
-            self._counts[previous] -= 1
-        if change.value:
-            key_id = self.key_ids[change.key] = sys.intern(read_key_id(change.value))
-            self._counts[key_id] += 1
+    def _decrypt_and_track(self, change: KeyChange) -> KeyChange:
+        key, value = change
+        key_id = None
+        if type(change) is _EncryptedChange:
+            key_id, change = sys.intern(read_key_id(value)) if value else None, change.plain
+        elif value:
+            key_id, plain = self.keys.identify_and_decrypt(key, value)
+            if plain is not value:
+                change = KeyChange(key, plain)
+        if self.keys.ids:
+            if key in self.key_ids:
+                self._counts[self.key_ids.pop(key)] -= 1
+            if key_id is not None:
+                self.key_ids[key] = key_id
+                self._counts[key_id] += 1
+        return change
 
     def _decrypt(self, change: KeyChange) -> KeyChange:
-        if type(change) is _EncryptedChange:
-            return change.plain
         value = change.value and self.keys.decrypt(change.key, change.value)
         return change if value is change.value else KeyChange(change.key, value)
 

@@ -64,6 +64,11 @@ class KeyRing:
         self._ciphers = dict(ciphers or {})
         self.ids = list(self._ciphers)
         self.first_id = next(iter(self.ids), NO_KEY)
+        self._keys_by_header = {
+            MAGIC + bytes.fromhex(key_id): (key_id, cipher)
+            for key_id, cipher in self._ciphers.items()
+            if cipher is not None
+        }
 
     def check_has_key(self, key_id: str, subject: str) -> None:
         if key_id != NO_KEY and key_id not in self._ciphers:
@@ -95,14 +100,19 @@ class KeyRing:
         Raises:
             MissingKeyError: The value's key is not in this ring.
         """
-        key_id = read_key_id(value)
-        if (cipher := self._ciphers.get(key_id)) is None:
-            self.check_has_key(key_id, key)
-            return value
+        return self.identify_and_decrypt(key, value)[1]
+
+    def identify_and_decrypt(self, key: str, value: bytes) -> tuple[str, bytes]:
+        """Return the results of `read_key_id` and `decrypt`. This runs for every record at startup."""
+        if (found := self._keys_by_header.get(value[:_HEADER_BYTES])) is None:
+            if value.startswith(MAGIC):
+                self.check_has_key(read_key_id(value), key)
+            return NO_KEY, value
+        key_id, cipher = found
         try:
-            return cipher.decrypt(memoryview(value)[_HEADER_BYTES:], [key.encode()])
+            return key_id, cipher.decrypt(value[_HEADER_BYTES:], [key.encode()])
         except Exception:  # noqa: BLE001  # InvalidTag, which is not imported while encryption is off
-            return value
+            return read_key_id(value), value
 
 
 NO_KEYS: Final = KeyRing()
