@@ -31,6 +31,8 @@ from rollbook_registry.storage.core.encryption import (
     read_key_id,
 )
 from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreState
+from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
+from rollbook_registry.storage.sqlite.store import RECORDS_FILE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -44,6 +46,10 @@ MAX_KEYS_FILE_BYTES: Final = 64 * 1024
 AGREEMENT_CHECK_INTERVAL: Final = 0.5
 
 _LEFTOVER_PATTERNS: Final = ("*.db.moved*", "*.db.replaced-*", "*.db.damaged-*", "*.db.incoming")
+_STALE_COPY_ADVICE: Final = (
+    "Only the local copy of etcd has been read. If you removed the key after a rotation and etcd still "
+    f"contains the records, delete {ETCD_COPY_FILE} from the data directory instead"
+)
 
 
 def read_keys_file(path: Path | None) -> KeyRing:
@@ -64,9 +70,13 @@ def read_keys_file(path: Path | None) -> KeyRing:
     raise Problem("bad_value", text, field=KEYS_FLAG, accepted=accepted)
 
 
-def find_leftover_files(directory: Path) -> list[str]:
-    """Return the names of the files that moves and repairs have set aside, which nothing rewrites."""
-    return sorted(path.name for pattern in _LEFTOVER_PATTERNS for path in directory.glob(pattern))
+def find_leftover_files(directory: Path, *, is_etcd: bool) -> list[str]:
+    """Return the names of the old databases and exports, which nothing rewrites.
+
+    They include the files that moves and repairs have set aside, and the database of the unused store.
+    """
+    patterns = (*_LEFTOVER_PATTERNS, RECORDS_FILE if is_etcd else ETCD_COPY_FILE)
+    return sorted(path.name for pattern in patterns for path in directory.glob(pattern))
 
 
 class _EncryptedChange(KeyChange):
@@ -79,7 +89,9 @@ class EncryptedStore(RecordStore):
     """A view of the ``inner`` store in which all values are plaintext and `RESERVED_KEYS` do not exist.
 
     It is used without keys too, because a process that lacks a key must stop rather than skip records. From
-    the first value that it cannot decrypt, the sink receives nothing and all writes fail.
+    the first value that it cannot decrypt, the sink receives nothing and all writes fail. The exception is a
+    value that is replaced before `open_store` returns, because a stale local copy of etcd can contain values
+    whose key has since been retired.
 
     Attributes:
         key_ids: The key of each record that the sink has received. It stays empty if there are no keys.
@@ -95,7 +107,8 @@ class EncryptedStore(RecordStore):
         self.encryption: EncryptionState | None = None
         self._stored_state: bytes | None = None
         self._counts: defaultdict[str, int] = defaultdict(int)
-        self._error: Problem | None = None
+        self._errors: dict[str, Problem] = {}
+        self._is_open = False
         self._changed = asyncio.Event()
         inner.on_outdated = lambda keys: self.on_outdated([k for k in keys if k not in RESERVED_KEYS])
         inner.on_reloaded = self._announce_reloaded
@@ -172,8 +185,8 @@ class EncryptedStore(RecordStore):
         self._changed.set()
 
     def _check_usable(self) -> None:
-        if self._error is not None:
-            raise self._error
+        if self._errors:
+            raise next(iter(self._errors.values())).with_traceback(None)
 
     # --- reading ---------------------------------------------------------------------------------------
 
@@ -181,32 +194,39 @@ class EncryptedStore(RecordStore):
         if sink is not None:
             self._sink = sink
         await self.inner.open_store(None if sink is None else self._receive_changes)
+        self._is_open = True
         try:
             self._check_usable()
             if sink is None and self.state is StoreState.CURRENT:
                 await self.read_state()
-        except Problem:
+        except Problem as problem:
+            is_from_copy = self.inner.state is StoreState.LAST_KNOWN
             await self.close()
+            if is_from_copy:
+                raise Problem(problem.code, f"{problem.detail}. {_STALE_COPY_ADVICE}") from None
             raise
 
     def _receive_changes(self, changes: Sequence[KeyChange]) -> None:
-        if self._error is not None:
+        errors, plain = self._errors, []
+        if errors and self._is_open:
             return
-        plain = []
-        try:
-            for change in changes:
+        for change in changes:
+            if errors:
+                errors.pop(change.key, None)
+            try:
                 if change.key not in RESERVED_KEYS:
                     plain.append(self._decrypt_and_track(change))
                 elif change.key == STATE_KEY:
                     self._set_state(change.value)
-        except Problem as problem:
-            self._error = problem
+            except Problem as problem:
+                errors[change.key] = problem.with_traceback(None)  # The traceback would retain the value.
+        if errors and self._is_open:
             self._changed.set()
         else:
             self._sink(plain)
 
     def _announce_reloaded(self) -> None:
-        if self._error is None:
+        if not self._errors:
             self.on_reloaded()
 
     def _decrypt_and_track(self, change: KeyChange) -> KeyChange:
@@ -274,7 +294,7 @@ class EncryptedStore(RecordStore):
 
     @property
     def state(self) -> StoreState:
-        return self.inner.state if self._error is None else StoreState.UNKNOWN
+        return StoreState.UNKNOWN if self._errors else self.inner.state
 
     @property
     def needs_confirmation(self) -> bool:

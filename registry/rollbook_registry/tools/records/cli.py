@@ -454,7 +454,9 @@ def reencrypt(place: str, **values: Any) -> None:
             lambda: open_place(place, settings, sink=lambda _: None), lambda text: click.echo(text, err=True)
         )
         directory = _find_data_directory(place, settings)
-        for name in find_leftover_files(directory):
+        rewritten = _resolve_place(place, settings)
+        leftovers = find_leftover_files(directory, is_etcd=rewritten == ETCD_PLACE)
+        for name in (name for name in leftovers if name != Path(rewritten).name):
             text = "was not rewritten and may contain plaintext; delete it if you no longer need it"
             click.echo(f"warning: {directory / name} {text}", err=True)
         return summary

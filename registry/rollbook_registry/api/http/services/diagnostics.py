@@ -294,7 +294,9 @@ class DiagnosticsApi:
         view.etcd_space = self._store.etcd_space
         view.temporary_records = self._context.has_temporary_records
         if self._encrypted_store.keys.ids:
-            leftovers = await asyncio.to_thread(find_leftover_files, self._data_dir)
+            leftovers = await asyncio.to_thread(
+                find_leftover_files, self._data_dir, is_etcd=self._store.is_etcd
+            )
             view.encryption = self._encrypted_store.describe(leftovers)
         return make_json_response(view)
 
