@@ -30,7 +30,7 @@ from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.record_creators import warn_of_unowned_records
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
-from rollbook_registry.storage.directory_lock import lock_directory
+from rollbook_registry.storage.directory_lock import keep_out_older_versions, lock_directory
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
@@ -260,7 +260,14 @@ class RegistryServer(RegistryComponents):
         # Mark the store before serving. If it cannot be written now, the task and the next write try again.
         with contextlib.suppress(Problem):
             await store.adopt_first_key()
-        self._start_task(store.follow_keys(), "encryption keys")
+        self._start_task(store.follow_keys(self._guard_data_directory), "encryption keys")
+
+    def _guard_data_directory(self) -> None:
+        is_wanted = self.record_store.is_etcd and self.encrypted_store.encryption is not None
+        try:
+            keep_out_older_versions(self.settings.data_dir, is_wanted=is_wanted)
+        except OSError as error:
+            log.warning("records_marker_not_written", detail=str(error))
 
     async def _track_outages(self) -> None:
         monitor = OutageMonitor(self.registry)  # created first, so that it logs the restored outages

@@ -128,11 +128,16 @@ class EncryptedStore(RecordStore):
 
     # --- the state record ------------------------------------------------------------------------------
 
-    async def follow_keys(self) -> None:
-        """Switch to the first key once the replicas agree on it. Raise an error if a key is missing."""
+    async def follow_keys(self, on_state: Callable[[], None]) -> None:
+        """Switch to the first key once the replicas agree on it. Raise an error if a key is missing.
+
+        ``on_state`` is called whenever ``encryption`` may have changed.
+        """
         while True:
             self._changed.clear()
             self._check_usable()
+            if self.state is not StoreState.UNKNOWN:
+                on_state()
             if self.write_key == self.keys.first_id:
                 await self._changed.wait()
                 continue
@@ -227,6 +232,7 @@ class EncryptedStore(RecordStore):
 
     def _announce_reloaded(self) -> None:
         if not self._errors:
+            self._changed.set()
             self.on_reloaded()
 
     def _decrypt_and_track(self, change: KeyChange) -> KeyChange:

@@ -2,9 +2,10 @@
 
 Such a version refuses an encrypted SQLite database because of its schema version. It has no equivalent check
 for etcd, and no record can make it exit: it catches every error from decoding or applying a record, and it
-replaces a local copy that it cannot open. It therefore starts, and treats each encrypted value as a corrupted
-record. During a rolling downgrade, the remaining replicas reject it (see ``DistroProtocol._check_hello``), so
-it never becomes ready and the rollout stops. The guard is for an older registry that has no such peers.
+replaces a local copy that it cannot open. Two other mechanisms stop it: it cannot lock a data directory that
+this version has used (see ``directory_lock``), and it never becomes ready while a replica of this version is
+serving (see ``DistroProtocol._check_hello``). The guard is for an older registry that has a new data
+directory and no such peers. It starts, and treats each encrypted value as a corrupted record.
 
 That registry cannot do much harm, because record keys remain readable. Reading or publishing an existing
 configuration fails with 503, so clients keep their cached copies, and no user can log in. However, if the

@@ -21,6 +21,8 @@ from tests.support.registry.servers import starter, until
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 
 from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
+from rollbook_registry.storage.core.interface import StoreOpenError
+from rollbook_registry.storage.directory_lock import keep_out_older_versions, lock_directory
 from rollbook_registry.tools.records import cli as records_cli
 
 pytestmark = pytest.mark.slow
@@ -103,6 +105,7 @@ class Installation:
         self.keys.write_text("\n".join(keys))
         async with self.serve(encryption_keys_file=self.keys):
             await self.run_records("reencrypt")
+            await until(lambda: (self.data_dir / "lock").is_dir() == bool(self.endpoints and keys[0] == KEY))
 
     async def publish_and_encrypt(self):
         async with self.serve() as registry:
@@ -124,12 +127,30 @@ async def test_sqlite_is_refused_until_encryption_is_disabled(old, tmp_path):
         assert await send(registry, "GET", CONFIG) == (200, CONTENT)
 
 
-@pytest.mark.parametrize("has_copy", [False, True])
-async def test_etcd_is_neither_reported_as_empty_nor_claimed(old, tmp_path, has_copy):
+async def test_etcd_is_refused_until_encryption_is_disabled(old, tmp_path):
+    async with serve_scripted_etcd() as (_, url):
+        site = Installation(tmp_path, url)
+        await site.publish_and_encrypt()
+        async with old.start_registry(site.data_dir, *site.flags) as registry:
+            assert "lock: Is a directory" in (await registry.wait_for_log_event("cannot_start"))["error"]
+            assert await registry.process.wait() == 1
+        async with site.serve(encryption_keys_file=site.keys):
+            with (
+                pytest.raises(StoreOpenError, match="in use by another registry"),
+                lock_directory(site.data_dir),
+            ):
+                pass
+
+        await site.rewrite("none", KEY)
+        async with old.start_registry(site.data_dir, *site.flags) as registry:
+            assert await send(registry, "GET", CONFIG) == (200, CONTENT)
+
+
+async def test_with_a_new_volume_etcd_is_neither_reported_as_empty_nor_claimed(old, tmp_path):
     async with serve_scripted_etcd() as (etcd, url):
         site = Installation(tmp_path, url)
         await site.publish_and_encrypt()
-        directory, revision = site.data_dir if has_copy else tmp_path / "empty", etcd.revision
+        directory, revision = tmp_path / "empty", etcd.revision
         flags = (*site.flags, "--nacos-auth=true", "--anonymous-configs=write")
         async with old.start_registry(directory, *flags) as registry:
             assert (await send(registry, "GET", CONFIG))[0] == 503
@@ -155,9 +176,10 @@ async def test_a_rolled_back_replica_never_becomes_ready(old, tmp_path, has_snap
         replicas(tmp_path, 2, etcd_endpoints=(url,), encryption_keys_file=keys) as cluster,
     ):
         first, last = await cluster.ready()
-        await until(lambda: first.server.encrypted_store.encryption is not None)
+        await until(lambda: all((tmp_path / f"replica-{n}/lock").is_dir() for n in range(2)))
         await last.server.snapshots.save_snapshot()
         await last.stop()
+        keep_out_older_versions(tmp_path / "replica-1", is_wanted=False)
         flags = [f"--etcd-endpoints={url}", f"--peers={cluster.peers}", "--ordinal=1"]
         flags += [f"--peer-secret-file={cluster.secret}", f"--session-port={cluster.session_ports[1]}"]
         async with old.start_registry(
