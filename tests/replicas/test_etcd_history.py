@@ -83,6 +83,7 @@ async def start_registries(directory, *flags):
             for registry in registries:
                 tasks.create_task(stack.enter_async_context(registry))
         for registry in registries:
+            await registry.wait_for_log_event("store_loaded")
             while (await registry.get("/readyz"))[0] != 200:
                 await asyncio.sleep(0.1)
         yield registries
@@ -131,7 +132,7 @@ async def test_reencrypt_leaves_no_plaintext_in_any_file_and_fails_no_request(tm
             assert "write-ahead log" not in output
             assert find_marker(*map(members.data, range(3))) == []
             # The replicas rebuild their copies of etcd in the background.
-            await until(lambda: not find_marker(tmp_path), timeout=60)
+            await until(lambda: not find_marker(*(r.directory for r in registries)), timeout=60)
             assert await registries[2].get("/configs/kept") == (200, MARKER)
             assert [entry for registry in registries for entry in registry.logged_errors()] == []
 

@@ -147,14 +147,14 @@ class EtcdClient:
         except TimeoutError:
             raise EtcdError(StoreOutcome.TIMEOUT, f"{url} did not respond within {timeout:g} s") from None
 
-    async def fetch_metrics(self, url: str) -> bytes:
+    async def fetch_metrics(self, url: str, *, timeout: float | None = None) -> bytes:
         """Return the body of a member's response to ``GET /metrics``, whatever its status."""
         if self._session is None:
             raise EtcdError(StoreOutcome.CLOSED, "the store is closed")
         context = self._make_ssl_argument() if url.startswith("https:") else True
         try:
             async with (
-                asyncio.timeout(self.timeout),
+                asyncio.timeout(timeout or self.timeout),
                 self._session.get(f"{url}/metrics", ssl=context, allow_redirects=False) as response,
             ):
                 return await response.read()

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.interface import StoreOutcome
 from rollbook_registry.storage.etcd.client import EtcdError
-from rollbook_registry.storage.etcd.maintenance_api import EtcdMaintenanceApi
+from rollbook_registry.storage.etcd.maintenance_api import SURVEY_TIMEOUT, EtcdMaintenanceApi
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -135,7 +135,7 @@ async def _fill_log(
         # A member responds only after it has applied the filler, so no member falls behind.
         for url in urls:
             await api.append_filler(url, prefix, filler_bytes)
-        values = {url: await api.fetch_metric(url, metric) for url in urls}
+        values = {url: await api.fetch_metric(url, metric, timeout=SURVEY_TIMEOUT) for url in urls}
         targets = targets or {url: value + increase for url, value in values.items()}
         if all(values[url] >= targets[url] for url in urls):
             return

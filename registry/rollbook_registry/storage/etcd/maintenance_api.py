@@ -37,7 +37,7 @@ QUORUM_TIMEOUT: Final = 2.0
 """Seconds after which a quorum check counts a silent member as down."""
 
 SURVEY_TIMEOUT: Final = 20.0
-"""Seconds after which a survey of the whole cluster counts a silent member as down."""
+"""Seconds after which a silent member counts as down while history is being erased."""
 
 SPACE_ALARM: Final = "NOSPACE"
 
@@ -159,10 +159,10 @@ class EtcdMaintenanceApi:
         body = json_codec.encode_txn_request([batch], prefix=prefix)
         await self._post(url, json_codec.TXN_PATH, body, json_codec.decode_txn_response)
 
-    async def fetch_metric(self, url: str, name: str) -> float:
+    async def fetch_metric(self, url: str, name: str, *, timeout: float | None = None) -> float:
         """Return a member's metric, or 0 if it does not report it."""
         pattern = rb"^%s (\d{1,20}(?:\.\d+)?(?:e\+\d\d)?)$" % name.encode()
-        found = re.search(pattern, await self._client.fetch_metrics(url), re.MULTILINE)
+        found = re.search(pattern, await self._client.fetch_metrics(url, timeout=timeout), re.MULTILINE)
         return float(found[1]) if found else 0.0
 
     async def fetch_certificate_units(self, url: str) -> list[str]:
@@ -172,7 +172,7 @@ class EtcdMaintenanceApi:
             return []
         try:
             context = self._client.tls_context.get_tls_context()
-            async with asyncio.timeout(self._client.timeout):
+            async with asyncio.timeout(SURVEY_TIMEOUT):
                 _, writer = await asyncio.open_connection(address.hostname, address.port or 443, ssl=context)
         except OSError as error:
             raise EtcdError(
