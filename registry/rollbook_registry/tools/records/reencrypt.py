@@ -54,10 +54,12 @@ async def reencrypt_records(
                 has_erased = False
             elif first == NO_KEY and state is not None:
                 await store.write_state(None)
-            elif state is not None and state.history != HISTORY_ERASED and not has_erased:
+            elif state is not None and not has_erased:
+                # A store that was empty when it received its key counts as erased, but it may have been used.
                 if remaining_steps := await store.inner.erase_history():
                     report(remaining_steps)
-                history = HISTORY_MANUAL if remaining_steps else HISTORY_ERASED
+                is_erased = not remaining_steps or state.history == HISTORY_ERASED
+                history = HISTORY_ERASED if is_erased else HISTORY_MANUAL
                 has_erased = await store.write_state(EncryptionState(first, history))
             else:
                 form = "in plaintext" if first == NO_KEY else f"encrypted with the key {first}"

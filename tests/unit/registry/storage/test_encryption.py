@@ -268,6 +268,16 @@ async def test_one_command_enables_rotates_and_disables_encryption(run_registry,
         assert await describe(registry) is None
 
 
+async def test_the_history_of_an_emptied_store_is_erased_too(run_registry, records, data, monkeypatch):
+    monkeypatch.setattr(database, "_PRAGMAS", (*database._PRAGMAS, "secure_delete = OFF"))
+    async with run_registry() as registry:
+        await publish(registry, "a", MARKER * 1000)
+    await records("import", "--replace", given=b'{"records":0}')
+    assert find_marker(data)
+    await records("reencrypt", using=[OLD])
+    assert find_marker(data) == []
+
+
 async def test_the_command_does_not_use_a_key_that_the_registry_lacks(run_registry, records, monkeypatch):
     monkeypatch.setattr(reencrypt, "AGREEMENT_CHECKS", 1)
     async with run_registry(OLD) as registry:
