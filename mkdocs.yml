@@ -77,6 +77,7 @@ nav:
   - Configurations:
       - guides/configurations.md
       - guides/configuration-files.md
+      - guides/safe-rollouts.md
       - guides/configmaps.md
   - Nacos applications:
       - guides/spring-boot.md
