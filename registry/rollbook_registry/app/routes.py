@@ -9,6 +9,7 @@ from rollbook_registry.api.http.accounts.user_sessions import UserSessionsApi
 from rollbook_registry.api.http.accounts.users import UsersApi
 from rollbook_registry.api.http.configs.clients import ConfigClientsApi
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
+from rollbook_registry.api.http.configs.proposals import ProposalsApi
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
 from rollbook_registry.api.http.declarations.old_names import add_old_paths
 from rollbook_registry.api.http.declarations.openapi import add_openapi_route
@@ -62,7 +63,8 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *UserSessionsApi(parts.user_sessions).routes(),
         *ConfigsApi(parts.configs, parts.long_polls).routes(),
         *ConfigVersionsApi(parts.configs).routes(),
-        *ConfigClientsApi(parts.configs, replication).routes(),
+        *ProposalsApi(parts.configs).routes(),
+        *ConfigClientsApi(parts.configs, parts.registry, replication).routes(),
         *DiagnosticsApi(parts.api, replication, parts.encrypted_store, parts.settings.data_dir).routes(),
         *InstallationApi(parts.api, parts.configs, parts.logins, records, parts.encrypted_store).routes(),
         *OutagesApi(parts.registry, parts.service_access, parts.outage_file).routes(),

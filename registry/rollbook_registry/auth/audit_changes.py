@@ -116,7 +116,7 @@ def _list_missing(label: str, items: Sequence[Any], others: Sequence[Any]) -> di
 def _format_item(item: str | Grant | ServiceGrant) -> str:
     if isinstance(item, Grant):
         services = " and services" if item.services else ""
-        return f"{item.access} {item.namespace}/{item.group}/{item.data_id}{services}"
+        return f"{item.level} {item.namespace}/{item.group}/{item.data_id}{services}"
     if isinstance(item, ServiceGrant):
         return f"{item.access} {item.namespace}/{item.group}/{item.service}"
     return item

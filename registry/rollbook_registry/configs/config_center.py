@@ -23,6 +23,7 @@ from rollbook_registry.configs.core.records import FORMAL, ConfigTextChange, fin
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
+from rollbook_registry.configs.proposal_reader import ProposalReader
 from rollbook_registry.configs.publish_and_rollback import ConfigWriter
 
 if TYPE_CHECKING:
@@ -92,6 +93,7 @@ class ConfigCenter:
             max_configs=settings.max_configs,
             max_bytes=settings.max_config_bytes,
         )
+        self.proposals = ProposalReader(self.catalog, self.access, self.present_record)
         if metrics is not None:
             metrics.register(
                 ConfigCollector(self.catalog, self.subscriptions, self.deliveries, self.writer.change_counts)

@@ -24,11 +24,12 @@ import structlog
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.limits import request_too_large
-from rollbook_registry.auth.audit import get_audited_request
+from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request
 from rollbook_registry.configs.core.catalog import CatalogGrowth
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
 from rollbook_registry.configs.core.records import (
     FORMAL,
+    PROPOSAL,
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,
@@ -106,6 +107,7 @@ class ConfigWriter:
         self.change_counts: Counter[str] = Counter()
         """The number of versions ``published`` and ``deleted`` through this replica."""
         self._locks: WeakValueDictionary[ConfigKey, asyncio.Lock] = WeakValueDictionary()
+        self._proposal_lock = asyncio.Lock()  # keeps concurrent proposals within their shared limit
         self._unlogged_changes: list[ConfigChange] = []
 
     async def publish(
@@ -217,6 +219,43 @@ class ConfigWriter:
             (key,),
             lambda: self._planner.plan_promotion(VersionKey(key, gray), author, condition, formal_condition),
         )
+
+    async def propose(
+        self, key: ConfigKey, content: bytes, *, author: Author, details: ConfigDetails = NO_DETAILS
+    ) -> StoredConfig:
+        """Store a draft that no client receives. It replaces the author's own pending proposal.
+
+        Raises:
+            Problem: 409 ``conflict`` if someone else's proposal is pending, or the errors of `publish`.
+        """
+        check_write(ConfigWrite(key, content, details))
+        text = pack_content(content)
+        async with self._proposal_lock:
+            return await self._write((key,), lambda: self._planner.plan_proposal(key, text, details, author))
+
+    async def publish_proposal(self, key: ConfigKey, *, author: Author, etag: str) -> StoredConfig:
+        """Atomically make a proposal the regular version, provided that ``etag`` is still current.
+
+        Raises:
+            Problem: 404 ``not_found``, 412 ``precondition_failed``, or the errors of `publish`.
+        """
+        config = await self._write((key,), lambda: self._planner.plan_approval(key, author, etag))
+        get_audited_request().details["proposed_by"] = _name_in_audit(config.record.proposed_by)
+        return config
+
+    async def remove_proposal(
+        self, key: ConfigKey, *, author: Author, can_reject: bool, etag: str | None = None
+    ) -> None:
+        """Withdraw the author's own proposal or, with ``can_reject``, reject someone else's.
+
+        Raises:
+            Problem: 403 ``forbidden``, 404 ``not_found``, or 412 ``precondition_failed``.
+        """
+        record = await self._write(
+            (key,), lambda: self._planner.plan_proposal_removal(key, author, etag, can_reject=can_reject)
+        )
+        audit_as("config.withdraw" if author.is_author_of(record) else "config.reject")
+        get_audited_request().details["proposed_by"] = _name_in_audit(record.changed_by)
 
     async def roll_back(
         self,
@@ -382,7 +421,7 @@ class ConfigWriter:
 
     def _record_changes(self, changes: Iterable[RecordChange]) -> None:
         for change in changes:
-            if isinstance(change, ConfigChange) and change.record is not None:
+            if isinstance(change, ConfigChange) and change.record is not None and change.key.gray != PROPOSAL:
                 self.change_counts["deleted" if change.record.is_deleted else "published"] += 1
                 config, gray = change.key
                 get_audited_request().changed[str(config) if gray == FORMAL else f"{config} ({gray})"] = None
@@ -405,7 +444,8 @@ class ConfigWriter:
             if all(change.record is not None and change.record.is_deleted for change in versions):
                 await self._purge_versions(current)
                 return
-            if full.missing_bytes and self._catalog.find_removable(full.missing_bytes):
+            is_proposal = all(change.key.gray == PROPOSAL for change in versions)
+            if full.missing_bytes and not is_proposal and self._catalog.find_removable(full.missing_bytes):
                 await self._make_room(full.missing_bytes)
             raise
 
@@ -456,6 +496,11 @@ def _name_write(number: int, step: Callable[[], T]) -> T:
     except Problem as problem:
         field = f"configs[{number}].{problem.field}".removesuffix(".")
         raise problem.replace(detail=f"{field}: {problem.detail}", field=field) from None
+
+
+def _name_in_audit(author: str) -> str:
+    """Drop the role from an author's name, to match the ``identity`` field of audit events."""
+    return clean_text(author.partition(":")[2]) or "anonymous"
 
 
 def _describe_change(key: VersionKey, record: ConfigRecord) -> dict[str, str | int]:

@@ -5,7 +5,13 @@ The compatibility rules in :mod:`rollbook_common.api.responses` also apply to th
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+HEALTHY: Final = "healthy"
+UNHEALTHY: Final = "unhealthy"
+TERMINATING: Final = "terminating"
 
 
 class ConfigInfo(msgspec.Struct, kw_only=True):
@@ -13,8 +19,8 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
 
     `version` increases with each change. `md5` is empty if the version is a deletion. `source` names the
     ConfigMap or remote registry that manages the configuration, if any. `note` is the author's description of
-    the change. `restored_version` is the version that a rollback restored, or 0. Timestamps are in Unix
-    seconds.
+    the change. `restored_version` is the version that a rollback restored, or 0. `proposed_by` is the author
+    of the proposal that `changed_by` published, if any. Timestamps are in Unix seconds.
     """
 
     namespace: str
@@ -38,6 +44,7 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
     changed_ip: str
     note: str = ""
     restored_version: int = 0
+    proposed_by: str = ""
 
 
 class ConfigPage(msgspec.Struct, kw_only=True):
@@ -57,6 +64,48 @@ class ConfigHistory(msgspec.Struct, kw_only=True):
     versions: list[ConfigInfo]
 
 
+class ProposalInfo(msgspec.Struct, kw_only=True):
+    """A pending proposal, without its content.
+
+    `base_version` is the number of the regular version when the proposal was made, and `current_version` is
+    its number now. Both are 0 if there is no regular version. If they differ, publishing the proposal may
+    undo the changes in between. `proposed_at` is in Unix seconds.
+    """
+
+    namespace: str
+    group: str
+    data_id: str
+    md5: str
+    size: int
+    type: str
+    note: str
+    proposed_by: str
+    proposed_at: float
+    base_version: int
+    current_version: int
+
+
+class Proposal(ProposalInfo, kw_only=True):
+    """A pending proposal with its content, and a unified `diff` against the current regular version.
+
+    `etag` changes whenever the proposal or the regular version changes. Publishing requires it in `If-Match`.
+    """
+
+    content: str
+    diff: str
+    etag: str
+    encrypted_data_key: str = ""
+
+    def __repr__(self) -> str:
+        return f"Proposal({self.data_id})"  # Content may be secret.
+
+
+class ProposalList(msgspec.Struct, kw_only=True):
+    """Pending proposals, sorted by namespace, group, and data ID."""
+
+    proposals: list[ProposalInfo]
+
+
 class ListeningClient(msgspec.Struct, kw_only=True):
     """A client that is watching a configuration.
 
@@ -67,6 +116,11 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     has also reached the application. `state` is `delivered` or `outdated`, or for a sidecar that mounts the
     configuration as a file, `write_pending`, `write_failed`, `reload_pending`, `reload_failed`, or
     `file_kept`. `reason` is the sidecar's explanation, if it gave one.
+
+    `health` describes the instances at the client's address. It is `unhealthy` if any of them is unhealthy,
+    `terminating` if their pod is being deleted, empty if there are none, and otherwise `healthy`.
+    `healthy_instances` counts the healthy instances, and `failed_ago` is the number of seconds since an
+    instance last failed, if the registry remembers a failure. Older registries omit these fields.
     """
 
     name: str
@@ -79,6 +133,9 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     current: bool
     state: str = ""
     reason: str = ""
+    health: str | None = None
+    healthy_instances: int = 0
+    failed_ago: float | None = None
 
 
 class VersionClients(msgspec.Struct, kw_only=True):
@@ -100,6 +157,9 @@ class ConfigClients(msgspec.Struct, kw_only=True):
     `total` counts all clients, `current` counts the clients that have received the current content, and
     `delivered` counts the clients in the state `delivered`. `silent_replicas` lists the replicas that did not
     respond, whose clients are missing from the result.
+
+    `terminated_ago` contains the number of seconds since a pod began to terminate, for each address of a
+    client or of the `beta` release where this happened recently. Older registries omit it.
     """
 
     version: int
@@ -110,6 +170,7 @@ class ConfigClients(msgspec.Struct, kw_only=True):
     silent_replicas: list[int]
     clients: list[ListeningClient]
     delivered: int | None = None
+    terminated_ago: dict[str, float] | None = None
 
 
 class DeliveryProblem(msgspec.Struct, frozen=True, kw_only=True):

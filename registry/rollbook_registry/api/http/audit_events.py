@@ -63,6 +63,9 @@ ACTIONS: Final = {
     f"PATCH {_GRAY}": "config.retarget",
     f"DELETE {_GRAY}": "config.delete",
     f"POST {_GRAY}/promote": "config.promote",
+    "PUT /configs/{dataId}/proposal": "config.propose",
+    "DELETE /configs/{dataId}/proposal": "config.reject",  # becomes config.withdraw for one's own proposal
+    "POST /configs/{dataId}/proposal/publish": "config.publish",
 }
 """The action of each write route. It is empty if the route is never audited."""
 

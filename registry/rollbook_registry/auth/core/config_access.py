@@ -22,7 +22,7 @@ from rollbook_registry.auth.core.grant_evaluation import (
     RoleBasedAccess,
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
-from rollbook_registry.auth.core.role_records import READ, WRITE, Grant
+from rollbook_registry.auth.core.role_records import PROPOSE, READ, WRITE, Grant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core import role_records
     from rollbook_registry.auth.core.settings import AuthSettings
 
-__all__ = ["READ", "WRITE", "ConfigAccess"]
+__all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
 
 
 class ConfigAccess(RoleBasedAccess[ConfigKey]):
@@ -61,13 +61,14 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
             self._refuse(identity, access, what)
 
     def _refuse(self, identity: ClientIdentity, access: str, what: str | Phrase) -> NoReturn:
+        verb = Phrase("propose changes to") if access == PROPOSE else Phrase(access)
         # Return 503 if the roles have not been loaded, because a 403 makes clients stop using their cached
         # copies.
         self._check_records_known()
         if identity.role in ANONYMOUS_ROLES:
             raise Problem(
                 "unauthenticated",
-                Phrase("authentication is required to %(access)s configurations", access=Phrase(access)),
+                Phrase("authentication is required to %(access)s configurations", access=verb),
                 field="Authorization",
                 accepted=Phrase(
                     "a service account token or a login, unless --anonymous-configs grants access"
@@ -79,7 +80,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
             Phrase(
                 "%(name)s is not allowed to %(access)s %(what)s",
                 name=identity.name,
-                access=Phrase(access),
+                access=verb,
                 what=what,
             ),
             field="dataId",

@@ -226,7 +226,7 @@ class RoleBasedAccess(Generic[Key]):
         return differs
 
     def can_access(self, identity: ClientIdentity, key: Key, access: str) -> bool:
-        """Return whether a client has `READ` or `WRITE` access to a resource."""
+        """Return whether a client has `READ`, `PROPOSE`, or `WRITE` access to a resource."""
         last = self._last
         if last is None or last[0] is not identity:
             cache_key = identity.role, identity.name, identity.provider_roles

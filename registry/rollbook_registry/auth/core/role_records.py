@@ -6,12 +6,13 @@ evaluates roles.
 
 A registry that predates service permissions reads every item of ``grants`` as a configuration grant. Grants
 that cover only services therefore have their own field, which such a registry ignores and preserves.
+Similarly, ``propose`` access is stored as ``read`` with a flag, so that older registries keep the role.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -33,6 +34,7 @@ from rollbook_registry.auth.core.user_records import MAX_USERNAME_LENGTH, USERNA
 from rollbook_registry.storage.core.record_kind import RecordKind
 
 READ: Final = "read"
+PROPOSE: Final = "propose"
 WRITE: Final = "write"
 WRITE_ONLY: Final = "write-only"
 
@@ -78,6 +80,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
             the pod's Kubernetes namespace.
         services: Whether the grant also covers the services that match the same patterns.
         resource: The resource that was given to the Nacos API, if it differs from the usual spelling.
+        propose: Whether a ``read`` grant also allows proposing changes. It never applies to services.
     """
 
     access: Literal["read", "write", "write-only"]
@@ -86,10 +89,23 @@ class Grant(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
     data_id: str = WILDCARD
     services: bool = False
     resource: str = ""
+    propose: bool = False
+
+    @property
+    def level(self) -> Literal["read", "propose", "write", "write-only"]:
+        """The access level as users see it."""
+        return PROPOSE if self.propose and self.access == READ else self.access
 
     def allows(self, access: str) -> bool:
-        """Return whether the grant permits ``access``, which is either `READ` or `WRITE`."""
+        """Return whether the grant permits ``access``, which is `READ`, `PROPOSE`, or `WRITE`."""
+        if access == PROPOSE:
+            return self.level != READ
         return self.access in {access, WRITE if access == READ else WRITE_ONLY}
+
+
+def encode_access(level: str) -> dict[str, Any]:
+    """Return the fields of a `Grant` that store an access level."""
+    return {"access": READ, "propose": True} if level == PROPOSE else {"access": level}
 
 
 class ServiceGrant(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -8,6 +8,9 @@ report a missing configuration, because clients respond to "not found" by deleti
 
 The same applies to every configuration that a reload changes, until the whole reload is complete. Readers
 therefore never see two revisions side by side, and the old content can be freed before the new one arrives.
+
+A proposal is found only by its exact key or in `ConfigCatalog.proposals`. It never makes a configuration
+exist, is not reported as a change, and appears in no list of versions.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from rollbook_registry.configs.core.gray_release_matching import (
 from rollbook_registry.configs.core.history_retention import find_expired_entries, select_deleted_to_purge
 from rollbook_registry.configs.core.records import (
     FORMAL,
+    PROPOSAL,
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,
@@ -93,7 +97,14 @@ _NO_VERSION: Final = _Version()
 
 
 def _list_gray_releases(versions: Mapping[str, _Version]) -> list[StoredConfig]:
-    return [v.served for name, v in versions.items() if name != FORMAL and v.served is not None]
+    return [v.served for name, v in _list_published(versions) if name != FORMAL and v.served is not None]
+
+
+def _list_published(versions: Mapping[str, _Version]) -> Iterable[tuple[str, _Version]]:
+    """Return the regular version and the gray releases with their names, leaving out the proposal."""
+    if PROPOSAL not in versions:
+        return versions.items()
+    return [(name, version) for name, version in versions.items() if name != PROPOSAL]
 
 
 class ConfigCatalog:
@@ -103,6 +114,7 @@ class ConfigCatalog:
         counts: The number of configurations per namespace, excluding deleted configurations.
         stored_bytes: The approximate total size of all metadata, content, and history.
         unreadable: The configurations that exist but have a record that cannot be decoded.
+        proposals: The metadata of the pending proposals.
     """
 
     def __init__(self) -> None:
@@ -110,6 +122,7 @@ class ConfigCatalog:
         self.counts: Counter[str] = Counter()
         self.stored_bytes = 0
         self.unreadable: frozenset[ConfigKey] = frozenset()
+        self.proposals: dict[ConfigKey, ConfigRecord] = {}
         self._reloading: set[ConfigKey] = set()
 
     def __len__(self) -> int:
@@ -139,7 +152,9 @@ class ConfigCatalog:
         for key, version in touched.items():
             config = key.config
             was_served = version.served is not None or self._is_served(config)
-            if self._update_served(key, version):
+            if key.gray == PROPOSAL:
+                self._update_proposal(key, version)
+            elif self._update_served(key, version):
                 changed[config] = None
                 is_served = version.served is not None or self._is_served(config)
                 if is_served is not was_served:
@@ -186,8 +201,10 @@ class ConfigCatalog:
                 # A record always changes together with its content, and holds the size of that content.
                 size += measure_record(key.config, new) + new.size
                 size -= measure_record(key.config, version.record) + len(version.content)
+                if key.gray == PROPOSAL:
+                    continue
                 if key.config not in exists:
-                    exists[key.config] = {name: one.served is not None for name, one in versions.items()}
+                    exists[key.config] = {name: v.served is not None for name, v in _list_published(versions)}
                 exists[key.config][key.gray] = not new.is_deleted
         count = sum(any(after.values()) - self._is_served(config) for config, after in exists.items())
         return CatalogGrowth(count, size)
@@ -211,6 +228,12 @@ class ConfigCatalog:
         # later chunk.
         return version.served != before
 
+    def _update_proposal(self, key: VersionKey, version: _Version) -> None:
+        self._update_served(key, version)
+        self.proposals.pop(key.config, None)
+        if version.record is not None and not version.record.is_deleted:
+            self.proposals[key.config] = version.record
+
     def _apply_history_change(self, change: ConfigHistoryChange) -> None:
         config, gray, _ = change.key
         version = self._find_or_add_version(config, gray)
@@ -228,7 +251,7 @@ class ConfigCatalog:
             del self._configs[config]
 
     def _is_served(self, key: ConfigKey) -> bool:
-        return any(version.served is not None for version in self._configs.get(key, {}).values())
+        return any(version.served is not None for _, version in _list_published(self._configs.get(key, {})))
 
     # --- reading ---------------------------------------------------------------------------------------
 
@@ -311,11 +334,11 @@ class ConfigCatalog:
     def version_keys(self, key: ConfigKey) -> list[VersionKey]:
         """Return the keys of a configuration's versions, including deleted versions that are retained."""
         self._check_loaded(key)
-        return [VersionKey(key, gray) for gray in self._configs.get(key, ())]
+        return [VersionKey(key, gray) for gray, _ in _list_published(self._configs.get(key, {}))]
 
     def list_records(self, key: ConfigKey) -> list[tuple[str, ConfigRecord]]:
         """Return the name and latest record of each version, including deletions. This never raises."""
-        return [(gray, one.record) for gray, one in self._configs.get(key, {}).items() if one.record]
+        return [(gray, one.record) for gray, one in _list_published(self._configs.get(key, {})) if one.record]
 
     def iter_configs(self, namespace: str | None = None) -> Iterator[StoredConfig]:
         """Yield the regular version of each configuration, in no particular order."""
@@ -327,7 +350,12 @@ class ConfigCatalog:
 
     def iter_version_keys(self) -> Iterator[VersionKey]:
         """Yield the keys of all regular versions and gray releases, including deleted ones."""
-        return (VersionKey(key, gray) for key, versions in self._configs.items() for gray in versions)
+        return (
+            VersionKey(key, gray)
+            for key, versions in self._configs.items()
+            for gray in versions
+            if gray != PROPOSAL
+        )
 
     def iter_deleted(self) -> Iterator[tuple[VersionKey, ConfigRecord]]:
         """Yield the deleted versions whose records are still retained."""

@@ -8,6 +8,9 @@ clients. Each of these is stored as three kinds of records, which are written to
 - ``config-text/...`` holds the content.
 - ``config-history/.../VERSION`` holds an earlier version, with its content as a diff against the next
   version.
+
+A proposal is stored like a gray release named ``proposal``, but has no rule, history, or tombstone. That name
+is not a valid gray name, so no request can select it, and registries that predate proposals skip its records.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 FORMAL: Final = "formal"
+PROPOSAL: Final = "proposal"
 
 MAX_PLAIN_TEXT: Final = 64 * 1024
 """Content above this many bytes is stored compressed, as is content that JSON escaping would inflate."""
@@ -70,11 +74,17 @@ class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
 
     A replica that does not know this field copies it into the next version that it publishes. ``version``
     names the version that the annotation was written for, so that such a copy can be ignored.
+
+    Attributes:
+        proposed_by: The author of the proposal that was published as this version.
+        base_version: The number of the regular version at the time that this proposal was made.
     """
 
     version: int
     note: str = ""
     restored_version: int = 0
+    proposed_by: str = ""
+    base_version: int = 0
 
 
 class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -123,6 +133,12 @@ class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
         """The version that a rollback restored, or 0 if this version is not a rollback."""
         annotation = self.annotation
         return annotation.restored_version if annotation and annotation.version == self.version else 0
+
+    @property
+    def proposed_by(self) -> str:
+        """The author of the proposal that this version came from, if any."""
+        annotation = self.annotation
+        return annotation.proposed_by if annotation and annotation.version == self.version else ""
 
     @property
     def is_deleted(self) -> bool:
@@ -298,7 +314,8 @@ def check_gray_name(value: str, field: str = "gray") -> str:
 
 def _parse_version_key(parts: list[str]) -> VersionKey:
     namespace, group, data_id, gray = parts[:4]
-    return VersionKey(make_config_key(data_id, namespace=namespace, group=group), check_gray_name(gray))
+    key = make_config_key(data_id, namespace=namespace, group=group)
+    return VersionKey(key, gray if gray == PROPOSAL else check_gray_name(gray))
 
 
 def _parse_history_key(parts: list[str]) -> HistoryKey:
@@ -320,7 +337,7 @@ def _format_history_key(key: HistoryKey) -> str:
 def _check_record(key: VersionKey, record: ConfigRecord) -> None:
     if not 0 < record.version < 10**_MAX_VERSION_DIGITS:
         raise bad_value("version", record.version, "a positive integer")
-    if (key.gray == FORMAL) != (record.rule is None) and not record.is_deleted:
+    if (key.gray in {FORMAL, PROPOSAL}) != (record.rule is None) and not record.is_deleted:
         raise Problem("bad_value", "a gray release must have a rule, and the regular version must not")
     check_encrypted_data_key(record.encrypted_data_key)
 
@@ -371,7 +388,7 @@ def find_unreadable_configs(unreadable_keys: Iterable[str]) -> frozenset[ConfigK
     found = set()
     for key in unreadable_keys:
         name, *parts = key.split("/")
-        if name == CONFIGS.name:
+        if name == CONFIGS.name and parts[3:] != [PROPOSAL]:
             with contextlib.suppress(Problem, ValueError):
                 found.add(_parse_version_key(parts).config)
     return frozenset(found)

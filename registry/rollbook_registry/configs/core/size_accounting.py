@@ -39,6 +39,7 @@ def measure_record(key: ConfigKey, record: ConfigRecord | None) -> int:
             record.created_by,
             record.changed_by,
             record.annotation.note if record.annotation else "",
+            record.proposed_by,
             *items,
         )
     )

@@ -13,11 +13,19 @@ import msgspec
 
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import DEFAULT_CONFIG_TYPE, guess_config_type
+from rollbook.phrases import Phrase
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.gray_release_matching import MAX_GRAY_VERSIONS
 from rollbook_registry.configs.core.managed_configs import check_managing_source
+from rollbook_registry.configs.core.proposal_rules import (
+    check_proposal_limits,
+    check_reviewed,
+    make_no_proposal_error,
+)
 from rollbook_registry.configs.core.records import (
     FORMAL,
+    PROPOSAL,
+    Annotation,
     ConfigChange,
     ConfigHistoryChange,
     ConfigRecord,
@@ -137,7 +145,68 @@ class ConfigPlanner:
         version = self._find_gray_version(key)
         if condition is not None:
             condition(version)
-        formal_key = VersionKey(key.config)
+        changes, config = self._plan_regular_copy(version, author, formal_condition)
+        return WritePlan(changes + self._plan_deletion(version, author), config)
+
+    def plan_proposal(
+        self, config: ConfigKey, text: ConfigText, details: ConfigDetails, author: Author
+    ) -> WritePlan[StoredConfig]:
+        """Plan a new proposal, or the replacement of the author's own proposal."""
+        key, formal = VersionKey(config, PROPOSAL), self._find_current(VersionKey(config))
+        check_managing_source(formal, author)
+        before = self._catalog.find_record(key)
+        if before is not None and not author.is_author_of(before):
+            raise Problem(
+                "conflict",
+                Phrase(
+                    "%(config)s already has a proposal by someone else, which must be published or rejected "
+                    "first",
+                    config=config,
+                ),
+                field="dataId",
+            )
+        record = self._make_record(key, before, text, details, None, author)
+        base = formal.record.version if formal is not None else 0
+        annotation = Annotation(version=record.version, note=author.note, base_version=base)
+        record = msgspec.structs.replace(record, annotation=annotation)
+        changes: list[RecordChange] = [ConfigChange(key, record), ConfigTextChange(key, text)]
+        check_proposal_limits(self._catalog, config, changes, max_bytes=self._max_bytes)
+        return WritePlan(changes, StoredConfig(key, record, text.content))
+
+    def plan_approval(self, config: ConfigKey, author: Author, etag: str) -> WritePlan[StoredConfig]:
+        """Plan to publish a proposal as the regular version, and to remove the proposal."""
+        check_reviewed(self._catalog, config, etag)
+        proposal = self._catalog.find_version(VersionKey(config, PROPOSAL))
+        if proposal is None:
+            raise make_no_proposal_error(config)
+        author = author._replace(proposed_by=proposal.record.changed_by)
+        changes, published = self._plan_regular_copy(proposal, author, None)
+        return WritePlan(changes + _plan_erasure(proposal.key), published)
+
+    def plan_proposal_removal(
+        self, config: ConfigKey, author: Author, etag: str | None, *, can_reject: bool
+    ) -> WritePlan[ConfigRecord]:
+        if etag is not None:
+            check_reviewed(self._catalog, config, etag)
+        key = VersionKey(config, PROPOSAL)
+        record = self._catalog.find_record(key)
+        if record is None:
+            raise make_no_proposal_error(config)
+        if not can_reject and not author.is_author_of(record):
+            raise Problem(
+                "forbidden",
+                Phrase(
+                    "rejecting someone else's proposal for %(config)s requires write access", config=config
+                ),
+                field="dataId",
+            )
+        return WritePlan(_plan_erasure(key), record)
+
+    def _plan_regular_copy(
+        self, version: StoredConfig, author: Author, formal_condition: Condition | None
+    ) -> WritePlan[StoredConfig]:
+        """Plan to publish the content of a gray release or proposal as the regular version."""
+        formal_key = VersionKey(version.key.config)
         self._check_may_replace(self._find_current(formal_key), author, formal_condition)
         before = self._catalog.find_record(formal_key)
         details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
@@ -145,7 +214,6 @@ class ConfigPlanner:
         author = author._replace(note=author.note or version.record.note)
         record = self._make_record(formal_key, before, text, details, None, author)
         changes = self._plan_replacement(formal_key, record, text)
-        changes += self._plan_deletion(version, author)
         return WritePlan(changes, StoredConfig(formal_key, record, version.content))
 
     def make_independent_entry(self, change: ConfigHistoryChange) -> ConfigHistoryChange:
@@ -292,6 +360,10 @@ class ConfigPlanner:
             changed_ip=author.ip,
         )
         return self._plan_replacement(version.key, record, None)
+
+
+def _plan_erasure(key: VersionKey) -> list[RecordChange]:
+    return [ConfigChange(key, None), ConfigTextChange(key, None)]
 
 
 def _is_same(current: ConfigRecord, wanted: ConfigRecord) -> bool:

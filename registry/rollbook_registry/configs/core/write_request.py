@@ -28,6 +28,7 @@ class Author(NamedTuple):
         detaches_copy: Whether the write turns a bridge's read-only copy into an ordinary configuration.
         note: The author's description of the change, which is shown in the history.
         restored_version: The version that the change rolls back to, if any.
+        proposed_by: The author of the proposal that the change publishes, if any.
     """
 
     name: str = ""
@@ -38,6 +39,7 @@ class Author(NamedTuple):
     note: str = ""
     restored_version: int = 0
     sees_authors: bool = False
+    proposed_by: str = ""
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:
@@ -48,9 +50,18 @@ class Author(NamedTuple):
         return cls(name, unmap_ipv4(ip), source)
 
     def annotate(self, version: int) -> Annotation | None:
-        if not (self.note or self.restored_version):
+        if not (self.note or self.restored_version or self.proposed_by):
             return None
-        return Annotation(version=version, note=self.note, restored_version=self.restored_version)
+        return Annotation(
+            version=version,
+            note=self.note,
+            restored_version=self.restored_version,
+            proposed_by=self.proposed_by,
+        )
+
+    def is_author_of(self, record: ConfigRecord) -> bool:
+        """Return whether this author wrote a record. Authors without a name are told apart by address."""
+        return record.changed_by == self.name and (bool(self.name) or record.changed_ip == self.ip)
 
 
 class ConfigDetails(msgspec.Struct, frozen=True, kw_only=True):

@@ -76,31 +76,29 @@ _NOT_ENFORCED: Final = (
 )
 
 
-class _GrantScope(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    access: Literal["read", "write", "write-only"]
-    namespace: _Namespace = DEFAULT_NAMESPACE
-    group: _Group = WILDCARD
-
-
-class GrantBody(_GrantScope, frozen=True, kw_only=True):
+class GrantBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Permission to read or write a set of configurations.
 
     In names, `*` matches any sequence of characters. The namespace `.` means the Rollbook namespace that has
     the same name as the pod's Kubernetes namespace.
 
     Attributes:
-        access: The level of access. `write` includes read access, but `write-only` does not.
+        access: The level of access. `write` includes read access, but `write-only` does not. `propose`
+            allows reading, and proposing changes that someone with write access then publishes.
         namespace: A pattern for the Rollbook namespace.
         group: A pattern for the group.
         data_id: A pattern for the data ID.
         services: Whether the grant also covers the services that match the same patterns.
     """
 
+    access: Literal["read", "propose", "write", "write-only"]
+    namespace: _Namespace = DEFAULT_NAMESPACE
+    group: _Group = WILDCARD
     data_id: _DataId = WILDCARD
     services: bool | msgspec.UnsetType = msgspec.UNSET
 
 
-class ServiceGrantBody(_GrantScope, frozen=True, kw_only=True):
+class ServiceGrantBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Permission to read or write a set of services. It is enforced only with `--service-roles true`.
 
     Read access covers lookups and subscriptions. Write access covers registering instances, managing the
@@ -114,6 +112,9 @@ class ServiceGrantBody(_GrantScope, frozen=True, kw_only=True):
         service: A pattern for the service name.
     """
 
+    access: Literal["read", "write", "write-only"]
+    namespace: _Namespace = DEFAULT_NAMESPACE
+    group: _Group = WILDCARD
     service: _Service = WILDCARD
 
 
@@ -350,7 +351,10 @@ class RolesApi:
         body = await request.read_json(RoleBody)
         body.service_grants = body.service_grants or []
         check_role_limits(RoleRecord(**msgspec.structs.asdict(body)))
-        wanted = msgspec.convert(msgspec.to_builtins(body), RoleRecord)
+        fields = msgspec.to_builtins(body)
+        for grant in fields["grants"]:
+            grant.update(role_records.encode_access(grant["access"]))
+        wanted = msgspec.convert(fields, RoleRecord)
 
         def replace(current: RoleRecord | None) -> RoleRecord:
             _check_if_match(request, current or BUILT_IN_ROLES.get(name))
@@ -397,9 +401,7 @@ class RolesApi:
             self._role_service.check_can_manage_roles(identity)
             identity = self._make_account_identity(client) if "/" in client else self._find_user(client)
         grants = [
-            GrantShown(
-                access=g.access, namespace=g.namespace, group=g.group, data_id=g.data_id, source=source
-            )
+            GrantShown(access=g.level, namespace=g.namespace, group=g.group, data_id=g.data_id, source=source)
             for g, source in self._config_access.list_grants(identity)
         ]
         services = [
@@ -446,6 +448,9 @@ def _show_role(name: str, role: RoleRecord) -> RoleShown:
     fields = msgspec.to_builtins(role)
     for grant in (*fields.get("grants", ()), *fields.get("service_grants", ())):
         grant.pop("resource", None)
+    for grant, stored in zip(fields.get("grants", ()), role.grants, strict=True):
+        grant.pop("propose", None)
+        grant["access"] = stored.level
     if role_records.is_built_in(name, role):
         fields["built_in"] = True
     return msgspec.convert({**fields, "role": name}, RoleShown)

@@ -83,6 +83,7 @@ def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
         changed_ip=record.changed_ip,
         note=record.note,
         restored_version=record.restored_version,
+        proposed_by=record.proposed_by,
     )
 
 
@@ -302,10 +303,10 @@ async def authorize_config_request(
 
 
 async def authorize_author(
-    center: ConfigCenter, request: ApiRequest, key: ConfigKey, note: str = ""
+    center: ConfigCenter, request: ApiRequest, key: ConfigKey, note: str = "", *, access: str = WRITE
 ) -> Author:
-    """Check that the client can write the configuration, and return the author to record."""
-    identity = await authorize_config_request(center, request, key, WRITE)
+    """Check that the client has ``access`` to the configuration, and return the author to record."""
+    identity = await authorize_config_request(center, request, key, access)
     kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER)
     if kubernetes_namespace is not None:
         # A ConfigMap is subject to the same namespace rules as other resources in its Kubernetes namespace.

@@ -3,7 +3,8 @@
 Nacos stores two kinds of bindings: users to roles, and roles to permissions. A permission consists of an
 action and a resource, such as ``shop:*:config/orders-*``. Rollbook keeps both kinds in a single role record,
 which can also contain subjects that have no Nacos equivalent. ``ROLE_ADMIN`` has no record of its own. Its
-members are the users who have the administrator flag.
+members are the users who have the administrator flag. Nacos has no action for ``propose`` access, so such a
+grant is listed, checked, and deleted as ``r``.
 """
 
 from __future__ import annotations
@@ -154,14 +155,14 @@ class RoleHandlers:
         with translate_login_problems():
             role = (await self._roles.list_roles(by=request.identity)).get(name)
         both = msgspec.structs.replace(grant, access=WRITE)
-        return role is not None and not {grant, both}.isdisjoint(_list_grants(role))
+        return role is not None and not {grant, both}.isdisjoint(map(_as_seen_by_nacos, _list_grants(role)))
 
     async def add_nacos_permission(self, request: RequestContext) -> Any:
         def add_grant(name: str, role: RoleRecord, grant: _Permission) -> Sequence[_Permission]:
             # A script that defines its own `viewer` or `editor` binds a user first and adds the permissions
             # afterward. It must end up with only the permissions that it asked for.
             grants = () if is_built_in(name, role) else _list_grants(role)
-            return grants if grant in grants else (*grants, grant)
+            return grants if grant in map(_as_seen_by_nacos, grants) else (*grants, grant)
 
         await self._update_grants(request, add_grant)
         return make_success(request, "add permission ok!")
@@ -169,13 +170,13 @@ class RoleHandlers:
     async def delete_nacos_permission(self, request: RequestContext) -> Any:
         def remove_grant(_: str, role: RoleRecord, grant: _Permission) -> Sequence[_Permission]:
             grants = _list_grants(role)
-            if grant in grants:
-                return [one for one in grants if one != grant]
+            if grant in map(_as_seen_by_nacos, grants):
+                return [one for one in grants if _as_seen_by_nacos(one) != grant]
             # Accept another spelling, and the configuration grant that older versions stored for `shop:*:*`.
             similar = [strip_resource(grant)]
             if isinstance(grant, Grant):
                 similar.append(msgspec.structs.replace(grant, resource="", services=False))
-            return [one for one in grants if strip_resource(one) not in similar]
+            return [one for one in grants if strip_resource(_as_seen_by_nacos(one)) not in similar]
 
         await self._update_grants(request, remove_grant)
         return make_success(request, "delete permission ok!")
@@ -197,6 +198,10 @@ class RoleHandlers:
 
         with translate_login_problems():
             await self._roles.update_role(name, update_role, by=request.identity)
+
+
+def _as_seen_by_nacos(grant: _Permission) -> _Permission:
+    return msgspec.structs.replace(grant, propose=False) if isinstance(grant, Grant) else grant
 
 
 def _read_permission(request: RequestContext) -> tuple[str, _Permission]:

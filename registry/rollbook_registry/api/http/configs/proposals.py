@@ -1,0 +1,163 @@
+"""Routes for proposing a change to a configuration, and for reviewing the proposal."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from rollbook.errors import missing_value
+from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, ProposalList
+from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER
+from rollbook_registry.api.http.configs.parameters_and_etags import (
+    KEY_PARAMETERS,
+    NOTE,
+    READ_ERRORS,
+    TEXT_BODY,
+    WRITE_ERRORS,
+    authorize_author,
+    authorize_config_request,
+    build_config_key,
+    describe_written,
+    parse_etag,
+    read_config_text,
+)
+from rollbook_registry.api.http.declarations.parameters import NAMESPACE_FILTER
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
+from rollbook_registry.configs.core.write_request import ConfigDetails
+
+if TYPE_CHECKING:
+    from rollbook.model.configs import ConfigKey
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.write_request import Author
+
+
+class ProposalsApi:
+    """Serves the proposal routes. Handler docstrings are published in ``/openapi.json``."""
+
+    def __init__(self, center: ConfigCenter) -> None:
+        self._center = center
+
+    def routes(self) -> list[Route]:
+        path = "/configs/{dataId}/proposal"
+        return [
+            Route(
+                "GET",
+                "/config-proposals",
+                operation_id="config_proposals",
+                handler=self.list_proposals,
+                parameters=(NAMESPACE_FILTER,),
+                responses=(ResponseSpec(200, "The proposals that the caller can read.", type=ProposalList),),
+                extra_error_codes=READ_ERRORS[1:],
+                requires_read_access=True,
+            ),
+            Route(
+                "GET",
+                path,
+                operation_id="config_proposal",
+                handler=self.get_proposal,
+                parameters=KEY_PARAMETERS,
+                responses=(ResponseSpec(200, "The proposal.", type=Proposal),),
+                extra_error_codes=(*READ_ERRORS, "limit_reached"),
+                requires_read_access=True,
+            ),
+            Route(
+                "PUT",
+                path,
+                operation_id="propose_config",
+                handler=self.put_proposal,
+                parameters=(*KEY_PARAMETERS, NOTE),
+                body=TEXT_BODY,
+                responses=(ResponseSpec(200, "The proposal is waiting for review.", type=ProposalInfo),),
+                extra_error_codes=(*READ_ERRORS[1:], "conflict", "limit_reached"),
+                requires_write_access=True,
+            ),
+            Route(
+                "DELETE",
+                path,
+                operation_id="delete_config_proposal",
+                handler=self.delete_proposal,
+                parameters=KEY_PARAMETERS,
+                responses=(ResponseSpec(204, "The proposal was rejected or withdrawn."),),
+                extra_error_codes=WRITE_ERRORS,
+                requires_write_access=True,
+            ),
+            Route(
+                "POST",
+                f"{path}/publish",
+                operation_id="publish_config_proposal",
+                handler=self.publish_proposal,
+                parameters=(*KEY_PARAMETERS, NOTE),
+                responses=(ResponseSpec(200, "The proposal is now the regular version.", type=ConfigInfo),),
+                extra_error_codes=WRITE_ERRORS,
+                requires_write_access=True,
+            ),
+        ]
+
+    async def _authorize(self, request: ApiRequest, key: ConfigKey, access: str, note: str = "") -> Author:
+        """Require read access as well, because proposals are about reviewing content."""
+        author = await authorize_author(self._center, request, key, note, access=access)
+        self._center.access.check_access(await request.authenticate(), key, READ)
+        return author._replace(source="")
+
+    async def list_proposals(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """List pending proposals without their content."""
+        self._center.check_enabled()
+        viewer = await request.authenticate()
+        await self._center.confirm_current()
+        self._center.access.check_reads_any(viewer)
+        found = self._center.proposals.list_readable(viewer, values[NAMESPACE_FILTER])
+        return make_json_response(ProposalList(proposals=found))
+
+    async def get_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Get a configuration's pending proposal, with its diff against the current regular version."""
+        key = build_config_key(values)
+        viewer = await authorize_config_request(self._center, request, key, READ)
+        proposal = await self._center.proposals.describe(key, viewer)
+        return make_json_response(proposal, headers={"ETag": f'"{proposal.etag}"'})
+
+    async def put_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Propose new content for a configuration.
+
+        No client receives the content until someone with write access publishes it. A configuration has at
+        most one proposal. You can replace your own, but someone else's proposal causes a 409.
+        """
+        key = build_config_key(values)
+        author = await self._authorize(request, key, PROPOSE, values[NOTE])
+        details = ConfigDetails(encrypted_data_key=request.headers.get(ENCRYPTED_DATA_KEY_HEADER))
+        content = await read_config_text(request)
+        proposal = await self._center.writer.propose(key, content, author=author, details=details)
+        viewer = await request.authenticate()
+        return make_json_response(self._center.proposals.summarize(key, proposal.record, viewer))
+
+    async def delete_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Reject or withdraw a proposal.
+
+        Rejecting someone else's proposal requires write access. `If-Match` can contain the proposal's `etag`.
+        """
+        key, match = build_config_key(values), request.headers.get("If-Match")
+        author = await self._authorize(request, key, PROPOSE)
+        await self._center.writer.remove_proposal(
+            key,
+            author=author,
+            can_reject=self._center.access.can_access(await request.authenticate(), key, WRITE),
+            etag=None if match is None else parse_etag(match),
+        )
+        return web.Response(status=204)
+
+    async def publish_proposal(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Publish a proposal.
+
+        `If-Match` must contain the `etag` of the proposal that you reviewed. If the proposal or the regular
+        version has changed since then, the request fails with 412.
+        """
+        key, match = build_config_key(values), request.headers.get("If-Match")
+        author = await self._authorize(request, key, WRITE, values[NOTE])
+        if match is None:
+            raise missing_value("If-Match", "the etag of the proposal that you reviewed")
+        config = await self._center.writer.publish_proposal(key, author=author, etag=parse_etag(match))
+        return make_json_response(describe_written(config, author))
