@@ -483,7 +483,13 @@ class Registry:
     def _record_entry_event(self, event: EntryEvent | InstanceRegistered) -> None:
         reason = event.reason
         service = self.catalog.services.get(event.service)
-        self.history.add_event(event, at=self._wall(), version=service.version if service else 0)
+        updated = service.instances.get(event.key) if reason is EventReason.UPDATED and service else None
+        self.history.add_event(
+            event,
+            at=self._wall(),
+            version=service.version if service else 0,
+            is_unhealthy=updated is not None and not updated.healthy,
+        )
         self.metrics.events.counts[reason,] += 1
         if reason in LOSS_REASONS and isinstance(event, EntryEvent):
             self.outages.record_loss(event)

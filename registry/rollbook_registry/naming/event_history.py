@@ -71,6 +71,7 @@ class PastEvent(msgspec.Struct, gc=False):
         version: The service's version after the event.
         by: The client that made the change, if it was an administrative change.
         action: That client's action, as it is named in the audit trail.
+        is_unhealthy: Whether this is an update that left the instance unhealthy, such as a loss of readiness.
     """
 
     at: float
@@ -80,6 +81,7 @@ class PastEvent(msgspec.Struct, gc=False):
     version: int
     by: str = ""
     action: str = ""
+    is_unhealthy: bool = False
 
     def describe_author(self) -> str | Phrase:
         """Return the author's name, or a phrase for an author who is known only by address."""
@@ -116,8 +118,10 @@ class EventHistory:
         self._order: deque[ServiceKey] = deque()
         self._early_notices: dict[tuple[ServiceKey, str, str], tuple[ChangeNotice, float]] = {}
 
-    def add_event(self, event: EntryEvent | InstanceRegistered, *, at: float, version: int) -> None:
-        past = PastEvent(at, event.service, event.key, event.reason, version)
+    def add_event(
+        self, event: EntryEvent | InstanceRegistered, *, at: float, version: int, is_unhealthy: bool = False
+    ) -> None:
+        past = PastEvent(at, event.service, event.key, event.reason, version, "", "", is_unhealthy)
         if self._early_notices:
             self._expire_notices(at)
             if early := self._early_notices.pop((past.service, past.key, past.reason), None):

@@ -5,11 +5,14 @@ A replica tracks only its own clients, so the handlers query all replicas and me
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.config_responses import ConfigClients, ListeningClient, PodDeliveries, VersionClients
+from rollbook.model.configs import BETA, MAX_GRAY_IPS
 from rollbook_common.api.config_delivery import DELIVERED
+from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
     authorize_config_request,
@@ -21,6 +24,7 @@ from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.auth.core.permissions import check_is_administrator
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.naming.address_health import describe_addresses
 from rollbook_registry.replication.client_reports import collect_reports
 
 if TYPE_CHECKING:
@@ -31,6 +35,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener_reports import ListeningReport
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.replication.replicator import Replication
 
 REPLICA_TIMEOUT: Final = 2.0
@@ -41,7 +46,7 @@ CLIENTS_LISTED: Final = parameters.make_integer_parameter(
     "size",
     100,
     minimum=0,
-    maximum=1000,
+    maximum=MAX_GRAY_IPS,
     description="The maximum number of clients to list. The totals always include all clients.",
 )
 
@@ -67,8 +72,9 @@ async def collect_deliveries(center: ConfigCenter, replication: Replication | No
 class ConfigClientsApi:
     """Serves the client lists. The handlers' docstrings are published in ``/openapi.json``."""
 
-    def __init__(self, center: ConfigCenter, replication: Replication | None) -> None:
+    def __init__(self, center: ConfigCenter, registry: Registry, replication: Replication | None) -> None:
         self._center = center
+        self._registry = registry
         self._replication = replication
 
     def routes(self) -> list[Route]:
@@ -113,7 +119,23 @@ class ConfigClientsApi:
             lambda others: others.ask_config_clients(key, limit=size, timeout=REPLICA_TIMEOUT),
             lambda: self._center.describe_clients(key, size),
         )
-        return make_json_response(self._summarize_reports(key, reports, size))
+        found = self._summarize_reports(key, reports, size)
+        await self._add_health(key, found)
+        return make_json_response(found)
+
+    async def _add_health(self, key: ConfigKey, found: ConfigClients) -> None:
+        beta = self._center.catalog.find_record(VersionKey(key, BETA))
+        ips = [*(client.ip for client in found.clients), *(beta.rule.ips if beta and beta.rule else ())]
+        addresses = await run_paced(describe_addresses(self._registry.catalog, self._registry.history, ips))
+        # Report ages rather than times, so that callers do not depend on the clocks of the replicas.
+        now = time.time()
+        for client in found.clients:
+            health = addresses[client.ip]
+            client.health, client.healthy_instances = health.state, health.healthy
+            client.failed_ago = None if health.failed_at is None else now - health.failed_at
+        found.terminated_ago = {
+            ip: now - health.terminated_at for ip, health in addresses.items() if health.terminated_at
+        }
 
     def _summarize_reports(
         self, key: ConfigKey, reports: dict[int, ListeningReport | None], size: int
