@@ -143,6 +143,7 @@ OPTION_GROUPS: Final = (
     ),
     OptionGroup("Health checks of persistent instances", advanced="--check-*"),
     OptionGroup("Configurations", advanced="--configs --max-configs --max-config-bytes"),
+    OptionGroup("Notifications", advanced="--notify-*"),
     OptionGroup(
         "Nacos compatibility", common="--nacos", advanced="--nacos-* --max-nacos-* --udp-* --max-udp-*"
     ),

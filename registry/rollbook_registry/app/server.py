@@ -21,6 +21,7 @@ from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
 from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.routes import add_console, make_api_routes
+from rollbook_registry.auth.audit import forward_audit_events
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import Route
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.api_server_client import ApiServerClient
+    from rollbook_registry.auth.audit import AuditListener
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
     from rollbook_registry.replication.peer_connections import PeerConnections
@@ -116,7 +118,7 @@ class RegistryServer(RegistryComponents):
 
     async def __aenter__(self) -> Self:
         try:
-            with self.supervisor.supervise():
+            with self.supervisor.supervise(), forward_audit_events(await self._start_notifications()):
                 await self._start()
         except BaseException:
             await self._stack.aclose()
@@ -152,6 +154,16 @@ class RegistryServer(RegistryComponents):
             self._start_task(self.reserved_time.keep_time_reserved(highest_time), "reserved time")
         await self._serve(authenticator, ref_times)
         self._log_start(authenticator)
+
+    async def _start_notifications(self) -> AuditListener | None:
+        """Start the sender before everything else, so that it stops after the last request has finished."""
+        if self.settings.notify_url_file is None:
+            return None
+        from rollbook_registry.app.notifications import Notifier  # noqa: PLC0415  # optional feature
+
+        notifier = Notifier(self.settings, self.metrics)
+        await self._stack.enter_async_context(notifier.keep_sending())
+        return notifier.queue_event
 
     def _start_background_tasks(self) -> None:
         self._start_task(self.snapshots.save_snapshots_periodically(), "snapshots")

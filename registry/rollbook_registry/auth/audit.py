@@ -7,6 +7,7 @@ contains a query string, a body, or the text of an error, any of which could hol
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import sys
 from collections import Counter
@@ -23,9 +24,11 @@ from rollbook.model.identifiers import unmap_ipv4
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, CURRENT_IDENTITY
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from rollbook_registry.auth.core.identity import ClientIdentity
+
+    AuditListener = Callable[[Mapping[str, Any], bool], None]
 
 # This logger has its own level, so that raising --log-level does not turn off the audit trail.
 log = structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
@@ -37,7 +40,7 @@ MAX_TEXT_LENGTH: Final = 512
 MAX_LISTED_OBJECTS: Final = 100
 MAX_CHANGES_BYTES: Final = 32 * 1024
 
-_AUTHOR_FIELDS: Final = ("made_by", "created_by", "created_ip", "changed_by", "changed_ip")
+_AUTHOR_FIELDS: Final = ("made_by", "created_by", "created_ip", "changed_by", "changed_ip", "proposed_by")
 
 # The limits on unsuccessful attempts. Successes are always logged.
 LIMIT_INTERVAL: Final = 60.0
@@ -45,6 +48,8 @@ MAX_REPEATS: Final = 10
 MAX_EVENTS_PER_CLIENT: Final = 200
 MAX_CLIENTS: Final = 500
 _OTHER_CLIENTS: Final = ("*", "*")
+
+_LISTENER: Final[ContextVar[AuditListener | None]] = ContextVar("audit_listener", default=None)
 
 
 def audit(
@@ -64,9 +69,24 @@ def audit(
     address, target = unmap_ipv4(address), clean_text(target)
     has_effect = result == "success" or "changed" in details or "changes" in details
     if has_effect or _get_limits().should_log((name, address), (action, target, result)):
-        log.info(
-            "audit", identity=name, address=address, action=action, object=target, result=result, **details
-        )
+        event = {"identity": name, "address": address, "action": action, "object": target, "result": result}
+        log.info("audit", **event, **details)
+        if (listener := _LISTENER.get()) is not None:
+            listener(event | details, has_effect)
+
+
+@contextlib.contextmanager
+def forward_audit_events(listener: AuditListener | None) -> Iterator[None]:
+    """Pass on the events of the ports and tasks that are started in this block, for as long as they run.
+
+    The listener receives the fields of each logged event, and whether the request had an effect. It is found
+    through a context variable, so registries that share a process do not see each other's events.
+    """
+    token = _LISTENER.set(listener)
+    try:
+        yield
+    finally:
+        _LISTENER.reset(token)
 
 
 def classify_status(status: int) -> AuditResult:
@@ -90,7 +110,9 @@ def present_record(record: RecordT, *, with_author: bool) -> RecordT:
     """Return a durable record for a response. Unless ``with_author`` is set, its authors are left blank."""
     if with_author:
         return record
-    hidden = {name: "" for name in _AUTHOR_FIELDS if getattr(record, name, "")}
+    hidden: dict[str, Any] = {name: "" for name in _AUTHOR_FIELDS if name in record.__struct_fields__}
+    if annotation := getattr(record, "annotation", None):
+        hidden["annotation"] = present_record(annotation, with_author=False)
     return msgspec.structs.replace(record, **hidden) if hidden else record
 
 

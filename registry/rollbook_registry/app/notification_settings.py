@@ -1,0 +1,115 @@
+"""Settings for notifications. They are separate from the sender, which is imported only if it is enabled."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, get_args
+from urllib.parse import urlsplit
+
+from rollbook.errors import bad_size, bad_value, missing_value
+from rollbook.patterns import matches_wildcards
+from rollbook_common.files.text_encoding import read_text
+from rollbook_common.settings.declarations import setting
+from rollbook_registry.api.http.audit_events import ACTIONS
+from rollbook_registry.auth.audit import AuditResult
+from rollbook_registry.runtime.settings_group import SettingsGroup
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+KNOWN_ACTIONS: Final = frozenset(
+    {*filter(None, ACTIONS.values()), "login", "logout", "token.create", "pod.remove", "switch.write"}
+)
+
+MIN_KEY_BYTES: Final = 24
+
+
+class Receiver(NamedTuple):
+    """Where notifications go. Both fields are secrets, so they must not appear in logs or errors."""
+
+    url: str
+    signing_key: bytes
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class NotificationSettings(SettingsGroup):
+    notify_url_file: Path | None = setting(
+        None,
+        "File with the URL to which the registry posts audit events, such as a chat channel's webhook. "
+        "Setting it enables notifications. The file is reloaded when it changes.",
+    )
+    notify_secret_file: Path | None = setting(
+        None,
+        "File with the key that signs notifications, in base64 with an optional 'whsec_' prefix. The file is "
+        "reloaded when it changes.",
+    )
+    notify_actions: tuple[str, ...] = setting(
+        ("config.*",),
+        "Comma-separated audit actions to send as notifications, in which '*' matches any text. To select "
+        "unsuccessful attempts instead of changes, append ':denied' or ':failed', as in 'login:denied'.",
+        danger="Anyone who can reach the registry can cause unsuccessful attempts, and so flood the receiver "
+        "if you select them.",
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.select_notified_events()
+        if self.notify_url_file or self.notify_secret_file:
+            self.read_notification_receiver()
+
+    def select_notified_events(self) -> set[tuple[str, str]]:
+        """Return the action and the result of each kind of event that ``--notify-actions`` selects."""
+        if self.notify_url_file and not self.notify_actions:
+            raise missing_value("--notify-actions", "at least one audit action if --notify-url-file is set")
+        selected = set()
+        for item in self.notify_actions:
+            pattern, result = item.split(":", 1) if ":" in item else (item, "success")
+            actions = [action for action in KNOWN_ACTIONS if matches_wildcards(pattern, action)]
+            if not actions or result not in get_args(AuditResult):
+                raise bad_value(
+                    "--notify-actions",
+                    item,
+                    "a pattern, optionally followed by :denied or :failed, that matches at least one of "
+                    + ", ".join(sorted(KNOWN_ACTIONS)),
+                )
+            selected |= {(action, result) for action in actions}
+        return selected
+
+    def read_notification_receiver(self) -> Receiver:
+        url = "one http:// or https:// URL without spaces or non-ASCII characters"
+        key = f"at least {MIN_KEY_BYTES} bytes in base64, such as the output of `openssl rand -base64 32`"
+        return Receiver(
+            _read_secret_file(self.notify_url_file, "--notify-url-file", _parse_url, url),
+            _read_secret_file(self.notify_secret_file, "--notify-secret-file", _parse_key, key),
+        )
+
+
+def _read_secret_file(path: Path | None, flag: str, parse: Callable[[str], T | None], content: str) -> T:
+    """Parse a file. Errors omit even its path, in case someone has passed the secret itself to the flag."""
+    accepted = f"a readable file that contains {content}"
+    if path is None:
+        raise missing_value(flag, accepted)
+    reason = "unexpected content"
+    try:
+        if value := parse(read_text(path).strip()):
+            return value
+    except OSError as error:
+        reason = error.strerror or "unreadable"
+    except ValueError:
+        pass
+    raise bad_size(flag, reason, accepted)
+
+
+def _parse_url(url: str) -> str | None:
+    parts = urlsplit(url)
+    return url if re.fullmatch("https?://[!-~]+", url) and parts.hostname and parts.port != 0 else None
+
+
+def _parse_key(text: str) -> bytes | None:
+    key = base64.b64decode("".join(text.split()).removeprefix("whsec_"), validate=True)
+    return key if len(key) >= MIN_KEY_BYTES else None
