@@ -157,6 +157,13 @@ registry:
     scopes: []
     # -- URL to which the provider returns after a login, as `https://HOST/console/login/callback`. If empty, it is derived from the `Host` and `X-Forwarded-Proto` headers.
     redirectUrl: ""
+  notifications:
+    # -- Name of a Secret in the release namespace that contains the receiver's URL in `url` and the signing key in `signing-secret`. Setting it enables notifications. See `docs/guides/safe-rollouts.md`.
+    existingSecret: ""
+    # -- Audit actions to send, in which `*` matches any text. If empty, the registry sends `config.*`.
+    actions: []
+    # -- Port of the receiver, or of the proxy in front of it. The registry's NetworkPolicy allows egress to this port.
+    port: 443
   # -- Interval at which sidecars and the operator send heartbeats.
   beatInterval: 5s
   # -- Time without a heartbeat after which an instance becomes unhealthy and stops receiving traffic. The recommended value is three times `beatInterval`.

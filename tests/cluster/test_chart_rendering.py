@@ -1822,6 +1822,33 @@ def test_incomplete_single_sign_on_values_are_rejected(render, changes, message)
     assert message in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("values", "actions", "port"),
+    [
+        ({"actions": None, "port": None}, ("config.*",), 443),  # as after an upgrade with --reuse-values
+        ({"actions": ["*.delete", "login:denied"], "port": 8065}, ("*.delete", "login:denied"), 8065),
+    ],
+)
+def test_notification_values_reach_the_registry(objects, values, actions, port):
+    registry = {"notifications": {"existingSecret": "chat", **values}, "persistence": {"enabled": True}}
+    found = objects({"registry": registry, "networkPolicy": {"enabled": True}})
+    pod = found["StatefulSet/rollbook-registry"]["spec"]["template"]["spec"]
+    assert {"name": "notifications", "secret": {"secretName": "chat"}} in pod["volumes"]
+    [container] = pod["containers"]
+    [mount] = [Path(m["mountPath"]) for m in container["volumeMounts"] if m["name"] == "notifications"]
+    chosen = registry_command.make_context("test", [a for a in container["args"] if "--notify-" in a]).params
+    assert chosen["notify_url_file"] == mount / "url"
+    assert chosen["notify_secret_file"] == mount / "signing-secret"
+    assert chosen["notify_actions"] == actions
+    egress = found["NetworkPolicy/rollbook-registry"]["spec"]["egress"]
+    assert {"ports": [{"port": port, "protocol": "TCP"}]} in egress
+
+
+@pytest.mark.parametrize("registry", [{}, {"notifications": None}])
+def test_notifications_are_off_without_a_secret(objects, registry):
+    assert "notif" not in str(objects({"registry": registry})["StatefulSet/rollbook-registry"])
+
+
 def test_the_registry_counts_as_local_unless_its_etcd_is_external(objects):
     def find_local_registry(found):
         (container,) = found["Deployment/rollbook-operator"]["spec"]["template"]["spec"]["containers"]

@@ -118,7 +118,9 @@ def test_helm_names_missing_secrets_and_keys(rejection, kubectl, namespace):
         "--set=registry.oidc.clientSecret.existingSecret=sso,registry.oidc.administratorGroups={ops}",
         "--set=bridge.enabled=true,bridge.name=east,bridge.remote.addresses={nacos.example:8848}",
         "--set=bridge.remote.credentials.existingSecret=remote",
+        "--set=registry.notifications.existingSecret=chat",
     )
+    assert "create secret generic chat --from-file=url=FILE --from-file=signing-secret=FILE" in error
     assert [name for name in ("peers", "hook", "sso", "remote") if f'Secret "{name}"' not in error] == []
 
 

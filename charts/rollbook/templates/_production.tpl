@@ -84,6 +84,7 @@ even for a namespace that does not exist, but nothing under `helm template`.
 {{- $client := $registry.oidc.clientSecret -}}
 {{- $all = append $all (list "registry.oidc.clientSecret" $client (list ($client.key | default "client-secret") $client.caKey)) -}}
 {{- end -}}
+{{- $all = append $all (list "registry.notifications" ($registry.notifications | default dict) (list "url" "signing-secret")) -}}
 {{- $all = append $all (list "store.encryption" (.Values.store.encryption | default dict) (list (include "rollbook.encryptionSecretKey" .))) -}}
 {{- if $etcd.endpoints -}}
 {{- $all = append $all (list "store.etcd.tls" $etcd.tls (ternary (list "ca.crt" "tls.crt" "tls.key") (list "ca.crt") $etcd.tls.clientCertificate)) -}}

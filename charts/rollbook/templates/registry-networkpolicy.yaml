@@ -65,6 +65,12 @@ spec:
         - port: {{ regexFind ":[0-9]+$" (urlParse .).host | trimPrefix ":" | default "443" }}
           protocol: TCP
     {{- end }}
+    {{- if (.Values.registry.notifications | default dict).existingSecret }}
+    # The receiver of notifications can be anywhere, so this rule restricts only the port.
+    - ports:
+        - port: {{ .Values.registry.notifications.port | default 443 }}
+          protocol: TCP
+    {{- end }}
     {{- with .Values.networkPolicy.checks }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

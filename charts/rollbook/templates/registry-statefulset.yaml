@@ -3,6 +3,7 @@
 {{- $store := include "rollbook.etcdEndpoints" . | fromJsonArray -}}
 {{- $moves := include "rollbook.recordMoves" . | fromJsonArray -}}
 {{- $oidc := .Values.registry.oidc | default dict -}}
+{{- $notifications := .Values.registry.notifications | default dict -}}
 {{- $keys := include "rollbook.encryptionSecret" . -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
 apiVersion: apps/v1
@@ -127,6 +128,13 @@ spec:
             {{- end }}
             {{- range include "rollbook.oidcArgs" . | fromJsonArray }}
             - {{ . | quote }}
+            {{- end }}
+            {{- if $notifications.existingSecret }}
+            - --notify-url-file=/etc/rollbook/notifications/url
+            - --notify-secret-file=/etc/rollbook/notifications/signing-secret
+            {{- with $notifications.actions }}
+            - {{ printf "--notify-actions=%s" (join "," .) | quote }}
+            {{- end }}
             {{- end }}
             - --configs={{ eq (include "rollbook.configs" .) "true" }}
             {{- if include "rollbook.configs" . }}
@@ -259,6 +267,11 @@ spec:
               mountPath: /etc/rollbook/oidc
               readOnly: true
             {{- end }}
+            {{- if $notifications.existingSecret }}
+            - name: notifications
+              mountPath: /etc/rollbook/notifications
+              readOnly: true
+            {{- end }}
             {{- if $replicated }}
             - name: peers
               mountPath: /etc/rollbook/peers
@@ -272,7 +285,7 @@ spec:
             {{- with .Values.registry.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $keys $replicated .Values.registry.extraVolumes }}
+      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $notifications.existingSecret $keys $replicated .Values.registry.extraVolumes }}
       volumes:
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
@@ -306,6 +319,11 @@ spec:
               - key: {{ . | quote }}
                 path: ca.crt
               {{- end }}
+        {{- end }}
+        {{- with $notifications.existingSecret }}
+        - name: notifications
+          secret:
+            secretName: {{ . | quote }}
         {{- end }}
         {{- if $replicated }}
         {{- include "rollbook.peerSecretVolume" . | nindent 8 }}
