@@ -24,7 +24,9 @@ from rollbook_cli.configs.get_and_list import get_config, list_configs
 from rollbook_cli.configs.gray import gray_commands
 from rollbook_cli.configs.history_and_rollback import list_config_history, roll_back_config
 from rollbook_cli.configs.import_export import export_configs, import_configs
+from rollbook_cli.configs.proposals import proposal_commands, propose_config
 from rollbook_cli.configs.put import put_config
+from rollbook_cli.configs.rollout import roll_out_config
 from rollbook_cli.configs.watch import watch_config
 from rollbook_cli.dev.command import run_dev
 from rollbook_cli.diagnose.diff_and_drift import compare_with_kubernetes, list_drift
@@ -61,7 +63,10 @@ from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
         describe_configs,
         gray_commands,
         put_config,
+        roll_out_config,
         edit_config,
+        propose_config,
+        proposal_commands,
         diff_config,
         watch_config,
         list_config_history,

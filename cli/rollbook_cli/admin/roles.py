@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 READ: Final = "read"
+PROPOSE: Final = "propose"
 WRITE: Final = "write"
 WRITE_ONLY: Final = "write-only"
 BUILT_IN_ROLES: Final = ("viewer", "editor")
@@ -43,6 +44,7 @@ _ACCESS_HELP: Final = {
     WRITE: "Permission to read and write",
     WRITE_ONLY: "Permission to write, but not read,",
 }
+_CONFIG_ACCESS_HELP: Final = {**_ACCESS_HELP, PROPOSE: "Permission to read and propose changes to"}
 
 _NOT_ENFORCED: Final = (
     "Service permissions are not enforced, so every user can read and change all services. To enforce them, "
@@ -183,7 +185,7 @@ def _entry_options(function: Callable[..., Any]) -> Callable[..., Any]:
         (("--pods-of", "kubernetes_namespaces"), "NAMESPACE", "All pods in a Kubernetes namespace"),
         *(
             ((f"--{a}",), "CONFIGS", f"{text} the matching configurations")
-            for a, text in _ACCESS_HELP.items()
+            for a, text in _CONFIG_ACCESS_HELP.items()
         ),
         *(
             ((f"--{a}-services",), "SERVICES", f"{text} the matching services")
@@ -211,13 +213,13 @@ def _parse_entries(api: ApiClient, options: dict[str, Any]) -> Role:
     def parse(suffix: str, field: str) -> list[dict[str, str]]:
         return [
             _parse_grant(api, access, f"--{access}{suffix}", text, field)
-            for access in _ACCESS_HELP
+            for access in (_ACCESS_HELP if suffix else _CONFIG_ACCESS_HELP)
             for text in options[f"{access}{suffix}".replace("-", "_")]
         ]
 
     grants = parse("", "data_id")
     if options["with_services"] and not grants:
-        raise click.UsageError("--with-services requires --read, --write or --write-only")
+        raise click.UsageError("--with-services requires --read, --write, --write-only or --propose")
     fields = options | {
         "grants": [{**g, "services": True} if options["with_services"] else g for g in grants]
     }
@@ -258,7 +260,7 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
     may = ", ".join(
         f"{access} {'configurations and ' if configs else ''}services {services}"
         if services
-        else f"{access} {configs}"
+        else f"{'propose changes to' if access == PROPOSE else access} {configs}"
         for access, configs, services in stored.permissions
     )
     if stored.subjects and may:

@@ -37,13 +37,14 @@ async def list_config_history(api: ApiClient, data_id: str, output: str) -> None
     notes = [_describe_change(v) for v in versions]
     if any(notes):
         rows = [(*row, note) for row, note in zip(rows, ["NOTE", *notes], strict=True)]
-    result = [select_fields(v, *PRINTED_FIELDS, "note", "restored_version") for v in versions]
+    result = [select_fields(v, *PRINTED_FIELDS, "note", "restored_version", "proposed_by") for v in versions]
     print_result(output, result, lambda: format_table(rows, width=0 if any(notes) else None))
 
 
 def _describe_change(version: ConfigInfo) -> str:
     rollback = f"Rolled back to version {version.restored_version}" if version.restored_version else ""
-    return ": ".join(filter(None, (rollback, version.note)))
+    proposer = f"Proposed by {version.proposed_by}" if version.proposed_by else ""
+    return ": ".join(filter(None, (rollback, proposer, version.note)))
 
 
 @api_command("rollback")

@@ -177,7 +177,7 @@ class Namespace(_Spec, frozen=True, kw_only=True):
 
 
 class GrantSpec(_Spec, frozen=True, kw_only=True):
-    access: Literal["read", "write", "write-only"]
+    access: Literal["read", "propose", "write", "write-only"]
     namespace: str = DEFAULT_NAMESPACE
     group: str = "*"
     data_id: str = "*"

@@ -59,7 +59,7 @@ _REQUIRED_FIELDS: Final = {
     "port": f"a port number up to {MAX_PORT}",
     "instance": "an instance key such as 10.0.0.7:5432",
     "dataId": "the name of a configuration, such as app.yaml",
-    "access": "read, write or write-only",
+    "access": "read, write or write-only, or propose for configurations",
 }
 """What each required field accepts, for the error that reports it as missing."""
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 import msgspec
 
 from rollbook.patterns import WILDCARD, matches_wildcards
-from rollbook_cli.admin.roles import BUILT_IN_ROLES, READ, WRITE, WRITE_ONLY, Permissions
+from rollbook_cli.admin.roles import BUILT_IN_ROLES, PROPOSE, READ, WRITE, WRITE_ONLY, Permissions
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrantSpec, Role, ServiceGrantSpec, record_id
@@ -127,7 +127,10 @@ def _translate(permission: Permission, local_names: Mapping[str, str]) -> list[_
 def _is_granted(need: _Need, granted: Permissions) -> bool:
     """A pattern covers another if it matches that pattern's text, because only ``*`` can match a ``*``."""
     access, (type_, *names) = need
-    grants = {CONFIG: [(g.access, g.namespace, g.group, g.data_id) for g in granted.configs]}
+    configs = [
+        (READ if g.access == PROPOSE else g.access, g.namespace, g.group, g.data_id) for g in granted.configs
+    ]
+    grants = {CONFIG: configs}
     if granted.services_enforced:
         grants[NAMING] = [(g.access, g.namespace, g.group, g.service) for g in granted.services]
     return all(

@@ -1,0 +1,173 @@
+"""Implements ``rollbook config propose`` and ``rollbook config proposal``, which review changes first."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from rollbook.model.config_responses import ConfigInfo, Proposal, ProposalInfo, ProposalList
+from rollbook.net.http_client import config_url_path
+from rollbook_cli.configs.content import (
+    STANDARD_INPUT,
+    data_id_argument,
+    note_option,
+    read_text_argument,
+    warn_of_syntax_error,
+)
+from rollbook_cli.configs.diff import format_diff
+from rollbook_cli.output.formats import format_time, output_option, print_result
+from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
+from rollbook_common.program.tables import format_table
+
+if TYPE_CHECKING:
+    from rollbook_cli.connection.api_client import ApiClient
+
+
+def _check_etag(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not (value.isascii() and value.isalnum()):
+        raise click.BadParameter("must be the ETag that `rollbook config proposal show` prints")
+    return value
+
+
+etag_option = click.option(
+    "--etag",
+    callback=_check_etag,
+    help="The ETag from `rollbook config proposal show`. The command fails if the proposal or the "
+    "configuration has changed since then.",
+)
+
+
+def proposal_url_path(data_id: str) -> str:
+    return f"{config_url_path(data_id)}/proposal"
+
+
+def _format_proposal(proposal: Proposal) -> str:
+    lines = [
+        f"Proposed by:  {proposal.proposed_by or '-'}",
+        f"Proposed at:  {format_time(proposal.proposed_at)} UTC",
+        f"Note:         {proposal.note or '-'}",
+        f"ETag:         {proposal.etag}",
+        "",
+        format_diff(proposal.diff).removesuffix("\n") or "The content is the same as the current version.",
+    ]
+    return "\n".join(lines)
+
+
+def _warn_reviewer(proposal: Proposal) -> None:
+    if proposal.base_version != proposal.current_version:
+        click.echo(
+            f"Warning: {proposal.data_id} has changed since this proposal was made, so publishing it may "
+            "undo those changes",
+            err=True,
+        )
+    warn_of_syntax_error(proposal.data_id, proposal.content.encode(), proposal.type)
+
+
+async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: str) -> str:
+    """Return the ETag of what the user has seen. Without ``etag``, show the proposal and ask about it."""
+    if etag is not None:
+        return etag
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise click.UsageError(
+            "--etag is required without a terminal, so that only what you reviewed is published; "
+            f"`rollbook config proposal show {data_id}` prints it"
+        )
+    proposal = await api.fetch_json(proposal_url_path(data_id), Proposal)
+    click.echo(_format_proposal(proposal))
+    _warn_reviewer(proposal)
+    with handle_interrupts(signal.default_int_handler):
+        click.confirm(f"{verb} this proposal?", abort=True)
+    return proposal.etag
+
+
+@api_command("propose")
+@data_id_argument
+@click.argument("file", type=click.Path(), default=STANDARD_INPUT)
+@note_option
+async def propose_config(api: ApiClient, data_id: str, file: str, note: str | None) -> None:
+    """Propose a change for someone else to publish.
+
+    Stores the content of FILE, or of standard input if FILE is omitted or is '-', as a draft that no client
+    receives. A configuration has at most one proposal, and only its author can replace it.
+    """
+    text, query = read_text_argument(file), {"note": note} if note else {}
+    proposal = await api.send_json("PUT", proposal_url_path(data_id), ProposalInfo, text, query=query)
+    warn_of_syntax_error(data_id, text, proposal.type)
+    click.echo(f"Proposed a change to {data_id}")
+
+
+@api_command("list")
+@click.option("--all-namespaces", "-A", is_flag=True, help="List the proposals in all namespaces.")
+@output_option
+async def list_proposals(api: ApiClient, output: str, *, all_namespaces: bool) -> None:
+    """List the pending proposals in all groups."""
+    query = {} if all_namespaces else {"namespace": api.scope["namespace"]}
+    found = (await api.fetch_json("/config-proposals", ProposalList, query=query, scoped=False)).proposals
+    rows = [("NAMESPACE", "GROUP", "DATA ID", "PROPOSED (UTC)", "BY", "NOTE")]
+    rows += [
+        (p.namespace, p.group, p.data_id, format_time(p.proposed_at), p.proposed_by, p.note) for p in found
+    ]
+    print_result(
+        output,
+        found,
+        lambda: format_table(rows) if found else "No proposals found.",
+        names=lambda: [p.data_id for p in found],
+    )
+
+
+@api_command("show")
+@data_id_argument
+@output_option
+async def show_proposal(api: ApiClient, data_id: str, output: str) -> None:
+    """Show a proposal's author, note, ETag and diff.
+
+    The diff compares the proposal with the current version. Unlike the console, it does not mask secrets.
+    """
+    proposal = await api.fetch_json(proposal_url_path(data_id), Proposal)
+    print_result(output, proposal, lambda: _format_proposal(proposal))
+    _warn_reviewer(proposal)
+
+
+@api_command("publish")
+@data_id_argument
+@etag_option
+@note_option
+async def publish_proposal(api: ApiClient, data_id: str, etag: str | None, note: str | None) -> None:
+    """Publish a proposal that you have reviewed.
+
+    On a terminal, the command shows the diff and asks for confirmation. Otherwise, it requires --etag. Unless
+    you give a --note, the history shows the note of the proposal.
+    """
+    etag = await review_proposal(api, data_id, etag, "Publish")
+    headers = {"If-Match": f'"{etag}"'}
+    path, query = f"{proposal_url_path(data_id)}/publish", {"note": note} if note else {}
+    published = await api.send_json("POST", path, ConfigInfo, query=query, headers=headers)
+    click.echo(f"Published the proposal for {data_id} (now version {published.version})")
+
+
+@api_command("reject")
+@data_id_argument
+@etag_option
+async def reject_proposal(api: ApiClient, data_id: str, etag: str | None) -> None:
+    """Reject a proposal, or withdraw your own.
+
+    Rejecting someone else's proposal requires write access. The proposed content is not kept.
+    """
+    headers = {"If-Match": f'"{etag}"'} if etag else {}
+    await api.send_json("DELETE", proposal_url_path(data_id), type(None), headers=headers)
+    click.echo(f"Removed the proposal for {data_id}")
+
+
+@click.group(
+    "proposal",
+    cls=GroupWithGlobalOptions,
+    commands=[list_proposals, show_proposal, publish_proposal, reject_proposal],
+)
+def proposal_commands() -> None:
+    """Review, publish and reject proposals.
+
+    A proposal is a draft that was made with `rollbook config propose`.
+    """
