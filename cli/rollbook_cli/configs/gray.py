@@ -38,12 +38,12 @@ class GrayRelease(msgspec.Struct):
         return f"tag {self.tag}" if self.tag else ", ".join(self.ips)
 
 
-class _GrayReleases(msgspec.Struct):
+class GrayReleases(msgspec.Struct):
     gray: list[GrayRelease]
 
 
 async def _fetch_releases(api: ApiClient, data_id: str) -> list[GrayRelease]:
-    return (await api.fetch_json(f"{config_url_path(data_id)}/gray", _GrayReleases)).gray
+    return (await api.fetch_json(f"{config_url_path(data_id)}/gray", GrayReleases)).gray
 
 
 def _gray_url_path(data_id: str, name: str) -> str:

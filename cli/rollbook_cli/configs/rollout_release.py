@@ -1,0 +1,162 @@
+"""The requests with which a rollout extends, promotes and stops its gray release.
+
+Every write is conditional, so a rollout never overwrites someone else's change. Requests are retried while
+the registry is unavailable. A retried write can fail because its first attempt succeeded, so a rejected write
+is followed by a look at the actual state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from rollbook.model.config_responses import ConfigClients, ConfigHistory, ConfigInfo, Proposal
+from rollbook.model.configs import BETA, IF_VERSION_HEADER, MAX_GRAY_IPS, compute_md5, make_precondition
+from rollbook.net.http_client import config_url_path
+from rollbook_cli.configs.gray import GrayRelease, GrayReleases
+from rollbook_cli.configs.rollout_judge import RolloutError
+from rollbook_cli.connection.api_client import RefusedError, UnreachableError
+
+if TYPE_CHECKING:
+    from rollbook_cli.connection.api_client import ApiClient
+
+T = TypeVar("T")
+
+POLL_INTERVAL: Final = 0.5
+_CONFLICTS: Final = ("precondition_failed", "not_found")
+
+
+class RolloutRelease:
+    """The ``beta`` release of a rollout.
+
+    Attributes:
+        etag: The ETag of the reviewed proposal that the content came from, if any.
+        beta: The release as this rollout last wrote or resumed it, or ``None`` before the first step.
+        may_exist: Whether the release was resumed or a write was attempted, so that it may need stopping.
+    """
+
+    def __init__(
+        self, api: ApiClient, data_id: str, text: bytes, *, etag: str | None, note: str | None, timeout: float
+    ) -> None:
+        self._api, self._path, self._timeout = api, config_url_path(data_id), timeout
+        self.text, self.etag = text, etag
+        self._note = {"note": note} if note else {}
+        self._replaced_md5 = ""
+        self.md5 = compute_md5(text)
+        self.beta: GrayRelease | None = None
+        self.may_exist = False
+
+    async def _send(self, method: str, path: str, type_: type[T], body: object = None, **options: Any) -> T:
+        deadline = time.monotonic() + self._timeout
+        while True:
+            try:
+                return await self._api.send_json(method, self._path + path, type_, body, **options)
+            except UnreachableError:
+                if not self.may_exist or time.monotonic() >= deadline:
+                    raise
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def fetch_regular(self) -> ConfigInfo:
+        try:
+            if (regular := (await self._send("GET", "/history", ConfigHistory)).versions[0]).md5:
+                return regular
+        except RefusedError as error:
+            if (error.code, error.field) != ("not_found", "dataId"):
+                raise
+        raise RolloutError(
+            "the configuration does not exist, so there is no version to fall back on; create it with "
+            "`rollbook config put`"
+        )
+
+    async def _fetch_beta(self) -> GrayRelease | None:
+        return next(
+            (r for r in (await self._send("GET", "/gray", GrayReleases)).gray if r.gray == BETA), None
+        )
+
+    async def start_from(self, regular: ConfigInfo) -> None:
+        """Remember the version to replace, and resume an existing release if it has the same content."""
+        self._replaced_md5 = regular.md5
+        beta = await self._fetch_beta()
+        if beta is None:
+            return
+        advice = "stop it first with `rollbook config gray stop`"
+        if beta.version.md5 != self.md5:
+            raise RolloutError(f"the gray release {BETA} already exists with different content; {advice}")
+        if regular.changed_at > beta.version.created_at:
+            raise RolloutError(f"version {regular.version} was published after this rollout began; {advice}")
+        self.beta, self.may_exist = beta, True
+
+    async def fetch_clients(self) -> tuple[ConfigClients, float]:
+        """Return all clients and the time of the response, unless someone has interfered with the rollout."""
+        try:
+            found = await self._send("GET", "/clients", ConfigClients, query={"size": str(MAX_GRAY_IPS)})
+        except RefusedError as error:
+            if error.field != "size":
+                raise
+            found = None
+        now = time.monotonic()
+        if found is None or found.terminated_ago is None:
+            raise RolloutError("this registry is too old to report the health of clients; upgrade it")
+        if found.md5 != self._replaced_md5:
+            raise RolloutError("someone else published or deleted the configuration during the rollout")
+        if found.total > len(found.clients):
+            raise RolloutError(f"a rollout can watch at most {MAX_GRAY_IPS:,} clients, not {found.total:,}")
+        if self.beta is not None:
+            beta = await self._fetch_beta()
+            if beta is None or beta.version.version != self.beta.version.version:
+                raise self._abandon()
+        return found, now
+
+    def _abandon(self) -> RolloutError:
+        self.may_exist = False
+        return RolloutError("someone else changed or stopped the gray release, so it was left as it is")
+
+    def _require_own_release(self) -> dict[str, str]:
+        if self.beta is None:
+            return make_precondition("")
+        return make_precondition(self.md5) | {IF_VERSION_HEADER: str(self.beta.version.version)}
+
+    async def extend(self, ips: list[str]) -> None:
+        if self.etag is not None and (await self._send("GET", "/proposal", Proposal)).etag != self.etag:
+            raise RolloutError("the configuration or its proposal has changed since you reviewed it")
+        query, headers = {"ips": ",".join(ips), **self._note}, self._require_own_release()
+        self.may_exist = True
+        try:
+            self.beta = await self._send(
+                "PUT", f"/gray/{BETA}", GrayRelease, self.text, query=query, headers=headers
+            )
+        except RefusedError as error:
+            if error.code not in _CONFLICTS:
+                raise
+            beta = await self._fetch_beta()
+            if beta is None or (beta.version.md5, set(beta.ips)) != (self.md5, set(ips)):
+                raise self._abandon() from None
+            self.beta = beta
+
+    async def promote(self) -> ConfigInfo:
+        """Publish the content. Publishing a proposal does not end the release, so call `stop` afterward."""
+        path, query, headers = "/proposal/publish", self._note, {"If-Match": f'"{self.etag}"'}
+        if self.etag is None:
+            path, headers = f"/gray/{BETA}/promote", self._require_own_release()
+            query = {"md5": self._replaced_md5, **query}
+        try:
+            published = await self._send("POST", path, ConfigInfo, query=query, headers=headers)
+        except RefusedError as error:
+            if error.code in _CONFLICTS and (regular := await self.fetch_regular()).md5 == self.md5:
+                return regular
+            raise
+        self.may_exist = self.etag is not None
+        return published
+
+    async def stop(self) -> bool:
+        """Stop the release unless it has ended or someone has replaced it, and return whether it did so."""
+        if is_stopped := self.may_exist:
+            try:
+                await self._send("DELETE", f"/gray/{BETA}", type(None), headers=make_precondition(self.md5))
+            except RefusedError:
+                if (beta := await self._fetch_beta()) is not None and beta.version.md5 == self.md5:
+                    raise
+                is_stopped = False
+        self.may_exist = False
+        return is_stopped
