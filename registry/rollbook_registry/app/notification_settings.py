@@ -22,9 +22,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-KNOWN_ACTIONS: Final = frozenset(
-    {*filter(None, ACTIONS.values()), "login", "logout", "token.create", "pod.remove", "switch.write"}
-)
+_ACTIONS_WITHOUT_ROUTE: Final = "config.withdraw login logout pod.remove switch.write token.create"
+KNOWN_ACTIONS: Final = frozenset({*filter(None, ACTIONS.values()), *_ACTIONS_WITHOUT_ROUTE.split()})
 
 MIN_KEY_BYTES: Final = 24
 

@@ -64,8 +64,8 @@ class Notifier:
 
     def queue_event(self, event: Mapping[str, Any], has_effect: bool) -> None:  # noqa: FBT001
         """Queue an event if it is selected. A request that changed something before failing is a change."""
-        action = event["action"]
-        if self._selected.isdisjoint({(action, event["result"]), (action, "success" if has_effect else "")}):
+        results = (event["result"], "success") if has_effect else (event["result"],)
+        if not any((event["action"], result) in self._selected for result in results):
             return
         message_id = f"msg_{secrets.token_hex(16)}"
         now = datetime.now(UTC).isoformat(timespec="milliseconds")
@@ -152,6 +152,8 @@ def summarize_event(event: Mapping[str, Any]) -> str:
     words.append(f"by {_quote(event['identity'])}")
     if event["identity"] == "anonymous" and event["address"]:
         words.append(f"at {_quote(event['address'])}")
+    if event.get("proposed_by"):
+        words.append(f"(proposed by {_quote(event['proposed_by'])})")
     if event["result"] != "success":
         words.append(f"({event['result']})")
     return " ".join(filter(None, words))

@@ -21,6 +21,7 @@ from aiohttp.test_utils import RawTestServer
 from tests.support.nacos.grpc_client import connected
 from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import starter, until
 
 from rollbook.errors import Problem
@@ -62,8 +63,8 @@ class Receiver:
 
 def write_files(directory, url, secret=SIGNING_SECRET):
     (directory / "url").write_text(f"{url}\n")
-    (directory / "secret").write_text(f"{secret}\n")
-    return {"notify_url_file": directory / "url", "notify_secret_file": directory / "secret"}
+    (directory / "key").write_text(f"{secret}\n")
+    return {"notify_url_file": directory / "url", "notify_secret_file": directory / "key"}
 
 
 @pytest.fixture
@@ -151,6 +152,31 @@ async def test_changes_on_every_api_are_sent_in_order(receiver, start):
     assert messages[4]["text"].startswith(f"config.delete `{CONFIG} (beta)` by")
     assert "2.yaml` and 2 more by" in messages[7]["text"]
     assert len({message["id"] for message in messages}) == 8
+
+
+async def test_proposals_and_their_outcomes_name_both_people(receiver, start):
+    registry = await start_with_users(lambda **auth: start(**receiver.settings, **auth))
+    root, ann = [
+        (await registry.server.logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
+        for name in ("root", "ann")
+    ]
+    role = {"users": ["ann"], "grants": [{"namespace": "public", "access": "propose"}]}
+    assert await write(registry, "PUT /roles/team", json.dumps(role), root) < 300
+    path = "/configs/app.yaml/proposal"
+    for token in (ann, root):
+        assert await write(registry, f"PUT {path}?note=hunter2", token=ann) == 200
+        assert await write(registry, f"DELETE {path}", None, token) == 204
+    await write(registry, f"PUT {path}", token=ann)
+    etag = (await registry.request("GET", path, token=root))[2]["ETag"]
+    assert await write(registry, f"POST {path}/publish", None, root, **{"If-Match": etag}) == 200
+    assert [message["text"] for message in await receiver.wait_for(6)] == [
+        f"config.propose `{CONFIG}` by `ann`",
+        f"config.withdraw `{CONFIG}` by `ann` (proposed by `ann`)",
+        f"config.propose `{CONFIG}` by `ann`",
+        f"config.reject `{CONFIG}` by `root` (proposed by `ann`)",
+        f"config.propose `{CONFIG}` by `ann`",
+        f"config.publish `{CONFIG}` by `root` (proposed by `ann`)",
+    ]
 
 
 async def test_attempts_and_dry_runs_are_sent_only_on_request(receiver, start):
@@ -269,6 +295,18 @@ async def test_shutdown_flushes_the_queue_without_hanging(receiver, tmp_path, mo
     assert (count(registry, "sent"), count(registry, "dropped")) == ((3, 0) if recovers else (0, 3))
 
 
+@pytest.mark.slow
+async def test_only_the_replica_that_served_a_change_sends_it(receiver, tmp_path):
+    settings = {"notify_actions": ("*",), **receiver.settings}
+    async with replicas(tmp_path, 2, **settings) as group:
+        first, second = await group.ready(0, 1)
+        await until(lambda: not second.server.availability.unavailable_reason)
+        assert await write(second, "DELETE /outages/orders", None) < 300
+        await group.wait_for_convergence(first, second)
+    assert len(receiver.requests) == 1
+    assert (count(first, "sent"), count(second, "sent")) == (0, 1)
+
+
 async def test_registries_in_one_process_send_only_their_own_events(receiver, tmp_path):
     async with starter(tmp_path) as start:
         registries = {"silent": await start(data_dir=tmp_path / "silent")}
@@ -283,6 +321,7 @@ async def test_registries_in_one_process_send_only_their_own_events(receiver, tm
     assert sent == [("/a", "public/DEFAULT_GROUP/a"), ("/b", "public/DEFAULT_GROUP/b")]
 
 
+@pytest.mark.slow
 def test_the_sender_is_not_imported_while_notifications_are_off(tmp_path):
     script = """
 import asyncio, pathlib, sys
