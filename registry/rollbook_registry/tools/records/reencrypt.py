@@ -31,7 +31,9 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.encrypted_store import EncryptedStore
 
 MAX_PASSES: Final = 10
-CONCURRENT_READS: Final = 16
+RECORDS_PER_STEP: Final = 16
+CONCURRENT_READS: Final = 2
+"""More reads of large values at the same time could exceed ``--etcd-timeout`` on a busy member."""
 AGREEMENT_CHECKS: Final = 20
 AGREEMENT_CHECK_INTERVAL: Final = 0.5
 
@@ -84,11 +86,16 @@ async def _wait_for_first_key(store: EncryptedStore) -> None:
 
 
 async def _rewrite_records(store: EncryptedStore, keys: Sequence[str]) -> None:
-    corrupted = []
+    corrupted, turns = [], asyncio.Semaphore(CONCURRENT_READS)
+
+    async def read_stored(key: str) -> bytes | None:
+        async with turns:
+            return await store.inner.read_value(key)
+
     with Progress("Rewriting records", len(keys)) as progress:
-        for start in range(0, len(keys), CONCURRENT_READS):
-            some = keys[start : start + CONCURRENT_READS]
-            old = dict(zip(some, await asyncio.gather(*map(store.inner.read_value, some)), strict=True))
+        for start in range(0, len(keys), RECORDS_PER_STEP):
+            some = keys[start : start + RECORDS_PER_STEP]
+            old = dict(zip(some, await asyncio.gather(*map(read_stored, some)), strict=True))
             changes = []
             for key, value in old.items():
                 if value is None or read_key_id(value) == store.write_key:
