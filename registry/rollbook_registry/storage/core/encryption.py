@@ -1,18 +1,21 @@
 """The keys that encrypt durable records, and the stored form of an encrypted value.
 
-An encrypted value consists of `MAGIC`, the 4-byte ID of its key, and the output of AES-SIV (RFC 5297). The
+An encrypted value consists of `MAGIC`, the 4-byte ID of its key, a nonce, and the output of AES-256-GCM. The
 record's key is the associated data, so a value cannot be moved to another record.
 
-AES-SIV is deterministic. A writer can therefore compute the stored bytes of the value that it expects, and
-the stores' compare-and-swap works without reading them first. There is also no nonce that could repeat. The
-price is that an observer can tell when a record returns to an earlier value.
+The nonce is an HMAC of the record's key and value, so it repeats only for an identical record. Because
+encryption is deterministic, a writer can compute the stored bytes of the value that it expects, and the
+stores' compare-and-swap works without reading them first. The price is that an observer can tell when a
+record returns to an earlier value. AES-SIV has the same properties, but it takes twice as long to decrypt,
+which delays startup.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-from typing import TYPE_CHECKING, Final
+import hmac
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -23,7 +26,7 @@ from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEYS_FLAG: Final = "--encryption-keys-file"
 KEY_BYTES: Final = 32
@@ -32,7 +35,9 @@ MAX_KEYS: Final = 32
 MAGIC: Final = b"\0RB1"
 """The start of every encrypted value. A plaintext value is JSON, which cannot start with a zero byte."""
 _HEADER_BYTES: Final = len(MAGIC) + 4
-OVERHEAD: Final = _HEADER_BYTES + 16
+_NONCE_BYTES: Final = 12
+_CIPHERTEXT_START: Final = _HEADER_BYTES + _NONCE_BYTES
+OVERHEAD: Final = _CIPHERTEXT_START + 16
 
 STATE_KEY: Final = ".encryption"
 RESERVED_KEYS: Final = frozenset({STATE_KEY, *GUARD_RECORDS})
@@ -50,6 +55,11 @@ class MissingKeyError(Problem):
     """Data is encrypted with a key that this process does not have."""
 
 
+class _Cipher(NamedTuple):
+    aes: AESGCM
+    nonce_key: bytes
+
+
 def read_key_id(value: bytes) -> str:
     """Return the ID of the key that protects a stored value, or `NO_KEY` for plaintext."""
     if value.startswith(MAGIC) and len(value) >= OVERHEAD:
@@ -60,12 +70,12 @@ def read_key_id(value: bytes) -> str:
 class KeyRing:
     """The keys of one keys file, by ID. An empty ring leaves values as they are and imports no cipher."""
 
-    def __init__(self, ciphers: Mapping[str, AESSIV | None] | None = None) -> None:
+    def __init__(self, ciphers: Mapping[str, _Cipher | None] | None = None) -> None:
         self._ciphers = dict(ciphers or {})
         self.ids = list(self._ciphers)
         self.first_id = next(iter(self.ids), NO_KEY)
         self._keys_by_header = {
-            MAGIC + bytes.fromhex(key_id): (key_id, cipher)
+            MAGIC + bytes.fromhex(key_id): (key_id, cipher.aes)
             for key_id, cipher in self._ciphers.items()
             if cipher is not None
         }
@@ -85,11 +95,11 @@ class KeyRing:
         if key_id == NO_KEY or read_key_id(value) != NO_KEY:
             return value
         self.check_has_key(key_id, "the store")
-        cipher = self._ciphers[key_id]
-        # Some versions of OpenSSL cannot encrypt an empty value, which has nothing to hide anyway.
-        if cipher is None or not value:
+        if (cipher := self._ciphers[key_id]) is None:
             return value
-        return b"".join((MAGIC, bytes.fromhex(key_id), cipher.encrypt(value, [key.encode()])))
+        name = key.encode()
+        nonce = hmac.digest(cipher.nonce_key, b"%d:%b%b" % (len(name), name, value), "sha256")[:_NONCE_BYTES]
+        return b"".join((MAGIC, bytes.fromhex(key_id), nonce, cipher.aes.encrypt(nonce, value, name)))
 
     def decrypt(self, key: str, value: bytes) -> bytes:
         """Return the plaintext of a stored value.
@@ -108,9 +118,10 @@ class KeyRing:
             if value.startswith(MAGIC):
                 self.check_has_key(read_key_id(value), key)
             return NO_KEY, value
-        key_id, cipher = found
+        key_id, aes = found
+        nonce = value[_HEADER_BYTES:_CIPHERTEXT_START]
         try:
-            return key_id, cipher.decrypt(value[_HEADER_BYTES:], [key.encode()])
+            return key_id, aes.decrypt(nonce, value[_CIPHERTEXT_START:], key.encode())
         except Exception:  # noqa: BLE001  # InvalidTag, which is not imported while encryption is off
             return read_key_id(value), value
 
@@ -120,16 +131,17 @@ NO_KEYS: Final = KeyRing()
 
 def parse_keys(text: str) -> KeyRing:
     """Parse a keys file. Raises `ValueError` with a message that never contains a key."""
-    from cryptography.hazmat.primitives.ciphers.aead import AESSIV  # noqa: PLC0415  # uses 9 MiB
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415  # uses 9 MiB
 
-    ciphers: dict[str, AESSIV | None] = {}
+    ciphers: dict[str, _Cipher | None] = {}
     for number, full_line in enumerate(text.splitlines(), 1):
         line = full_line.partition("#")[0].strip()
         if line.lower() == NO_KEY:
             ciphers[NO_KEY] = None
         elif line:
             secret = _decode_key(line, number)
-            ciphers[hashlib.sha256(secret).hexdigest()[:8]] = AESSIV(secret)
+            aes_key, nonce_key = (hmac.digest(secret, use, "sha256") for use in (b"cipher", b"nonce"))
+            ciphers[hashlib.sha256(secret).hexdigest()[:8]] = _Cipher(AESGCM(aes_key), nonce_key)
         if len(ciphers) > MAX_KEYS:
             raise ValueError(f"the file contains more than {MAX_KEYS} keys")
     if not ciphers:

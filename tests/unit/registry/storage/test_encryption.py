@@ -146,9 +146,17 @@ def test_an_invalid_keys_file_is_explained_without_revealing_a_key(tmp_path, con
 
 
 def test_the_stored_form_of_a_value_does_not_change():
-    stored = bytes.fromhex("00524231b5fa717f40411128a59c74cd2e72835fd5ee5642a255730699a783f2dcd2b28de494c94e")
+    stored = bytes.fromhex(
+        "00524231b5fa717fd363f76edbc3f1c999d34452"
+        "dbc7a0a2391709996f5221cdc83d477cc38d89be710c3b96baebb3bd50502f79"
+    )
     assert parse_keys(OLD).decrypt("namespace/shop", stored) == b'{"title":"Shop"}'
     assert parse_keys(OLD).encrypt("namespace/shop", b'{"title":"Shop"}', OLD_ID) == stored
+
+
+def test_different_records_never_share_a_nonce():
+    records = [("a", b"bc"), ("ab", b"c"), ("a", b"bd"), ("b", b"bc"), ("a", b"")]
+    assert len({parse_keys(OLD).encrypt(*record, OLD_ID)[8:20] for record in records}) == len(records)
 
 
 # --- one registry ------------------------------------------------------------------------------------------
