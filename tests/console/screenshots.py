@@ -64,6 +64,11 @@ async def change_text(page: Page) -> None:
     await page.get_by_role("button", name="Review changes").last.click()
 
 
+async def select_percentage(page: Page) -> None:
+    await page.locator("[name=percent]").fill("10")
+    await page.get_by_role("button", name="Review changes").last.click()
+
+
 async def choose_archive(page: Page) -> None:
     archive = await page.request.get(
         f"{page.url.partition('/console')[0]}/console/configs/export?namespace=staging"
@@ -176,6 +181,9 @@ SHOP = (
     Shot("config-deleted", f"{CONFIGS}/retired.yaml"),
     Shot("config-edit", f"{CONFIGS}/orders.yaml/edit"),
     Shot("config-review", f"{CONFIGS}/orders.yaml/edit", "root", change_text),
+    Shot("config-percentage", f"{CONFIGS}/orders.yaml/edit?to=beta", "root", select_percentage),
+    Shot("config-with-proposal", f"{CONFIGS}/search.toml"),
+    Shot("config-proposal", f"{CONFIGS}/search.toml/proposal"),
     Shot("config-diff", f"{CONFIGS}/orders.yaml/diff"),
     Shot("config-delete", f"{CONFIGS}/orders.yaml/delete"),
     Shot("config-bring-back", f"{CONFIGS}/orders.yaml/history/1"),

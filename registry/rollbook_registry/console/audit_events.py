@@ -44,6 +44,7 @@ FORM_ACTIONS: Final = {
     "import-configs": "config.batch",
     "delete-configs": "config.batch",
     f"{_CONFIG}/edit": "config.publish",
+    f"{_CONFIG}/proposal": "config.publish",
     f"{_CONFIG}/delete": "config.delete",
     f"{_CONFIG}/history/{{version}}": "config.rollback",
     f"{_CONFIG}/gray/{{gray}}/promote": "config.promote",

@@ -227,6 +227,8 @@ async def fill_with_configs(registry, token):
     await write("PUT", "/configs/only-here.yaml?namespace=staging", "debug: true\n")
     database = "url: jdbc:postgresql://postgres/orders\nusername: orders\npassword: correct-horse\n"
     await write("PUT", "/configs/database.yaml?note=Rotate+the+password", database)
+    proposed = CONFIGS["search.toml"].replace("5", "8")
+    await write("PUT", "/configs/search.toml/proposal?note=Prepare+for+Sunday", proposed)
     await write("PUT", "/configs/retired.yaml", "old: true\n")
     await write("DELETE", "/configs/retired.yaml")
 

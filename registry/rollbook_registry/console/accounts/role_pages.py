@@ -13,6 +13,7 @@ from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     MAX_GRANTS,
+    PROPOSE,
     READ,
     WRITE,
     WRITE_ONLY,
@@ -21,6 +22,7 @@ from rollbook_registry.auth.core.role_records import (
     ServiceGrant,
     check_grant,
     check_role_name,
+    encode_access,
     is_built_in,
 )
 from rollbook_registry.console.framework.action_form import Action, compute_version
@@ -63,15 +65,17 @@ def _make_grants_field() -> FormField:
                 value=_CONFIGS,
                 choices=(_CONFIGS, _SERVICES, _BOTH),
             ),
-            FormField(name="access", label=gettext("Access"), value=READ, choices=(READ, WRITE, WRITE_ONLY)),
+            FormField(
+                name="access", label=gettext("Access"), value=READ, choices=(READ, PROPOSE, WRITE, WRITE_ONLY)
+            ),
             FormField(name="namespace", label=gettext("Namespace")),
             FormField(name="group", label=gettext("Group"), value=WILDCARD),
             FormField(name="name", label=gettext("Data ID or service"), value=WILDCARD),
         ),
         help=gettext(
             "Use * as a wildcard, as in shop-*. Write access includes read access, but write-only "
-            'access does not. The namespace "." stands for the name of a pod\'s Kubernetes '
-            "namespace."
+            "access does not. Propose access allows reading, and proposing configuration changes for someone "
+            'else to publish. The namespace "." stands for the name of a pod\'s Kubernetes namespace.'
         ),
     )
 
@@ -188,10 +192,7 @@ def _make_fields(role: RoleRecord, *, is_enforced: bool) -> tuple[FormField, ...
         "" if is_enforced else gettext(" Service permissions are not enforced (--service-roles is false).")
     )
     rows = (
-        *(
-            (_BOTH if g.services else _CONFIGS, g.access, g.namespace, g.group, g.data_id)
-            for g in role.grants
-        ),
+        *((_BOTH if g.services else _CONFIGS, g.level, g.namespace, g.group, g.data_id) for g in role.grants),
         *((_SERVICES, g.access, g.namespace, g.group, g.service) for g in role.service_grants),
     )
     grants = _make_grants_field()
@@ -244,6 +245,14 @@ def _make_call(name: str, values: FormValues) -> ApiCall:
     return ApiCall("put_role", {"role": name}, body=drop_empty(body))
 
 
+def _convert_grant(kind: str, grant: dict[str, Any]) -> Grant | ServiceGrant:
+    if kind != _SERVICES:
+        return msgspec.convert(grant | encode_access(grant["access"]), Grant)
+    if grant["access"] == PROPOSE:
+        raise Problem("bad_value", Phrase("propose access applies only to configurations"), field="access")
+    return msgspec.convert(grant, ServiceGrant)
+
+
 def _read_grants(values: FormValues) -> dict[str, list[Any]]:
     """Convert the rows to the API's two lists. They are validated here, so that errors can name the row."""
     found: dict[str, list[Any]] = {"grants": [], "service_grants": []}
@@ -265,9 +274,7 @@ def _read_grants(values: FormValues) -> dict[str, list[Any]]:
                     raise bad_value(
                         column.name, value, Phrase("one of: %(choices)s", choices=", ".join(column.choices))
                     )
-            check_grant(
-                msgspec.convert(grant, ServiceGrant) if kind == _SERVICES else msgspec.convert(grant, Grant)
-            )
+            check_grant(_convert_grant(kind, grant))
         except Problem as problem:
             cell = "name" if problem.field == name_field else problem.field
             detail = Phrase("permission %(number)s: %(detail)s", number=n + 1, detail=problem.detail_phrase)

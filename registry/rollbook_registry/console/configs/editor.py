@@ -3,7 +3,7 @@
 Submitting the form first returns a diff together with a digest of the draft. A second submission publishes
 the draft only if its digest still matches. If the user has edited the draft again, or someone else has
 changed the configuration, a new diff is shown instead. All state is carried in the form, so the two requests
-can go to different replicas.
+can go to different replicas. Proposing a draft works in the same way.
 
 The text area always holds the real content, so that a mask cannot be published in place of a secret.
 """
@@ -12,24 +12,39 @@ from __future__ import annotations
 
 import codecs
 import hashlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model.config_content_validation import check_config_content
-from rollbook.model.configs import BETA, CONFIG_TYPES, TAG_PREFIX, guess_config_type, make_config_key
+from rollbook.model.configs import (
+    BETA,
+    CONFIG_TYPES,
+    MAX_GRAY_IPS,
+    TAG_PREFIX,
+    guess_config_type,
+    make_config_key,
+)
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
 from rollbook.phrases import Phrase
 from rollbook_common.configs.syntax import check_syntax
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
-from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.configs.core.records import FORMAL, HistoryKey, VersionKey, check_gray_name
+from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
+from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
+from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, HistoryKey, VersionKey, check_gray_name
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.configs.pages import CONFIG_PATH, find_write_refusal, get_config_key
+from rollbook_registry.console.configs.client_share import select_share
+from rollbook_registry.console.configs.pages import (
+    CONFIG_PATH,
+    ROWS_PER_PAGE,
+    fetch_clients,
+    find_write_refusal,
+    get_config_key,
+)
 from rollbook_registry.console.configs.search_and_activity import make_variant_url, name_author
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
@@ -54,6 +69,8 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.console.configs.client_share import ClientShare
     from rollbook_registry.console.framework.api_calls import ApiCaller
     from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.console.framework.rendering import Renderer
@@ -64,6 +81,7 @@ MAX_INLINE_CONTENT_BYTES: Final = 32 * 1024
 """The command that copies a configuration contains its content, which quoting and escaping can multiply."""
 
 PUBLISH_STEP: Final = "publish"
+PROPOSE_STEP: Final = "propose"
 TAG: Final = "tag"
 CLIENT_PREFIX: Final = "client."
 """Prefix for the names of client checkboxes. The client's IP address follows it."""
@@ -112,14 +130,20 @@ class Draft(NamedTuple):
         rule = current.record.rule
         return rule is not None and sorted(rule.ips) != sorted(split_names(self.ips))
 
+    @property
+    def can_be_proposed(self) -> bool:
+        return self.target.gray == FORMAL and not self.details and not self.copied_details
+
     def compute_digest(self) -> str:
         """Return a digest that changes whenever the draft or the version it replaces changes."""
         seen = (self.base, self.ips, self.details, hashlib.sha256(self.content).hexdigest())
         return hashlib.sha256(msgspec.json.encode(seen)).hexdigest()
 
-    def make_call(self) -> ApiCall:
+    def make_call(self, *, proposes: bool) -> ApiCall:
         key, gray = self.target
         note = {"note": self.note} if self.note else {}
+        if proposes:
+            return make_config_call("propose_config", key, query=note)._replace(text=self.content)
         if self.copied_details:
             # Use the batch endpoint, because some copied fields are too long for query parameters.
             namespace, group, data_id = key
@@ -151,6 +175,7 @@ class Review(NamedTuple):
     has_byte_order_mark: bool
     command: str
     changes_something: bool
+    can_be_proposed: bool
 
     def __repr__(self) -> str:
         return f"Review({self.digest})"  # the content may contain secrets
@@ -161,11 +186,13 @@ class ClientChoice(NamedTuple):
 
     Attributes:
         names: The names of all clients at this address.
+        first: The API's description of the client at this address that is furthest from being up to date.
     """
 
     ip: str
     names: list[str]
     is_chosen: bool
+    first: dict[str, Any]
 
 
 class EditorView(NamedTuple):
@@ -181,6 +208,9 @@ class EditorView(NamedTuple):
     refusal: Problem | None
     problem: Problem | None
     review: Review | None
+    only_proposes: bool
+    proposal: ConfigRecord | None
+    share: ClientShare | None
     max_note_length: int = MAX_NOTE_LENGTH
     max_highlighted: int = MAX_HIGHLIGHTED_BYTES
 
@@ -218,7 +248,7 @@ class ConfigEditor:
         )
 
     async def open_editor(self, request: PageRequest) -> web.Response:
-        """Open the editor with the current content, or with content copied from another namespace."""
+        """Open the editor with the current content, the pending proposal, or another namespace's content."""
         key = await self._authorize(request, get_config_key(request))
         target = VersionKey(key, check_gray_name(request.get_text("to") or FORMAL, "to"))
         source = key
@@ -228,7 +258,12 @@ class ConfigEditor:
         catalog = self._center.catalog
         current = catalog.find_version(target)
         shown = catalog.find_version(VersionKey(source)) if source != key or current is None else current
-        if shown is not None and not can_be_typed(shown.content):
+        content = shown.content if shown is not None else b""
+        if is_proposal := request.get_choice("from", ("", PROPOSAL)):
+            if (proposal := catalog.find_version(VersionKey(key, PROPOSAL))) is None:
+                raise make_no_proposal_error(key)
+            content = proposal.content
+        if not can_be_typed(content):
             raise Problem(
                 "not_supported",
                 (
@@ -242,7 +277,8 @@ class ConfigEditor:
         rule = current.record.rule if current is not None else None
         is_tag = target.gray.startswith(TAG_PREFIX)
         values = {
-            "text": make_form_text(shown.content) if shown is not None else "",
+            "text": make_form_text(content),
+            "note": catalog.proposals[key].note if is_proposal else "",
             "type": record.type if record is not None else guess_config_type(key.data_id),
             "description": record.description if record is not None else "",
             "tags": ", ".join(record.tags) if record is not None else "",
@@ -257,10 +293,11 @@ class ConfigEditor:
         return await self._render(request, key, FormValues(values))
 
     async def handle_draft(self, request: PageRequest) -> web.Response:
-        """Preview a draft, or publish it if it is identical to the draft that the user reviewed."""
+        """Preview a draft, or publish or propose it if it is identical to the one that was reviewed."""
         # Authorize before reading the body, because decoding, checking and diffing it is expensive.
         key = await self._authorize(request, get_config_key(request))
-        self._center.access.check_access(request.viewer, key, WRITE)
+        if not self._only_proposes(request, key):
+            self._center.access.check_access(request.viewer, key, WRITE)
         async with self._reviews.take_turn():
             return await self._review_or_publish(request, key)
 
@@ -273,28 +310,47 @@ class ConfigEditor:
             lines = await run_by_size(len(content), highlight_lines, content, config_type)
             headers = SECURITY_HEADERS | {"Cache-Control": "no-store"}
             return web.json_response(lines or [], headers=headers)
+        share = None
         try:
+            if values.get_text("percent"):
+                # Replace the percentage with addresses, so that the selection cannot change after the review.
+                share = await self._select_share(request, key, values)
+                cleared = {CLIENT_PREFIX + ip: "" for ip in values.get_flags(CLIENT_PREFIX)}
+                values = values.replace(**cleared, clients=",".join(share.ips), percent="")
             draft = await self._read_draft(request, key, values)
         except Problem as problem:
             return await self._render(request, key, values, problem)
         refusal = _find_other_change(values, draft, self._center, request.viewer)
-        publishes = values.get_text("step") == PUBLISH_STEP
-        if refusal is None and publishes and values.get_text("reviewed") == draft.compute_digest():
+        proposes = values.get_text("step") == PROPOSE_STEP and draft.can_be_proposed
+        submits = proposes or values.get_text("step") == PUBLISH_STEP
+        if refusal is None and submits and values.get_text("reviewed") == draft.compute_digest():
             try:
-                await self._api.call_api(request.http, draft.make_call(), request.viewer)
+                await self._api.call_api(request.http, draft.make_call(proposes=proposes), request.viewer)
             except Problem as problem:
                 refusal = problem
                 # The write may have lost a race, so diff against the latest version.
                 draft = await self._read_draft(request, key, values)
             else:
                 gray, notice = draft.target.gray, gettext("Published %(data_id)s.", data_id=key.data_id)
-                if gray != FORMAL:
+                back = make_variant_url(key, gray)
+                if proposes:
+                    back, notice = f"{back}/proposal", gettext("Your proposal is waiting for review.")
+                elif gray != FORMAL:
                     notice = gettext(
                         "Published gray release %(gray)s. Other clients are not affected.", gray=gray
                     )
-                return self._sessions.redirect_with_notice(request.http, make_variant_url(key, gray), notice)
+                return self._sessions.redirect_with_notice(request.http, back, notice)
         review = await self._review(request, draft, reveal=values.has_flag("reveal"))
-        return await self._render(request, key, values, refusal, review, base=draft.base)
+        return await self._render(request, key, values, refusal, review, base=draft.base, share=share)
+
+    async def _select_share(self, request: PageRequest, key: ConfigKey, values: FormValues) -> ClientShare:
+        listing = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS)
+        beta = self._center.catalog.find_version(VersionKey(key, BETA))
+        return select_share(values, listing, beta.record.rule.ips if beta and beta.record.rule else ())
+
+    def _only_proposes(self, request: PageRequest, key: ConfigKey) -> bool:
+        can_access = self._center.access.can_access
+        return can_access(request.viewer, key, PROPOSE) and not can_access(request.viewer, key, WRITE)
 
     async def _authorize(self, request: PageRequest, key: ConfigKey) -> ConfigKey:
         self._center.check_enabled()
@@ -332,7 +388,7 @@ class ConfigEditor:
         catalog = self._center.catalog
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
         details = {}
-        if gray == FORMAL:
+        if gray == FORMAL and not self._only_proposes(request, key):
             record = current.record if current is not None else None
             present = {
                 "type": record.type if record is not None else guess_config_type(key.data_id),
@@ -392,6 +448,7 @@ class ConfigEditor:
             has_byte_order_mark=draft.content.startswith(codecs.BOM_UTF8),
             command=self._format_command(request, draft),
             changes_something=draft.changes_something,
+            can_be_proposed=draft.can_be_proposed,
         )
 
     def _format_command(self, request: PageRequest, draft: Draft) -> str:
@@ -399,7 +456,7 @@ class ConfigEditor:
         if draft.copied_details and len(draft.content) > MAX_INLINE_CONTENT_BYTES:
             return ""
         return self._api.format_curl(
-            draft.make_call(),
+            draft.make_call(proposes=self._only_proposes(request, draft.target.config)),
             base_url=f"{get_scheme(request.http)}://{request.http.host}",
             login=self._sessions.format_curl_login(request.viewer),
         )
@@ -408,15 +465,16 @@ class ConfigEditor:
         self, request: PageRequest, key: ConfigKey, values: FormValues
     ) -> tuple[list[ClientChoice], int]:
         """Return the watching clients on all replicas, grouped by IP address, and their total count."""
-        result = await self._api.call_api(
-            request.http, make_config_call("config_clients", key), request.viewer
-        )
+        listing = await fetch_clients(self._api, request, key, size=ROWS_PER_PAGE)
         chosen = _get_addresses(values)
-        names: dict[str, list[str]] = {}
-        for client in result.value["clients"]:
-            names.setdefault(client["ip"], []).append(client["name"])
-        choices = [ClientChoice(ip, sorted({*found} - {""}), ip in chosen) for ip, found in names.items()]
-        return sorted(choices, key=lambda choice: (choice.names, choice.ip)), result.value["total"]
+        clients: dict[str, list[dict[str, Any]]] = {}
+        for client in listing["clients"]:
+            clients.setdefault(client["ip"], []).append(client)
+        choices = [
+            ClientChoice(ip, sorted({client["name"] for client in found} - {""}), ip in chosen, found[0])
+            for ip, found in clients.items()
+        ]
+        return sorted(choices, key=lambda choice: (choice.names, choice.ip)), listing["total"]
 
     async def _render(
         self,
@@ -427,6 +485,7 @@ class ConfigEditor:
         review: Review | None = None,
         *,
         base: str = "",
+        share: ClientShare | None = None,
     ) -> web.Response:
         choices, client_count = await self._find_choices(request, key, values)
         if values.get_text("to") == BETA:
@@ -435,6 +494,7 @@ class ConfigEditor:
             values = values.replace(
                 clients=", ".join(ip for ip in _get_addresses(values) if ip not in listed)
             )
+        only_proposes = self._only_proposes(request, key)
         view = EditorView(
             key=key,
             is_new=self._center.catalog.find_version(VersionKey(key)) is None,
@@ -443,9 +503,12 @@ class ConfigEditor:
             client_count=client_count,
             form_token=self._sessions.make_form_token(request.http),
             types=CONFIG_TYPES,
-            refusal=find_write_refusal(self._center, request, key),
+            refusal=None if only_proposes else find_write_refusal(self._center, request, key),
             problem=problem,
             review=review,
+            only_proposes=only_proposes,
+            proposal=self._center.catalog.proposals.get(key),
+            share=share,
         )
         return await self._renderer.render_large_page(
             "config_edit.html",

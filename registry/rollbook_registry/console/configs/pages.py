@@ -9,10 +9,12 @@ from urllib.parse import quote
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model.configs import CONFIG_TYPES, make_config_key
+from rollbook.model.config_responses import UNHEALTHY
+from rollbook.model.configs import CONFIG_TYPES, MAX_GRAY_IPS, ConfigKey, make_config_key
 from rollbook.model.identifiers import check_config_group, check_data_id, check_namespace
 from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook.phrases import Phrase
+from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigVersionsApi
@@ -23,7 +25,7 @@ from rollbook_registry.api.nacos.http.configs.zip_exports import (
     describe_gray_releases,
     describe_omissions,
 )
-from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
@@ -36,6 +38,7 @@ from rollbook_registry.console.framework.rendering import (
     SECURITY_HEADERS,
     format_config_key,
     format_namespace,
+    make_config_url,
 )
 from rollbook_registry.console.text.secret_masking import guess_format
 from rollbook_registry.console.text.translation import gettext
@@ -51,7 +54,7 @@ from rollbook_registry.console.views.service_list import PageNumbers, paginate
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from rollbook.model.configs import ConfigKey
+    from rollbook.model.config_responses import ProposalInfo
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
@@ -86,6 +89,7 @@ class ConfigListing(NamedTuple):
         gray: The names of each row's gray releases.
         writable: The rows that the viewer can change.
         can_create: Whether the viewer can publish anything in the selected namespace.
+        can_propose: Whether the viewer can propose anything in the selected namespace.
         can_copy: Whether the viewer can publish anything in any namespace.
     """
 
@@ -97,8 +101,10 @@ class ConfigListing(NamedTuple):
     gray: dict[ConfigKey, list[str]]
     writable: set[ConfigKey]
     can_create: bool
+    can_propose: bool
     can_copy: bool
     has_access: bool
+    proposals: dict[ConfigKey, ProposalInfo]
 
 
 class ConfigView(NamedTuple):
@@ -125,6 +131,8 @@ class ConfigView(NamedTuple):
     gray: list[StoredConfig]
     clients: dict[str, Any]
     refusal: Problem | None
+    can_propose: bool
+    proposal: ConfigRecord | None
 
     def __repr__(self) -> str:
         return f"ConfigView({self.key})"  # the content may contain secrets
@@ -169,6 +177,7 @@ class ConfigPages:
         self._center = center
         self._renderer = renderer
         renderer.add_global("name_author", lambda record, viewer: name_author(self._center, record, viewer))
+        renderer.add_global("present_record", center.present_record)
         self._api = api
         self._diffs = RequestQueue("diffs")
         self._listings = RequestQueue("requests for configuration pages")
@@ -244,7 +253,11 @@ class ConfigPages:
             self._center.access.check_reads_any(request.viewer)  # leads to the login page
         pages = paginate(len(found), page=request.get_page_number(), size=CONFIGS_PER_PAGE)
         center, keys = self._center, [config.key.config for config in found[pages.slice()]]
-        grants = [grant for grant, _ in center.access.list_grants(request.viewer) if grant.allows(WRITE)]
+        grants = [grant for grant, _ in center.access.list_grants(request.viewer)]
+        here = [
+            g for g in grants if not request.namespace or compile_wildcards(g.namespace)(request.namespace)
+        ]
+        proposals = center.proposals.list_readable(request.viewer, request.namespace or None)
         view = ConfigListing(
             query,
             sorted(await self._center.count_readable(request.viewer)),
@@ -253,12 +266,11 @@ class ConfigPages:
             pages,
             gray={key: [gray.key.gray for gray in center.catalog.gray_versions(key)] for key in keys},
             writable={key for key in keys if _can_change(center, request, key)},
-            can_create=any(
-                not request.namespace or compile_wildcards(grant.namespace)(request.namespace)
-                for grant in grants
-            ),
-            can_copy=bool(grants),
-            has_access=bool(center.access.list_grants(request.viewer)),
+            can_create=any(grant.allows(WRITE) for grant in here),
+            can_propose=any(grant.allows(PROPOSE) for grant in here),
+            can_copy=any(grant.allows(WRITE) for grant in grants),
+            has_access=bool(grants),
+            proposals={ConfigKey(one.namespace, one.group, one.data_id): one for one in proposals},
         )
         return self._render(request, "configs.html", view)
 
@@ -268,6 +280,8 @@ class ConfigPages:
         catalog = self._center.catalog
         record, gray = catalog.find_record(VersionKey(key)), catalog.gray_versions(key)
         if record is None and not gray:
+            if key in catalog.proposals:
+                return web.Response(status=303, headers={"Location": f"{make_config_url(key)}/proposal"})
             raise Problem("not_found", Phrase("configuration %(key)s not found", key=key))
         config = catalog.find_version(VersionKey(key))
         history = catalog.history(VersionKey(key))
@@ -285,9 +299,9 @@ class ConfigPages:
                     config_type,
                     reveal=reveals_secrets(request),
                 )
-        clients = await self._api.call_api(
-            request.http, make_config_call("config_clients", key), request.viewer
-        )
+        # The API lists up-to-date clients last, which could hide one that a gray release has made unhealthy.
+        clients = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS if gray else ROWS_PER_PAGE)
+        clients["clients"] = sorted(clients["clients"], key=_rank_client)[:ROWS_PER_PAGE]
         pages = paginate(len(history), page=request.get_page_number(), size=ROWS_PER_PAGE)
         view = ConfigView(
             key=key,
@@ -301,8 +315,10 @@ class ConfigPages:
             history=history[pages.slice()],
             history_pages=pages,
             gray=gray,
-            clients=clients.value,
+            clients=clients,
             refusal=find_write_refusal(self._center, request, key),
+            can_propose=self._center.access.can_access(request.viewer, key, PROPOSE),
+            proposal=catalog.proposals.get(key),
         )
         return await self._renderer.render_large_page(
             "config.html", view, viewer=request.viewer, path=request.http.path, content=listing.content
@@ -400,6 +416,17 @@ def get_config_key(request: PageRequest) -> ConfigKey:
     """Return the configuration named in the request path. Raises ``bad_value`` if the name is invalid."""
     path = request.path
     return make_config_key(path["data_id"], namespace=path["namespace"], group=path["group"])
+
+
+async def fetch_clients(api: ApiCaller, request: PageRequest, key: ConfigKey, *, size: int) -> dict[str, Any]:
+    """Return the API's report on a configuration's clients, which lists at most ``size`` of them."""
+    call = make_config_call("config_clients", key, query={"size": str(size)})
+    return dict((await api.call_api(request.http, call, request.viewer)).value)
+
+
+def _rank_client(client: dict[str, Any]) -> tuple[bool, bool]:
+    """Sort clients in trouble first, followed by the other clients of gray releases."""
+    return client["state"] == DELIVERED and client["health"] != UNHEALTHY, client["gray"] == FORMAL
 
 
 def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKey) -> Problem | None:

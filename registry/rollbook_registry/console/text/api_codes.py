@@ -23,6 +23,7 @@ _LABELS: Final = frozenset(
         gettext_noop("recipients"),
         # Permissions
         gettext_noop("read"),
+        gettext_noop("propose"),
         gettext_noop("write"),
         gettext_noop("write-only"),
         gettext_noop("configurations"),

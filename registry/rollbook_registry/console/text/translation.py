@@ -68,6 +68,7 @@ def ngettext_noop(singular: str, plural: str) -> tuple[str, str]:
 
 
 _COUNTS: Final = {
+    "address": ngettext_noop("%(count)s address", "%(count)s addresses"),
     "character": ngettext_noop("%(count)s character", "%(count)s characters"),
     "client": ngettext_noop("%(count)s client", "%(count)s clients"),
     "configuration": ngettext_noop("%(count)s configuration", "%(count)s configurations"),

@@ -398,8 +398,8 @@ async def test_a_change_between_check_and_publication_is_rejected(registry, ann,
     await ann.submit(text="a: 2")
     make_call = Draft.make_call
 
-    def make_outdated_call(draft):
-        return make_call(draft)._replace(if_match='"0123"')
+    def make_outdated_call(draft, **options):
+        return make_call(draft, **options)._replace(if_match='"0123"')
 
     monkeypatch.setattr(Draft, "make_call", make_outdated_call)
     await ann.submit(step="publish")

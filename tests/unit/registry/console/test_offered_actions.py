@@ -18,7 +18,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import make_user_identity
-from rollbook_registry.auth.core.role_records import Grant, RoleRecord
+from rollbook_registry.auth.core.role_records import Grant, RoleRecord, encode_access
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import Namespace, Override
@@ -51,6 +51,7 @@ async def fill(registry):
     for text in (b"a: 1", b"a: 2"):
         await server.configs.writer.publish(KEY, text, author=ALICE)
     await server.configs.writer.publish(KEY, b"a: 3", author=ALICE, gray="tag_a", rule=GrayRule(tag="a"))
+    await server.configs.writer.propose(KEY, b"a: 4", author=ALICE)
     registry.core.complete_initial_sync()
 
 
@@ -90,15 +91,16 @@ async def use_everything(person):
         ("root", "", True, ("/new-role", "/new-namespace", "/db/settings", "/offline", "/promote")),
         ("ann", "", False, ("/remove", "/register", "/orders/settings", "/ann/password")),
         ("ann", "read", True, ("/orders", "/app.yaml")),
+        ("ann", "propose", True, ("/app.yaml/edit", "/app.yaml/proposal", "/new-config")),
         ("ann", "write", True, ("/register", "/orders/settings", "/online", "/remove", "/promote")),
     ],
-    ids=["administrator", "no-roles", "reader", "writer"],
+    ids=["administrator", "no-roles", "reader", "proposer", "writer"],
 )
 async def test_users_are_offered_only_what_they_can_do(start, user, access, service_roles, expected):
     registry = await start_with_users(lambda **more: start(service_roles=service_roles, **more))
     await fill(registry)
     if access:
-        role = RoleRecord(users=("ann",), grants=(Grant(access=access, services=True),))
+        role = RoleRecord(users=("ann",), grants=(Grant(**encode_access(access), services=True),))
         await registry.server.roles.update_role(
             "a", lambda _: role, by=make_user_identity("root", admin=True)
         )

@@ -163,3 +163,16 @@ async def test_regular_users_cannot_view_or_assign_roles(registry, roles):
         "PUT", "/users/ann", json={"add_roles": ["editor"]}, headers={"Authorization": f"Bearer {token}"}
     )
     assert (status, "editor" in roles) == (403, False)
+
+
+async def test_propose_access_is_offered_for_configurations_and_survives_an_edit(root, roles):
+    await root.open("/console/new-role")
+    assert '<option value="propose">' in await root.submit(role="team", step="add")
+    page = await root.submit(
+        grants__0__namespace="a", grants__0__access="propose", grants__0__type="services"
+    )
+    assert "applies only to configurations" in page
+    assert "propose <code>a/*/*" in await root.submit(grants__0__type="configurations")
+    await root.open(TEAM)
+    await root.submit(description="Developers")
+    assert (roles["team"].description, roles["team"].grants[0].level) == ("Developers", "propose")
