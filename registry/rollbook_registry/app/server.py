@@ -267,7 +267,7 @@ class RegistryServer(RegistryComponents):
         store = self.encrypted_store
         if self.replication is not None:
             # This is a true cycle: the replicator reports on clients, whose data comes from the store.
-            store.list_peer_keys = self.replication.list_encryption_keys
+            store.use_peers(self.replication.list_encryption_keys)
             self.replication.reject_older_replicas(lambda: store.encryption is not None)
         # Mark the store before serving. If it cannot be written now, the task and the next write try again.
         with contextlib.suppress(Problem):

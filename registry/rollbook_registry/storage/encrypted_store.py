@@ -95,7 +95,6 @@ class EncryptedStore(RecordStore):
 
     Attributes:
         key_ids: The key of each record that the sink has received. It stays empty if there are no keys.
-        list_peer_keys: Returns the first key of every other writer, or ``None`` where that is unknown.
     """
 
     def __init__(self, inner: RecordStore, keys: KeyRing) -> None:
@@ -103,7 +102,7 @@ class EncryptedStore(RecordStore):
         self.inner = inner
         self.keys = keys
         self.key_ids: dict[str, str] = {}
-        self.list_peer_keys: Callable[[], Sequence[str | None]] = tuple
+        self._list_peer_keys: Callable[[], Sequence[str | None]] = tuple
         self.encryption: EncryptionState | None = None
         self._stored_state: bytes | None = None
         self._counts: defaultdict[str, int] = defaultdict(int)
@@ -112,6 +111,10 @@ class EncryptedStore(RecordStore):
         self._changed = asyncio.Event()
         inner.on_outdated = lambda keys: self.on_outdated([k for k in keys if k not in RESERVED_KEYS])
         inner.on_reloaded = self._announce_reloaded
+
+    def use_peers(self, list_peer_keys: Callable[[], Sequence[str | None]]) -> None:
+        """Declare other writers. The function returns the first key of each, or ``None`` if it is unknown."""
+        self._list_peer_keys = list_peer_keys
 
     @property
     def write_key(self) -> str:
@@ -157,7 +160,7 @@ class EncryptedStore(RecordStore):
         allowed = {first, None} if is_writing and is_empty else {first}
         if self.write_key == first or self.state is not StoreState.CURRENT:
             return
-        if allowed.issuperset(self.list_peer_keys()):
+        if allowed.issuperset(self._list_peer_keys()):
             state = EncryptionState(first, HISTORY_ERASED if is_empty else HISTORY_PENDING)
             if await self.write_state(state):
                 log.info("encryption_key_changed", key=first)

@@ -107,9 +107,9 @@ async def open_place(
             await running.open_store(sink)
             store = running
     if store.inner is not inner:
-        store.list_peer_keys = lambda: [running.write_key]
+        store.use_peers(lambda: [running.write_key])
     elif inner.is_etcd:
-        store.list_peer_keys = lambda: [] if is_moving and store.write_key == NO_KEY else [None]
+        store.use_peers(lambda: [] if is_moving and store.write_key == NO_KEY else [None])
     try:
         if store.inner is inner:
             await store.open_store(sink)
