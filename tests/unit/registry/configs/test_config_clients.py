@@ -174,3 +174,26 @@ def test_client_stays_listed_between_polls_until_it_times_out(rollouts):
     subscriptions.remove_listener(again)
     now[0] = RETURN_TIME
     assert listed() == []
+
+
+async def test_clients_show_the_health_at_their_address_without_naming_services(registry):
+    async def read_health():
+        found = await clients(registry)
+        assert "secret-service" not in str(found)
+        (client,) = found["clients"]
+        failed = client["failed_ago"] is not None
+        return client["health"], client["healthy_instances"], failed, list(found["terminated_ago"])
+
+    await subscribe(registry)
+    operator = await registry.open_raw_session()
+    await operator.attach("operator", kind="operator")
+    assert await read_health() == ("", 0, False, [])
+    for ready, expected in [
+        (True, ("healthy", 1, False, [])),
+        (False, ("unhealthy", 0, True, [])),
+        (True, ("healthy", 1, True, [])),
+    ]:
+        await operator.register(an_entry(service="secret-service", ip="127.0.0.1", owner="pod", ready=ready))
+        assert await read_health() == expected
+    await operator.ask(protocol.Close(id=2, uids=["pod"]), protocol.Done)
+    assert await read_health() == ("terminating", 0, False, ["127.0.0.1"])

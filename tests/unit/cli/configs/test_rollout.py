@@ -1,0 +1,538 @@
+"""``rollbook config rollout`` with a real registry, and clients that react to the new content."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import shlex
+import signal
+import sys
+
+import aiohttp
+import msgspec
+import pytest
+import structlog.testing
+from click.testing import CliRunner
+from tests.support.nacos.grpc_client import RawGrpcClient
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import RawSessionClient, until
+from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
+
+from rollbook import protocol
+from rollbook.model.configs import SOURCE_HEADER, compute_md5
+from rollbook_cli.commands import main
+from rollbook_cli.configs import rollout_judge, rollout_release
+from rollbook_cli.connection.api_client import ApiClient, UnreachableError
+from rollbook_registry.api.http.configs import clients as clients_api
+
+pytestmark = pytest.mark.slow
+
+APP = "/configs/app.yaml"
+OLD, NEW = "pool: 1", "pool: 2"
+OLD_MD5, NEW_MD5 = compute_md5(OLD.encode()), compute_md5(NEW.encode())
+SHORT_TIMEOUT = "--timeout 1s"
+
+
+class Pod:
+    """A session that acts like a sidecar, and calls ``react`` before it acknowledges the new content."""
+
+    def __init__(self, fleet, name, ip, react, state):
+        self.fleet, self.name, self.ip, self.react, self.state = fleet, name, ip, react, state
+        self.entry = an_entry(ip=ip, owner=name, instance_id=name)
+        self.seen, self.is_stuck = [], False
+
+    async def connect(self, tag=""):
+        self.session = await self.fleet.open_session(self.ip)
+        self.term = (await self.session.attach(f"lease-{self.name}")).term
+        await self.session.register(self.entry)
+        subscription = protocol.SubscribeConfig(id=2, data_id="app.yaml", tag=tag)
+        await self._apply(await self.session.ask(subscription, protocol.Config), tag)
+        self.fleet.tasks.append(asyncio.create_task(self._listen(self.session, tag)))
+
+    async def _listen(self, session, tag):
+        async for message in session.ws:
+            if isinstance(frame := session.codec.decode_registry_frame(message.data), protocol.Config):
+                await self._apply(frame, tag)
+
+    async def _apply(self, config, tag):
+        session = self.session
+        if self.seen[-1:] != [config.md5]:  # The registry also pushes changes to the attributes.
+            self.seen.append(config.md5)
+        if config.md5 == NEW_MD5 and (react := self.react):
+            self.react = None
+            await react(self)
+        if not session.ws.closed and not self.is_stuck:
+            status = protocol.ConfigDelivery(
+                data_id="app.yaml", tag=tag, md5=config.md5, state=self.state, reason="no luck"
+            )
+            await session.say(
+                protocol.ConfigStatus(id=3, configs=[status], owner=self.name),
+                protocol.AckConfig(data_id="app.yaml", tag=tag, md5=config.md5),
+            )
+
+    async def crash(self):
+        await self.session.say(protocol.Beat(term=self.term, down=[self.entry.ref]))
+
+    async def flap(self):
+        await self.crash()
+        await self.session.say(protocol.Beat(term=self.term))
+
+    async def flap_readiness(self):
+        for ready in (True, False, True):
+            await self.fleet.operator.register(msgspec.structs.replace(self.entry, ready=ready))
+
+    async def fail_to_write(self):
+        self.state = "write_failed"
+
+    async def fail_to_reload(self):
+        self.state = "reload_failed"
+
+    async def hang(self):
+        self.is_stuck = True
+
+    async def deregister(self):
+        await self.session.say(protocol.Deregister(id=4, entries=[self.entry.ref]))
+
+    async def disconnect(self):
+        await self.session.ws.close()
+
+    async def reconnect(self):
+        await self.disconnect()
+        await self.connect()
+
+    async def exit_for_good(self):
+        await self.fleet.operator.ask(protocol.Fence(id=5, pods=[protocol.GonePod(uid=self.name)]))
+        await self.disconnect()
+
+    async def terminate(self):
+        await self.crash()  # A drain begins by marking the instance unhealthy.
+        await until(lambda: not self.fleet.registry.catalog.groups.get(self.name).listed[0].instance.healthy)
+        await self.fleet.operator.ask(protocol.Close(id=5, uids=[self.name]))
+        await self.disconnect()
+
+
+class Fleet:
+    def __init__(self, registry, http):
+        self.registry, self.http, self.pods, self.tasks = registry, http, [], []
+
+    async def open_session(self, ip):
+        url, kind = f"http://{self.registry.address}/session", protocol.MSGPACK_SUBPROTOCOL
+        ws = await self.http.ws_connect(url, protocols=[kind], headers={"X-Forwarded-For": ip})
+        return RawSessionClient(ws, protocol.FrameCodec(kind))
+
+    async def add(self, count=1, *, react=None, ip=None, state="delivered", tag=""):
+        for _ in range(count):
+            number = len(self.pods)
+            self.pods.append(pod := Pod(self, f"pod-{number}", ip or f"127.0.1.{number + 1}", react, state))
+            await pod.connect(tag)
+            await self.wait_for_client(pod.name, state=state)
+        return pod
+
+    async def wait_for_client(self, name, **fields):
+        async with asyncio.timeout(10):
+            while True:
+                clients = (await self.registry.request("GET", f"{APP}/clients"))[1]["clients"]
+                if any(name in {c["name"], c["ip"]} and fields.items() <= c.items() for c in clients):
+                    return
+                await asyncio.sleep(0.01)
+
+    async def write(self, method, path, content=None):
+        status, body, _ = await self.registry.request(method, APP + path, data=content and content.encode())
+        assert status < 300, body
+        return body
+
+    async def read_state(self):
+        """Return the regular content, and the content and addresses of the beta release."""
+        releases = (await self.registry.request("GET", f"{APP}/gray"))[1]["gray"]
+        beta = [(await self.registry.text(f"{APP}/gray/beta"), r["ips"]) for r in releases if r["ips"]]
+        return await self.registry.text(f"{APP}/gray/formal"), *beta
+
+    def list_reached(self):
+        return [pod.name for pod in self.pods if NEW_MD5 in pod.seen]
+
+    async def invoke(self, options, content=NEW):
+        arguments = ["--at", self.registry.url, "config", "rollout", "app.yaml", "--pause", "200ms"]
+        return await asyncio.to_thread(CliRunner().invoke, main, arguments + shlex.split(options), content)
+
+    async def roll_out(self, options="", content=NEW, *, fails=None):
+        run = await self.invoke(f"-o json {options}", content)
+        assert run.exit_code == (0 if fails is None else 1), (run.output, run.exception)
+        result = json.loads(run.stdout)
+        if fails is not None:
+            assert result["status"] == "failed"
+            assert fails in result["failure"]["reason"]
+        return result | {"progress": run.stderr}
+
+
+@pytest.fixture
+async def fleet(start, monkeypatch):
+    monkeypatch.setattr(rollout_release, "POLL_INTERVAL", 0.05)
+    monkeypatch.setattr(rollout_judge, "TERMINATION_GRACE", 0.3)
+    with structlog.testing.capture_logs():
+        registry = await start(
+            trusted_proxies=("127.0.0.1",),
+            nacos_grpc=True,
+            grpc_port=0,
+            unhealthy_after=100,
+            remove_after=200,
+        )
+        async with aiohttp.ClientSession() as http:
+            fleet = Fleet(registry, http)
+            fleet.operator = await registry.open_raw_session()
+            await fleet.operator.attach("operator", kind="operator")
+            await fleet.write("PUT", "", OLD)
+            yield fleet
+            for task in fleet.tasks:
+                task.cancel()
+            await asyncio.gather(*fleet.tasks, return_exceptions=True)
+
+
+def count_clients(result):
+    return [step["clients"] for step in result["steps"]]
+
+
+async def test_good_content_reaches_all_clients_in_steps(fleet):
+    await fleet.add(10)
+    result = await fleet.roll_out("--note 'A larger pool'")
+    assert (result["status"], result["version"], count_clients(result)) == ("promoted", 2, [1, 2, 10])
+    assert all(step["passed"] for step in result["steps"])
+    assert "Step 25%: releasing to 2 of 10 clients" in result["progress"]
+    assert await fleet.read_state() == (NEW,)
+    assert [pod.seen for pod in fleet.pods] == [[OLD_MD5, NEW_MD5]] * 10
+    assert (await fleet.write("GET", "/history"))["versions"][0]["note"] == "A larger pool"
+    assert (await fleet.invoke("")).output == "app.yaml unchanged (version 2)\n"
+
+
+@pytest.mark.parametrize(
+    ("react", "reason"),
+    [
+        (Pod.crash, "turned unhealthy"),
+        (Pod.flap, "turned unhealthy"),
+        (Pod.flap_readiness, "turned unhealthy"),
+        (Pod.fail_to_write, "write failed: no luck"),
+        (Pod.fail_to_reload, "reload failed: no luck"),
+        (Pod.hang, "has not applied the content (out of date)"),
+        (Pod.deregister, "its instance disappeared"),
+        (Pod.disconnect, "disconnected and has not returned"),
+        (Pod.exit_for_good, "disconnected and has not returned"),
+    ],
+)
+async def test_a_failure_stops_the_rollout_at_one_pod(fleet, react, reason):
+    await fleet.add(3, react=react)
+    result = await fleet.roll_out(SHORT_TIMEOUT, fails=reason)
+    assert (result["failure"]["client"], result["failure"]["ip"]) == ("pod-0", "127.0.1.1")
+    assert "pod-0 at 127.0.1.1: " in result["progress"]
+    assert (fleet.list_reached(), await fleet.read_state()) == (["pod-0"], (OLD,))
+
+
+@pytest.mark.parametrize("victim", [0, 2])
+async def test_the_last_step_watches_all_selected_clients(fleet, victim):
+    await fleet.add(2)
+    await fleet.add(react=lambda _: fleet.pods[victim].crash())
+    result = await fleet.roll_out(fails="turned unhealthy")
+    assert result["failure"]["client"] == f"pod-{victim}"
+    assert [step["passed"] for step in result["steps"]] == [True, True, False]
+    assert await fleet.read_state() == (OLD,)
+
+
+async def test_clients_can_reconnect_and_appear(fleet):
+    async def react(pod):
+        await fleet.add(2)
+        await pod.reconnect()
+
+    await fleet.add(react=react)
+    result = await fleet.roll_out("--steps 5,100 --pause 1s")
+    assert count_clients(result) == [1, 3]
+
+
+async def test_a_terminated_pod_is_replaced_because_it_verified_nothing(fleet, monkeypatch):
+    monkeypatch.setattr(rollout_judge, "TERMINATION_GRACE", 30)
+    await fleet.add(react=Pod.terminate)
+    await fleet.add(2)
+    result = await fleet.roll_out("--steps 5,100")
+    assert [step["ips"] for step in result["steps"]][:2] == [["127.0.1.1"], ["127.0.1.2"]]
+
+
+async def test_termination_at_a_shared_address_is_not_a_failure(fleet):
+    await fleet.add(react=Pod.terminate, ip="127.0.1.9")
+    await fleet.add(ip="127.0.1.9")
+    assert count_clients(await fleet.roll_out("--steps 100")) == [2, 1]
+
+
+async def test_nothing_is_verified_without_a_working_client(fleet):
+    await fleet.roll_out(fails="no connected client")
+    await fleet.add(state="reload_failed")
+    await fleet.roll_out(fails="nothing can be verified")
+    await fleet.add(react=Pod.terminate)
+    await fleet.roll_out(fails="nothing can be verified")
+    assert await fleet.read_state() == (OLD,)
+
+
+async def test_earlier_trouble_is_not_a_failure_but_is_selected_last(fleet):
+    await (await fleet.add()).crash()
+    await fleet.add(state="write_failed")
+    await (await fleet.add()).flap()
+    await fleet.wait_for_client("pod-0", health="unhealthy", healthy_instances=0)
+    await fleet.add()
+    result = await fleet.roll_out("--steps 25,50,100")
+    assert result["steps"][1]["ips"] == ["127.0.1.4", "127.0.1.3"]
+    assert await fleet.read_state() == (NEW,)
+
+
+@pytest.mark.parametrize(("react", "reason"), [(Pod.crash, "unhealthy"), (Pod.fail_to_reload, "reload")])
+async def test_earlier_trouble_does_not_hide_a_failure_at_the_same_address(fleet, react, reason):
+    await (await fleet.add(ip="127.0.1.9", state="reload_failed")).crash()
+    await fleet.add(ip="127.0.1.9", react=react)
+    await fleet.wait_for_client("pod-0", health="unhealthy", healthy_instances=1)
+    await fleet.roll_out(fails=reason)
+    assert (await fleet.roll_out(content="pool: 3", fails="nothing can be verified"))["steps"] == []
+
+
+async def test_a_step_that_a_shared_address_enlarges_is_announced_first(fleet):
+    await fleet.add(4, ip="127.0.1.9")
+    progress = (await fleet.roll_out("--steps 25,100"))["progress"]
+    assert progress.startswith("Warning: step 25% reaches 4 clients instead of 1")
+    assert progress.count("Warning") == 1
+
+
+async def test_clients_of_a_tag_release_are_left_alone(fleet):
+    await fleet.write("PUT", "/gray/tag_blue", "pool: 9")
+    await fleet.add(tag="blue")
+    await fleet.add()
+    await fleet.roll_out()
+    assert fleet.list_reached() == ["pod-1"]
+
+
+@pytest.mark.parametrize("steps", ["5,100", "100"])
+@pytest.mark.parametrize(
+    ("change", "reason", "state"),
+    [
+        (("PUT", "", "pool: 9"), "someone else published", ("pool: 9",)),
+        (("DELETE", "/gray/beta"), "changed or stopped", (OLD,)),
+        (("PATCH", "/gray/beta?ips=127.0.9.9"), "changed or stopped", (OLD, (NEW, ["127.0.9.9"]))),
+        (("PUT", "/gray/beta?ips=127.0.9.9", "a: 9"), "changed or stopped", (OLD, ("a: 9", ["127.0.9.9"]))),
+    ],
+)
+async def test_changes_by_others_end_the_rollout_and_are_kept(fleet, steps, change, reason, state):
+    await fleet.add(react=lambda _: fleet.write(*change))
+    await fleet.roll_out(f"--steps {steps}", fails=reason)
+    assert await fleet.read_state() == state
+
+
+@pytest.mark.parametrize(
+    ("path", "state"), [("", ("a: 9",)), ("/gray/beta?ips=127.0.9.9", (OLD, ("a: 9", ["127.0.9.9"])))]
+)
+async def test_a_change_just_before_the_promotion_is_kept(fleet, monkeypatch, path, state):
+    promote, loop = rollout_release.RolloutRelease.promote, asyncio.get_running_loop()
+
+    async def change_and_promote(release):
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(fleet.write("PUT", path, "a: 9"), loop))
+        return await promote(release)
+
+    monkeypatch.setattr(rollout_release.RolloutRelease, "promote", change_and_promote)
+    await fleet.add()
+    await fleet.roll_out("--steps 100", fails="has changed")
+    assert await fleet.read_state() == state
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+async def test_an_interrupted_rollout_stays_at_its_step_and_can_be_resumed(fleet, tmp_path, number):
+    await fleet.add(4)
+    (tmp_path / "new").write_text(NEW)
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "rollbook_cli", "--at", fleet.registry.url, "config", "rollout", "app.yaml"),
+        *(str(tmp_path / "new"), "--steps", "50,100", "-o", "json"),
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    await until(lambda: len(fleet.list_reached()) == 2, timeout=60)
+    process.send_signal(number)
+    stdout, stderr = await process.communicate()
+    if number == signal.SIGINT:
+        assert (process.returncode, json.loads(stdout)["status"]) == (130, "interrupted")
+        assert b"Repeat the command to resume it" in stderr
+    assert await fleet.read_state() == (OLD, (NEW, ["127.0.1.1", "127.0.1.2"]))
+    result = await fleet.roll_out("--steps 25,50,100")
+    assert [step["percent"] for step in result["steps"]] == [50, 100]
+    assert [pod.seen for pod in fleet.pods] == [[OLD_MD5, NEW_MD5]] * 4
+
+
+@pytest.mark.parametrize("react", [Pod.crash, Pod.flap, Pod.fail_to_reload, Pod.exit_for_good])
+async def test_a_failure_while_the_command_was_not_running_is_not_forgiven(fleet, react):
+    reacted = asyncio.Event()
+
+    async def react_and_tell(pod):
+        await react(pod)
+        reacted.set()
+
+    await fleet.add(2, react=react_and_tell)
+    await fleet.write("PUT", "/gray/beta?ips=127.0.1.1", NEW)
+    await reacted.wait()
+    assert (await fleet.roll_out(SHORT_TIMEOUT, fails=""))["failure"]["ip"] == "127.0.1.1"
+    assert (fleet.list_reached(), await fleet.read_state()) == (["pod-0"], (OLD,))
+
+
+async def test_a_foreign_or_outdated_release_is_not_resumed(fleet):
+    await fleet.add()
+    await fleet.write("PUT", "/gray/beta?ips=127.0.1.1", NEW)
+    await fleet.roll_out(content="pool: 3", fails="already exists with different content")
+    await fleet.write("PUT", "", "pool: 9")
+    await fleet.write("PATCH", "/gray/beta?ips=127.0.1.1,127.0.1.2")
+    await fleet.roll_out(fails="version 2 was published after this rollout began")
+    assert await fleet.read_state() == ("pool: 9", (NEW, ["127.0.1.1", "127.0.1.2"]))
+
+
+@pytest.mark.parametrize(("react", "content"), [(None, NEW), (Pod.crash, OLD)])
+async def test_lost_responses_are_retried(fleet, monkeypatch, react, content):
+    send, losses = ApiClient.send_json, itertools.cycle([True, False])
+
+    async def lose_every_other_response(api, method, *args, **options):
+        is_lost = (method != "GET" or fleet.list_reached()) and next(losses)
+        response = await send(api, method, *args, **options)
+        if is_lost:
+            raise UnreachableError("connection reset")
+        return response
+
+    await fleet.add(2, react=react)
+    monkeypatch.setattr(ApiClient, "send_json", lose_every_other_response)
+    await fleet.roll_out(fails=react and "unhealthy")
+    assert await fleet.read_state() == (content,)
+
+
+async def test_a_lasting_outage_reports_that_the_release_remains(fleet, monkeypatch):
+    send = ApiClient.send_json
+
+    async def fail_after_the_first_step(*args, **options):
+        if fleet.list_reached():
+            raise UnreachableError("connection refused")
+        return await send(*args, **options)
+
+    await fleet.add()
+    monkeypatch.setattr(ApiClient, "send_json", fail_after_the_first_step)
+    result = await fleet.roll_out(SHORT_TIMEOUT, fails="connection refused")
+    assert result["gray_release_left"]
+    assert "may still be active" in result["progress"]
+
+
+@pytest.mark.parametrize(("polls", "reason"), [(range(3, 6), None), (range(3, 999), "these replicas")])
+async def test_a_silent_replica_delays_the_rollout(fleet, monkeypatch, polls, reason):
+    collect, numbers = clients_api.collect_reports, itertools.count()
+
+    async def lose_reports(*args):
+        return {0: None} if next(numbers) in polls else await collect(*args)
+
+    await fleet.add()
+    monkeypatch.setattr(clients_api, "collect_reports", lose_reports)
+    await fleet.roll_out(SHORT_TIMEOUT if reason else "", fails=reason)
+    assert await fleet.read_state() == (OLD if reason else NEW,)
+
+
+async def test_an_incomplete_or_older_client_list_is_rejected(fleet, monkeypatch):
+    async def add_nothing(*_):
+        pass
+
+    await fleet.add(3)
+    monkeypatch.setattr(rollout_release, "MAX_GRAY_IPS", 2)
+    await fleet.roll_out(fails="at most 2 clients, not 3")
+    monkeypatch.setattr(clients_api.ConfigClientsApi, "_add_health", add_nothing)
+    await fleet.roll_out(fails="too old")
+    monkeypatch.setattr(rollout_release, "MAX_GRAY_IPS", 10**6)  # Older registries reject the size.
+    await fleet.roll_out(fails="too old")
+    assert fleet.list_reached() == []
+
+
+async def test_syntax_errors_need_force(fleet):
+    await fleet.add()
+    assert (await fleet.roll_out(content="pool: [", fails="--force"))["steps"] == []
+    assert "Warning: app.yaml: " in (await fleet.roll_out("--force", "pool: ["))["progress"]
+    assert await fleet.read_state() == ("pool: [",)
+
+
+async def test_missing_and_managed_configurations_are_rejected(fleet):
+    await fleet.roll_out("--group OTHER", fails="does not exist")
+    await fleet.write("DELETE", "")
+    await fleet.roll_out(fails="does not exist")
+    await fleet.registry.request("PUT", APP, data=b"a: 1", headers={SOURCE_HEADER: "configmap shop/app"})
+    await fleet.roll_out(fails="managed by configmap shop/app")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *(
+            f"--steps '{s}'"
+            for s in ("", "0,100", "50", "50,25,100", "5,5,100", "5,200", "nan,100", "5,,100")
+        ),
+        *("--pause -1s", "--pause soon", "--timeout 0", "-o name", "--etag abc", "--proposal file"),
+        "--proposal",
+    ],
+)
+def test_invalid_options_are_rejected(options):
+    arguments = ["--at", "127.0.0.1:1", "config", "rollout", "app.yaml", *shlex.split(options)]
+    result = CliRunner().invoke(main, arguments, NEW)
+    assert result.exit_code == 2
+    assert options.split()[0].replace("--proposal", "--") in result.stderr
+
+
+async def test_a_proposal_is_published_after_its_rollout(fleet):
+    await fleet.add(2)
+    await fleet.write("PUT", "/proposal?note=Bigger", NEW)
+    etag = (await fleet.write("GET", "/proposal"))["etag"]
+    await fleet.roll_out("--proposal --etag stale", fails="since you reviewed it")
+    assert fleet.list_reached() == []
+    await fleet.roll_out(f"--proposal --etag {etag}")
+    assert await fleet.read_state() == (NEW,)
+    assert (await fleet.write("GET", "/history"))["versions"][0]["note"] == "Bigger"
+    assert (await fleet.registry.request("GET", f"{APP}/proposal"))[0] == 404
+
+
+@pytest.mark.parametrize("steps", ["5,100", "100"])
+@pytest.mark.parametrize("change", [("PUT", "/proposal", "pool: 9"), ("DELETE", "/proposal")])
+async def test_a_proposal_that_changes_during_its_rollout_is_not_published(fleet, steps, change):
+    await fleet.add(react=lambda _: fleet.write(*change))
+    await fleet.write("PUT", "/proposal", NEW)
+    etag = (await fleet.write("GET", "/proposal"))["etag"]
+    await fleet.roll_out(f"--proposal --etag {etag} --steps {steps}", fails="proposal")
+    assert await fleet.read_state() == (OLD,)
+
+
+async def test_a_real_sidecar_reports_a_failed_reload(fleet, tmp_path):
+    async with (
+        running_application() as application,
+        running_sidecar(fleet.registry.address, tmp_path / "files", application),
+    ):
+        await wait_for_states(fleet.registry, "delivered")
+        await fleet.roll_out()
+        application.status = 500
+        await fleet.roll_out(content="pool: 3", fails="returned status 500")
+        await until(lambda: (tmp_path / "files/app.yaml").read_text() == NEW)
+
+
+@pytest.mark.parametrize("applies", [True, False])
+@pytest.mark.parametrize("kind", ["http", "grpc"])
+async def test_nacos_clients_are_verified(fleet, kind, applies):
+    async def poll(md5):
+        url = f"{fleet.registry.url}/nacos/v1/cs/configs/listener"
+        form = {"Listening-Configs": f"app.yaml\x02DEFAULT_GROUP\x02{md5}\x01"}
+        async with fleet.http.post(url, data=form, headers={"Long-Pulling-Timeout": "30000"}) as response:
+            await response.read()
+
+    async def listen(md5):
+        contexts = [{"dataId": "app.yaml", "group": "DEFAULT_GROUP", "md5": md5}]
+        await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
+        await client.hear("ConfigChangeNotifyRequest")
+
+    async def run_client():
+        for md5 in (OLD_MD5, NEW_MD5)[: 1 + applies]:
+            await (poll if kind == "http" else listen)(md5)
+
+    client = RawGrpcClient(fleet.registry.server.grpc_port)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(client.close)
+        await client.set_up(client_ip="127.0.0.1")
+        fleet.tasks.append(asyncio.create_task(run_client()))
+        await fleet.wait_for_client("127.0.0.1", state="delivered", protocol=kind, health="")
+        await fleet.roll_out("" if applies else SHORT_TIMEOUT, fails=None if applies else "has not applied")
+        assert await fleet.read_state() == (NEW if applies else OLD,)
