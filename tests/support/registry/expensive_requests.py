@@ -180,6 +180,7 @@ http("GET /configs", "pattern too long", {"search": "a*" * 257}, expected="^400.
 http("GET /configs", "slowest substring", {"text": "a" * 50 + "b" + "a" * 48})
 http("GET /configs", "200 grants", user="bob")
 http("GET /configs", "no role", {"search": SLOW_DATA_ID}, user="ann", expected="^403", quick=True)
+http("GET /config-proposals")
 http("GET /configs/{dataId}{,/history,/gray,/clients}")
 http("PUT /configs/{dataId}", "largest content", {"group": "new"}, body=lambda: "a" * MIB)
 http(
@@ -770,5 +771,7 @@ MEASURED_ELSEWHERE = {
         "POST /configs/{dataId}/rollback",
         "{GET,PUT,PATCH,DELETE} /configs/{dataId}/gray/{gray}",
         "POST /configs/{dataId}/gray/{gray}/promote",
+        "{GET,PUT,DELETE} /configs/{dataId}/proposal",
+        "POST /configs/{dataId}/proposal/publish",
     ),
 }

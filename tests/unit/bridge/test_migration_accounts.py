@@ -124,3 +124,10 @@ async def test_a_rollbook_login_that_is_not_an_administrator_leaves_the_users_un
     (tmp_path / "alice").write_text(f"alice:{PASSWORD}")
     status, findings = await Cli(cli.registry, f"--token-file={tmp_path / 'alice'}").findings(*fake.remote)
     assert (status, ("users", "", "unchecked") in findings) == (2, True)
+
+
+@pytest.mark.parametrize(("action", "findings"), [("r", (0, set())), ("rw", MISSING)])
+async def test_propose_access_counts_as_read_access(cli, fake, action, findings):
+    fake.permissions = [("orders", "public:*:config/*", action)]
+    await succeed(cli, "roles set developers --user alice --propose 'public/*/*'")
+    assert await cli.findings(*fake.remote) == findings

@@ -89,6 +89,9 @@ async def registry(start):
 async def send(registry, line, body=None, token=""):
     method, path = line.format(**NAMES).split()
     headers = {"Authorization": f"Bearer {token}"} if token else {}
+    if path.endswith("/proposal/publish") and token:
+        _, proposal, _ = await registry.request("GET", path.removesuffix("/publish"), token=token)
+        headers["If-Match"] = proposal["etag"]
     data = json.dumps(body) if isinstance(body, dict) else body
     return (await registry.exchange(method, path, data=data, headers=headers))[0]
 
@@ -127,6 +130,10 @@ NATIVE_WRITES = [
     ("DELETE /configs/{dataId}/gray/beta", None, "config.delete", CONFIG),
     ("PUT /configs/{dataId}/gray/{gray}", CONTENT, "config.publish", CONFIG),
     ("POST /configs/{dataId}/gray/{gray}/promote", None, "config.promote", CONFIG),
+    ("PUT /configs/{dataId}/proposal", CONTENT, "config.propose", CONFIG),
+    ("POST /configs/{dataId}/proposal/publish", None, "config.publish", CONFIG),
+    ("PUT /configs/{dataId}/proposal", CONTENT, "config.propose", CONFIG),
+    ("DELETE /configs/{dataId}/proposal", None, "config.reject", CONFIG),
     ("DELETE /configs/{dataId}", None, "config.delete", CONFIG),
 ]
 
@@ -142,7 +149,8 @@ async def test_every_native_write_route_is_audited(registry, trail):
         denied = SERVICE if action == "instance.register" else target  # the body has not been read
         assert trail.take() == [("anonymous", action, denied, "denied")], line
         assert await send(registry, line, body, registry.root) < 300, line
-        assert trail.take() == [("root", action, target, "success")], line
+        done = "config.withdraw" if action == "config.reject" else action  # it is root's own proposal
+        assert trail.take() == [("root", done, target, "success")], line
 
 
 NACOS_PARAMETERS = {
