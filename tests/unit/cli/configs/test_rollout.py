@@ -17,10 +17,11 @@ import structlog.testing
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.registry.catalog import an_entry
+from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import RawSessionClient, until
 from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
 
-from rollbook import protocol
+from rollbook import Client, protocol
 from rollbook.model.configs import SOURCE_HEADER, compute_md5
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_judge, rollout_release
@@ -536,3 +537,23 @@ async def test_nacos_clients_are_verified(fleet, kind, applies):
         await fleet.wait_for_client("127.0.0.1", state="delivered", protocol=kind, health="")
         await fleet.roll_out("" if applies else SHORT_TIMEOUT, fails=None if applies else "has not applied")
         assert await fleet.read_state() == (NEW if applies else OLD,)
+
+
+async def test_a_rollout_survives_a_restart_of_the_registry(tmp_path):
+    with structlog.testing.capture_logs():
+        async with replicas(tmp_path, 1) as cluster, running_application() as application:
+            (registry,) = await cluster.ready()
+            fleet = Fleet(registry, None)
+            await fleet.write("PUT", "", OLD)
+            async with (
+                running_sidecar(registry.address, tmp_path / "files", application),
+                Client(registry.address) as client,
+                client.register(an_entry(ip="127.0.0.1")),
+            ):
+                await fleet.wait_for_client("127.0.0.1", state="delivered", health="healthy")
+                rollout = asyncio.create_task(fleet.roll_out("--steps 100 --pause 3s"))
+                await fleet.wait_for_client("127.0.0.1", md5=NEW_MD5)
+                await registry.stop()
+                assert not rollout.done()
+                await cluster.ready(http_port=registry.server.http_port)
+                assert (await rollout)["status"] == "promoted"
