@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 SCRIPTS = Path(__file__).parent
-POD_SCRIPTS = ("configs.py", "orders.py", "recorder.py", "shop.py", "traffic.py")
+POD_SCRIPTS = ("configs.py", "fragile.py", "orders.py", "recorder.py", "shop.py", "traffic.py")
 IMAGE = "rollbook/sidecar:dev"
 
 SECURITY = {
