@@ -135,6 +135,7 @@ async def _roll_out(rollout: _Rollout, steps: list[float], *, force: bool) -> di
     if regular.md5 == release.md5:
         if release.etag is not None:
             raise RolloutError("the proposal does not change the content; publish or reject it instead")
+        await release.fetch_matching_beta()  # An interrupted rollout may still serve other content.
         return {"status": "unchanged", "version": regular.version}
     _check_content(regular, release.text, force=force)
     await release.start_from(regular)

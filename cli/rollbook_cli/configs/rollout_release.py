@@ -12,7 +12,14 @@ import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rollbook.model.config_responses import ConfigClients, ConfigHistory, ConfigInfo, Proposal
-from rollbook.model.configs import BETA, IF_VERSION_HEADER, MAX_GRAY_IPS, compute_md5, make_precondition
+from rollbook.model.configs import (
+    BETA,
+    ENCRYPTED_DATA_KEY_HEADER,
+    IF_VERSION_HEADER,
+    MAX_GRAY_IPS,
+    compute_md5,
+    make_precondition,
+)
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.gray import GrayRelease, GrayReleases
 from rollbook_cli.configs.rollout_judge import RolloutError
@@ -25,6 +32,7 @@ T = TypeVar("T")
 
 POLL_INTERVAL: Final = 0.5
 _CONFLICTS: Final = ("precondition_failed", "not_found")
+_STOP_FIRST: Final = "stop it first with `rollbook config gray stop`"
 
 
 class RolloutRelease:
@@ -74,17 +82,25 @@ class RolloutRelease:
             (r for r in (await self._send("GET", "/gray", GrayReleases)).gray if r.gray == BETA), None
         )
 
+    async def fetch_matching_beta(self) -> GrayRelease | None:
+        """Return the existing release, if any, and fail if it gives its clients other content."""
+        beta = await self._fetch_beta()
+        if beta is not None and beta.version.md5 != self.md5:
+            raise RolloutError(
+                f"the gray release {BETA} already exists with different content; {_STOP_FIRST}"
+            )
+        return beta
+
     async def start_from(self, regular: ConfigInfo) -> None:
         """Remember the version to replace, and resume an existing release if it has the same content."""
         self._replaced_md5 = regular.md5
-        beta = await self._fetch_beta()
+        beta = await self.fetch_matching_beta()
         if beta is None:
             return
-        advice = "stop it first with `rollbook config gray stop`"
-        if beta.version.md5 != self.md5:
-            raise RolloutError(f"the gray release {BETA} already exists with different content; {advice}")
         if regular.changed_at > beta.version.created_at:
-            raise RolloutError(f"version {regular.version} was published after this rollout began; {advice}")
+            raise RolloutError(
+                f"version {regular.version} was published after this rollout began; {_STOP_FIRST}"
+            )
         self.beta, self.may_exist = beta, True
 
     async def fetch_clients(self) -> tuple[ConfigClients, float]:
@@ -118,9 +134,13 @@ class RolloutRelease:
         return make_precondition(self.md5) | {IF_VERSION_HEADER: str(self.beta.version.version)}
 
     async def extend(self, ips: list[str]) -> None:
-        if self.etag is not None and (await self._send("GET", "/proposal", Proposal)).etag != self.etag:
-            raise RolloutError("the configuration or its proposal has changed since you reviewed it")
         query, headers = {"ips": ",".join(ips), **self._note}, self._require_own_release()
+        if self.etag is not None:
+            proposal = await self._send("GET", "/proposal", Proposal)
+            if proposal.etag != self.etag:
+                raise RolloutError("the configuration or its proposal has changed since you reviewed it")
+            if proposal.encrypted_data_key:
+                headers[ENCRYPTED_DATA_KEY_HEADER] = proposal.encrypted_data_key
         self.may_exist = True
         try:
             self.beta = await self._send(

@@ -22,7 +22,7 @@ from tests.support.registry.servers import RawSessionClient, until
 from tests.support.sidecar.config_delivery import running_application, running_sidecar, wait_for_states
 
 from rollbook import Client, protocol
-from rollbook.model.configs import SOURCE_HEADER, compute_md5
+from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER, compute_md5
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_judge, rollout_release
 from rollbook_cli.connection.api_client import ApiClient, UnreachableError
@@ -385,6 +385,13 @@ async def test_a_foreign_or_outdated_release_is_not_resumed(fleet):
     assert await fleet.read_state() == ("pool: 9", (NEW, ["127.0.1.1", "127.0.1.2"]))
 
 
+async def test_reverted_content_is_not_unchanged_while_an_interrupted_rollout_remains(fleet):
+    await fleet.add()
+    await fleet.write("PUT", "/gray/beta?ips=127.0.1.1", NEW)
+    await fleet.roll_out(content=OLD, fails="already exists with different content")
+    assert await fleet.read_state() == (OLD, (NEW, ["127.0.1.1"]))
+
+
 @pytest.mark.parametrize(("react", "content"), [(None, NEW), (Pod.crash, OLD)])
 async def test_lost_responses_are_retried(fleet, monkeypatch, react, content):
     send, losses = ApiClient.send_json, itertools.cycle([True, False])
@@ -487,6 +494,20 @@ async def test_a_proposal_is_published_after_its_rollout(fleet):
     assert await fleet.read_state() == (NEW,)
     assert (await fleet.write("GET", "/history"))["versions"][0]["note"] == "Bigger"
     assert (await fleet.registry.request("GET", f"{APP}/proposal"))[0] == 404
+
+
+async def test_the_steps_of_a_proposal_include_its_data_key(fleet):
+    keys = []
+
+    async def read_key(_):
+        async with fleet.http.get(f"{fleet.registry.url}{APP}/gray/beta") as response:
+            keys.append(response.headers.get(ENCRYPTED_DATA_KEY_HEADER))
+
+    await fleet.add(react=read_key)
+    headers = {ENCRYPTED_DATA_KEY_HEADER: "c2VjcmV0"}
+    await fleet.registry.request("PUT", f"{APP}/proposal", data=NEW.encode(), headers=headers)
+    await fleet.roll_out(f"--proposal --etag {(await fleet.write('GET', '/proposal'))['etag']}")
+    assert keys == ["c2VjcmV0"]
 
 
 @pytest.mark.parametrize("steps", ["5,100", "100"])
