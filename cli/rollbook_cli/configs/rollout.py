@@ -19,7 +19,7 @@ from rollbook_cli.configs.rollout_release import RolloutRelease
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.configs.rollout_selection import count_share
+from rollbook_common.configs.rollout_selection import MUCH_LARGER, count_share
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 _STEP: Final = re.compile(r"\s*([0-9]{1,3}(?:\.[0-9]{1,3})?)%?\s*")
 _ALL: Final = 100
-_MUCH_LARGER: Final = 1.5
 _CLIENTS_PER_SECOND: Final = 2000
 """Slows down the polling of a long client list, to limit the load on the registry."""
 _MAX_GAP: Final = 6.0
@@ -84,7 +83,7 @@ class _Rollout:
         ips, total = self.judge.select(found, percent, now), len(list_candidates(found))
         selected, wanted = set(ips), count_share(total, percent)
         reached = sum(client.ip in selected for client in found.clients)
-        if reached > max(wanted * _MUCH_LARGER, len(ips)):
+        if reached > max(wanted * MUCH_LARGER, len(ips)):
             _report(
                 f"Warning: step {percent:g}% reaches {reached:,} clients instead of {wanted:,}, because "
                 "clients that share an address are selected together"

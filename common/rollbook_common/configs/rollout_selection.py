@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+MUCH_LARGER: Final = 1.5
+"""A selection that exceeds the requested share by more than this factor deserves a warning."""
 
 
 def count_share(total: int, percent: float) -> int:

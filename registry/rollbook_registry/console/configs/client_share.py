@@ -9,7 +9,7 @@ from rollbook.model.config_responses import TERMINATING, UNHEALTHY
 from rollbook.model.configs import BETA, MAX_GRAY_IPS, TAG_PREFIX
 from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import DELIVERED
-from rollbook_common.configs.rollout_selection import count_share, select_addresses
+from rollbook_common.configs.rollout_selection import MUCH_LARGER, count_share, select_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -27,7 +27,7 @@ class ClientShare(NamedTuple):
 
     @property
     def is_much_larger(self) -> bool:
-        return self.clients > 1.5 * self.wanted
+        return self.clients > MUCH_LARGER * self.wanted
 
 
 def select_share(values: FormValues, listing: dict[str, Any], released: Iterable[str]) -> ClientShare:
