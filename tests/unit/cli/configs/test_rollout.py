@@ -104,8 +104,8 @@ class Pod:
         await self.connect()
 
     async def exit_for_good(self):
-        await self.fleet.operator.ask(protocol.Fence(id=5, pods=[protocol.GonePod(uid=self.name)]))
         await self.disconnect()
+        await self.fleet.operator.ask(protocol.Fence(id=5, pods=[protocol.GonePod(uid=self.name)]))
 
     async def terminate(self):
         await self.crash()  # A drain begins by marking the instance unhealthy.
