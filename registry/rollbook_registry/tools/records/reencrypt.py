@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from rollbook_registry.storage.encrypted_store import EncryptedStore
 
 MAX_PASSES: Final = 10
-RECORDS_PER_STEP: Final = 16
+BATCH_SIZE: Final = 16
 CONCURRENT_READS: Final = 2
 """More reads of large values at the same time could exceed ``--etcd-timeout`` on a busy member."""
 AGREEMENT_CHECKS: Final = 20
@@ -93,8 +93,8 @@ async def _rewrite_records(store: EncryptedStore, keys: Sequence[str]) -> None:
             return await store.inner.read_value(key)
 
     with Progress("Rewriting records", len(keys)) as progress:
-        for start in range(0, len(keys), RECORDS_PER_STEP):
-            some = keys[start : start + RECORDS_PER_STEP]
+        for start in range(0, len(keys), BATCH_SIZE):
+            some = keys[start : start + BATCH_SIZE]
             old = dict(zip(some, await asyncio.gather(*map(read_stored, some)), strict=True))
             changes = []
             for key, value in old.items():
