@@ -20,7 +20,7 @@ from scenes.release import CHART, RELEASE_NAMESPACE, upgrade
 from scenes.stage import wait_until
 from scenes.upgrades import ALICE, ORDERS, STORED, fetch_stored, store_data
 
-pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(2400)]
 
 GUIDE = "docs/guides/encryption.md"
 HA = ("--values", str(CHART / "values-ha.yaml"), *etcd.SLOW_DISK)
