@@ -63,8 +63,8 @@ class NotificationSettings(SettingsGroup):
 
     def select_notified_events(self) -> set[tuple[str, str]]:
         """Return the action and the result of each kind of event that ``--notify-actions`` selects."""
-        if self.notify_url_file and not self.notify_actions:
-            raise missing_value("--notify-actions", "at least one audit action if --notify-url-file is set")
+        if not self.notify_actions:
+            raise missing_value("--notify-actions", "at least one audit action, such as config.*")
         selected = set()
         for item in self.notify_actions:
             pattern, result = item.split(":", 1) if ":" in item else (item, "success")

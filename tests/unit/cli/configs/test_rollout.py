@@ -347,6 +347,8 @@ async def test_an_interrupted_rollout_stays_at_its_step_and_can_be_resumed(fleet
         *(str(tmp_path / "new"), "--steps", "50,100", "-o", "json"),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
+        # A test run in the background would pass on that it ignores SIGINT.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     await until(lambda: len(fleet.list_reached()) == 2, timeout=60)
     process.send_signal(number)
