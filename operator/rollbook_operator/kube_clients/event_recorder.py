@@ -107,11 +107,19 @@ class EventRecorder:
             try:
                 await self._kube.request("POST", path, body=event)
             except retry.API_ERRORS as error:
+                if _is_namespace_gone(error, event["metadata"]["namespace"]):
+                    return
                 last_error = error
                 await retry.wait_before_retry(attempt)
             else:
                 return
         log.warning("event_not_posted", regarding=event["regarding"]["name"], error=str(last_error))
+
+
+def _is_namespace_gone(error: Exception, namespace: str) -> bool:
+    """Return whether the namespace is being deleted. Retrying would only delay the other Events."""
+    text = str(error)
+    return "because it is being terminated" in text or f'namespaces "{namespace}" not found' in text
 
 
 def make_event_name(object_name: str, suffix: str) -> str:
