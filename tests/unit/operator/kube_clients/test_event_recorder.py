@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import re
+from unittest import mock
 
 import pytest
 
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
 from rollbook_operator.kube_clients import event_recorder
 from rollbook_operator.kube_clients.event_recorder import (
@@ -92,3 +94,22 @@ def test_number_of_events_for_silent_sidecars_is_limited(rig):
     pods = {str(n): TrackedPod("shop", str(n)) for n in range(2 * MAX_SILENT_PODS)}
     warn_silent_pods(dict.fromkeys(pods, MIN_SILENCE), pods, rig.events)
     assert len(rig.events.notes) == MAX_SILENT_PODS
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KubeError(
+            403, "Forbidden", "unable to create new content in namespace shop because it is being terminated"
+        ),
+        KubeError(404, "NotFound", 'namespaces "shop" not found'),
+    ],
+)
+async def test_an_event_in_a_deleted_namespace_is_not_retried(error):
+    kube = mock.Mock(request=mock.AsyncMock(side_effect=error))
+    recorder = EventRecorder(kube, instance="operator")
+    recorder.record_pod_warning(namespace="shop", name="a", uid="1", reason="NoHeartbeat", note="silent")
+    posting = asyncio.create_task(recorder.post_queued_events())
+    await recorder.wait_until_posted()
+    posting.cancel()
+    assert kube.request.await_count == 1
