@@ -41,7 +41,7 @@ SURVEY_TIMEOUT: Final = 20.0
 
 SPACE_ALARM: Final = "NOSPACE"
 
-FILLER_KEY: Final = ".filler"
+PROBE_KEY: Final = ".probe"
 """A key that never exists, because no record key starts with a dot."""
 
 
@@ -149,13 +149,13 @@ class EtcdMaintenanceApi:
 
     async def fetch_revision(self, url: str, prefix: bytes) -> int:
         """Return a revision that includes every write that etcd has acknowledged."""
-        body = json_codec.encode_range_request(prefix + FILLER_KEY.encode())
+        body = json_codec.encode_range_request(prefix + PROBE_KEY.encode())
         found = await self._post(url, json_codec.RANGE_PATH, body, json_codec.decode_range_response)
         return found.header.revision
 
     async def append_filler(self, url: str, prefix: bytes, size: int) -> None:
         """Add ``size`` bytes to the write-ahead log with a transaction whose precondition always fails."""
-        batch = [KeyChange(FILLER_KEY, None)], {FILLER_KEY: bytes(size)}
+        batch = [KeyChange(PROBE_KEY, None)], {PROBE_KEY: bytes(size)}
         body = json_codec.encode_txn_request([batch], prefix=prefix)
         await self._post(url, json_codec.TXN_PATH, body, json_codec.decode_txn_response)
 

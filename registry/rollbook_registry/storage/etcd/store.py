@@ -40,6 +40,7 @@ from rollbook_registry.storage.etcd.core.connection_settings import EtcdEndpoint
 from rollbook_registry.storage.etcd.linearizable_reads import ReadConfirmer
 from rollbook_registry.storage.etcd.loader import WatchCallbacks
 from rollbook_registry.storage.etcd.local_copy import EtcdCopy
+from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
 from rollbook_registry.storage.etcd.space_monitor import NoSpaceError, SpaceMonitor
 from rollbook_registry.storage.etcd.watcher import COPY_WAIT, EtcdWatcher
 from rollbook_registry.storage.failure_recovery import StoreHealth
@@ -67,9 +68,6 @@ MAX_CONFIRMATION_TIME: Final = 2.5
 """Time limit for confirming a read, in seconds. Configuration clients time out after 3 seconds."""
 MEMBER_CONFIRMATION_TIME: Final = 1.0
 CONFIRMATION_RETRY_DELAY: Final = 0.1
-
-PROBE_KEY: Final = ".probe"
-"""A key that never exists, because no record key starts with a dot."""
 
 
 class LocationCheck(Protocol):
