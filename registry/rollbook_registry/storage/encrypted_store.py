@@ -31,7 +31,7 @@ from rollbook_registry.storage.core.encryption import (
     read_key_id,
 )
 from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreState
-from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE
 
 if TYPE_CHECKING:

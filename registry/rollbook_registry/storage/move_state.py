@@ -25,7 +25,7 @@ import xxhash
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
-from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
+from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX
 

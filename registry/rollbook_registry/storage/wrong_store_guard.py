@@ -17,7 +17,7 @@ import structlog
 
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome, StoreState
-from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
 from rollbook_registry.storage.generated_records import is_generated
 from rollbook_registry.storage.move_state import (
     describe_etcd,

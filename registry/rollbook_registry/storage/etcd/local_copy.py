@@ -31,6 +31,7 @@ from rollbook_registry.storage.core.interface import (
 )
 from rollbook_registry.storage.disk_space import advise_on_space, measure_room
 from rollbook_registry.storage.etcd.client import EtcdError
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE, ORIGIN_KEY
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
 if TYPE_CHECKING:
@@ -38,14 +39,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
-
-ETCD_COPY_FILE: Final = "etcd-copy.db"
-
-ORIGIN_KEY: Final = ".origin"
-"""The key that identifies the source of the copy. It cannot collide, as no record key starts with a dot.
-
-It is written last, so that an incomplete copy is never used.
-"""
 
 COPY_DELAY: Final = 1.0
 COPY_RETRY_INTERVAL: Final = 10.0

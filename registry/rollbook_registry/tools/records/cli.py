@@ -38,7 +38,7 @@ from rollbook_registry.storage.core.interface import (
     StoreState,
 )
 from rollbook_registry.storage.encrypted_store import EncryptedStore, find_leftover_files, read_keys_file
-from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
+from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.move_state import (
     describe_etcd,
     digest_value,

@@ -21,7 +21,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.directory_lock import lock_directory
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
-from rollbook_registry.storage.etcd.local_copy import ETCD_COPY_FILE
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.move_state import (
     Baseline,

@@ -22,7 +22,7 @@ from rollbook_registry.storage.core.interface import (
     measure_batch,
     split_into_batches,
 )
-from rollbook_registry.storage.etcd.local_copy import ORIGIN_KEY
+from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -1,0 +1,16 @@
+"""The names by which the local copy of etcd is recognized.
+
+A registry that uses SQLite also looks for the copy, so these names are kept apart from the etcd client.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+ETCD_COPY_FILE: Final = "etcd-copy.db"
+
+ORIGIN_KEY: Final = ".origin"
+"""The key that identifies the source of the copy. It cannot collide, as no record key starts with a dot.
+
+It is written last, so that an incomplete copy is never used.
+"""
