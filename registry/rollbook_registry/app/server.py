@@ -15,10 +15,7 @@ from rollbook_registry.api.http.serving.aiohttp_routes import make_aiohttp_route
 from rollbook_registry.api.http.serving.fast_path import FastPath
 from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, make_application
 from rollbook_registry.api.nacos.context import NacosContext
-from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
-from rollbook_registry.api.nacos.http.router import NacosHttpApi
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.routes import add_console, make_api_routes
 from rollbook_registry.auth.audit import forward_audit_events
@@ -42,6 +39,8 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.http.declarations.route_types import Route
+    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
+    from rollbook_registry.api.nacos.http.router import NacosHttpApi
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.auth.api_server_client import ApiServerClient
     from rollbook_registry.auth.audit import AuditListener
@@ -304,7 +303,9 @@ class RegistryServer(RegistryComponents):
             self.api, self.record_writer, self.configs, ref_times
         )
         nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
-        serve_grpc = functools.partial(self._serve_nacos_grpc, nacos_context, nacos_authenticator)
+        serve_grpc = functools.partial(
+            self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator)
+        )
         routes = self.routes()
         application = self.application = make_application(self.api, authenticator, self.availability)
         application.middlewares.insert(0, audit_requests)
@@ -355,6 +356,9 @@ class RegistryServer(RegistryComponents):
         self, application: web.Application, context: NacosContext, authenticator: NacosAuthenticator
     ) -> None:
         """Add the Nacos HTTP API and open the UDP port for pushes to Nacos 1.x clients."""
+        from rollbook_registry.api.nacos.http.router import NacosHttpApi  # noqa: PLC0415  # optional feature
+        from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers  # noqa: PLC0415
+
         registry = self.registry
         push = await UdpPushSocket.open_udp_socket(
             NacosUdpCodec(context),
@@ -387,18 +391,31 @@ class RegistryServer(RegistryComponents):
         application[ERROR_ENCODERS_KEY][prefix] = api.make_nacos_error_response
         self._start_task(api.instance_overrides.clean_up_overrides(), "Nacos overrides")
 
-    async def _serve_nacos_grpc(
-        self, context: NacosContext, authenticator: NacosAuthenticator, stack: contextlib.AsyncExitStack
-    ) -> None:
+    def _load_nacos_grpc(
+        self, context: NacosContext, authenticator: NacosAuthenticator
+    ) -> Callable[[], NacosGrpcServer] | None:
+        """Return a factory for the gRPC server, or ``None`` if that API is disabled.
+
+        A replica creates the server while its other ports are already open, which is too late for an import.
+        """
         if not self.settings.serves_nacos_grpc:
-            return
-        server = NacosGrpcServer(
+            return None
+        from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer  # noqa: PLC0415  # optional feature
+
+        return lambda: NacosGrpcServer(
             context,
             self.connection_monitor,
             self.api.metrics.count_refusal,
             identify=authenticator.identify,
             revocations=self.revocations,
         )
+
+    async def _serve_nacos_grpc(
+        self, make_server: Callable[[], NacosGrpcServer] | None, stack: contextlib.AsyncExitStack
+    ) -> None:
+        if make_server is None:
+            return
+        server = make_server()
         with name_port_flag(self.settings.host, self.settings.grpc_port, "--grpc-port"):
             port = await server.open_grpc_port(self.settings.host, self.settings.grpc_port, self.certificates)
         stack.push_async_callback(server.close)

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook_common.files.durable_files import ReplaceableFile
-from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.authenticator import Authenticator
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+    from rollbook_registry.auth.api_server_client import ApiServerClient
     from rollbook_registry.auth.core.settings import AuthSettings
     from rollbook_registry.auth.logins import LoginService
 
@@ -45,7 +45,8 @@ async def open_authenticator(
             )
         yield None
         return
-    # Import lazily, because this loads cryptography, which uses 12 MiB of memory.
+    # Import lazily, because these modules load cryptography, which uses 12 MiB of memory.
+    from rollbook_registry.auth.api_server_client import ApiServerClient  # noqa: PLC0415
     from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator  # noqa: PLC0415
 
     async with kube_api or ApiServerClient.in_cluster() as api:
