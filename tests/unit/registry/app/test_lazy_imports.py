@@ -5,28 +5,86 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.programs.inspected_process import InspectedProcess
 
-LOADED_ON_DEMAND = {
+LIBRARIES_LOADED_ON_DEMAND = (
     "cryptography",
     "difflib",
-    "google.protobuf.message",
+    "google.protobuf",
     "h2",
     "jinja2",
+    "jwt",
+    "kubernetes",
     "pygments",
-    "rollbook_registry.replication.core.distro",
     "tomllib",
+    "websockets",
     "yaml",
     "zipfile",
+)
+
+# The packages of each optional feature, and the small modules in them that every registry needs.
+OPTIONAL_PACKAGES = {
+    "app.notifications": (),
+    "app.replication_setup": (),
+    "auth.api_server_client": (),
+    "auth.oidc": ("settings",),
+    "auth.service_account_tokens": (),
+    "console": (
+        "audit_events",
+        "framework",
+        "framework.context",
+        "lazy_loading",
+        "services",
+        "services.dashboard_links",
+    ),
+    "replication": (
+        "client_reports",
+        "core",
+        "core.hybrid_clock",
+        "core.intervals_and_limits",
+        "core.peer_addresses",
+        "settings",
+    ),
+    "storage.etcd": ("core", "core.connection_settings", "core.copy_names"),
+    "tools": (),
 }
+
+NACOS_GRPC = "rollbook_registry.api.nacos.grpc"
+NACOS_HTTP = "rollbook_registry.api.nacos.http"
+NACOS_UDP = "rollbook_registry.api.nacos.udp"
+
+
+async def inspect_registry(directory, *flags):
+    ports = ("--http-port", 0, "--session-port", 0, "--grpc-port", 0)
+    async with InspectedProcess(
+        "rollbook_registry.app.cli", "--auth", "none", "--data-dir", directory, *ports, *flags
+    ) as registry:
+        await registry.inspect()
+    return registry
 
 
 @pytest.mark.slow
-def test_optional_features_are_not_imported_at_startup():
-    # structlog imports rich if it is installed, but the registry's image does not contain it.
-    code = "import sys; sys.modules['rich'] = None; import rollbook_registry.app.cli; print(*sys.modules)"
-    loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
-    assert "aiohttp.web" in loaded
-    assert not loaded & LOADED_ON_DEMAND
+async def test_features_that_are_off_load_no_code_and_run_no_timers(tmp_path):
+    registry = await inspect_registry(tmp_path)
+    assert registry.find_modules("aiohttp.web")
+    assert registry.find_modules(*LIBRARIES_LOADED_ON_DEMAND) == set()
+    for name, needed in OPTIONAL_PACKAGES.items():
+        package = f"rollbook_registry.{name}"
+        allowed = {package, *(f"{package}.{module}" for module in needed)} if needed else set()
+        assert registry.find_modules(package) == allowed
+    assert "Revocations.run_checks" not in registry.tasks
+    # Even a registry without keys must stop if another process encrypts the store, but it does not poll.
+    assert registry.tasks["EncryptedStore.follow_keys"] == "Event.wait"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flag", "expected"),
+    [("--nacos", set()), ("--nacos-grpc", {NACOS_HTTP, NACOS_UDP}), ("--nacos-http", {NACOS_GRPC})],
+)
+async def test_a_disabled_nacos_api_is_not_imported(tmp_path, flag, expected):
+    registry = await inspect_registry(tmp_path, flag, "false")
+    assert {NACOS_GRPC, NACOS_HTTP, NACOS_UDP}.intersection(registry.modules) == expected
 
 
 PUBLISH_AND_READ = """

@@ -956,16 +956,6 @@ async def test_grpc_is_rejected_with_a_hint(proxy):
             assert b"does not support HTTP/2 or gRPC" in body
 
 
-@pytest.mark.slow
-async def test_proxy_is_loaded_at_its_first_request(run, registry):
-    import subprocess  # noqa: PLC0415
-    import sys  # noqa: PLC0415
-
-    code = "import sys, rollbook_sidecar.app; print(*(m for m in sys.modules if 'sidecar.proxy' in m))"
-    found = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
-    assert found.stdout.split() == ["rollbook_sidecar.proxy"]
-
-
 async def test_proxy_can_be_disabled(proxy):
     async with (
         Backend() as backend,

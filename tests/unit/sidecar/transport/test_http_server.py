@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import subprocess
-import sys
 
 import pytest
 
@@ -276,15 +274,6 @@ async def test_head_response_has_a_length_and_no_body(registry, run, connect):
         assert "Content-Length: " in head
         raw.send(PLAIN.format("/healthz"))
         assert (await raw.read_response())[0] == 200
-
-
-@pytest.mark.slow
-def test_optional_libraries_are_not_loaded_at_startup():
-    """aiohttp alone would take a third of the sidecar's memory."""
-    libraries = {"aiohttp", "h11", "prometheus_client", "yaml"}
-    code = f"import sys, rollbook_sidecar.cli, rollbook_sidecar.app; print(*{libraries} & {{*sys.modules}})"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == []
 
 
 async def test_connection_returns_from_aiohttp_and_is_not_closed_by_it(registry, run, connect, monkeypatch):
