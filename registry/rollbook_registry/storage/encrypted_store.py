@@ -20,6 +20,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_PENDING, NO_KEY, EncryptionStatus
 from rollbook_common.files.text_encoding import decode_text
+from rollbook_registry.storage.core.codec import EncodedRecord
 from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 from rollbook_registry.storage.core.encryption import (
     KEYS_FLAG,
@@ -100,6 +101,7 @@ class EncryptedStore(RecordStore):
     def __init__(self, inner: RecordStore, keys: KeyRing) -> None:
         super().__init__()
         self.inner = inner
+        self.needs_confirmation = inner.needs_confirmation
         self.keys = keys
         self.key_ids: dict[str, str] = {}
         self._list_peer_keys: Callable[[], Sequence[str | None]] = tuple
@@ -215,14 +217,17 @@ class EncryptedStore(RecordStore):
             raise
 
     def _receive_changes(self, changes: Sequence[KeyChange]) -> None:
-        errors, plain = self._errors, []
+        errors = self._errors
+        plain: list[KeyChange] = []
         if errors and self._is_open:
             return
         for change in changes:
             if errors:
                 errors.pop(change.key, None)
             try:
-                if change.key not in RESERVED_KEYS:
+                if type(change) is EncodedRecord and not self.keys.ids:
+                    plain.append(change)  # This process has just written it in plaintext.
+                elif change.key not in RESERVED_KEYS:
                     plain.append(self._decrypt_and_track(change))
                 elif change.key == STATE_KEY:
                     self._set_state(change.value)
@@ -304,10 +309,6 @@ class EncryptedStore(RecordStore):
     @property
     def state(self) -> StoreState:
         return StoreState.UNKNOWN if self._errors else self.inner.state
-
-    @property
-    def needs_confirmation(self) -> bool:
-        return self.inner.needs_confirmation
 
     @property
     def is_behind(self) -> bool:

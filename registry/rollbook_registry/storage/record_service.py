@@ -48,6 +48,8 @@ class RecordService:
     def __init__(self, store: RecordStore, codec: RecordCodec) -> None:
         self._store = store
         self._codec = codec
+        self.needs_confirmation = store.needs_confirmation
+        """Whether callers need `confirm_current`. They do not with SQLite, which has only one writer."""
         self._deferred_tasks: set[asyncio.Task[None]] = set()
         self.unreadable_keys: set[str] = set()
         self.listeners: list[Callable[[Sequence[RecordChange]], object]] = []
@@ -79,7 +81,8 @@ class RecordService:
 
     def _apply_committed_changes(self, changes: Sequence[KeyChange]) -> None:
         records, unreadable = self._codec.decode_records(changes)
-        self.unreadable_keys -= {change.key for change in changes}
+        if self.unreadable_keys:
+            self.unreadable_keys -= {change.key for change in changes}
         for record in unreadable:
             self.unreadable_keys.add(record.key)
             log.error("record_unreadable", key=record.key, fault=record.reason.value, detail=record.detail)
@@ -113,11 +116,6 @@ class RecordService:
                 "durable records are not loaded yet: the store has been unavailable since the registry "
                 "started",
             )
-
-    @property
-    def needs_confirmation(self) -> bool:
-        """Whether callers need `confirm_current`. They do not with SQLite, which has only one writer."""
-        return self._store.needs_confirmation
 
     @property
     def is_behind(self) -> bool:
@@ -191,7 +189,7 @@ class RecordService:
             Problem: 503 ``store_unavailable`` if the store did not acknowledge the write.
         """
         end_dry_run()
-        await self._store.write_batch([self._codec.encode_record(change) for change in changes])
+        await self._store.write_batch(list(map(self._codec.encode_record, changes)))
         self._announce_written(changes)
 
     async def write_if_unchanged(
@@ -205,7 +203,7 @@ class RecordService:
         """
         end_dry_run()
         expect = dict(map(self._codec.encode_stored_record, expected))
-        batch = [self._codec.encode_record(change) for change in changes]
+        batch = list(map(self._codec.encode_record, changes))
         try:
             await self._store.write_batch(batch, expect=expect)
         except Problem as problem:

@@ -97,7 +97,10 @@ class RecordStore(ABC):
         on_outdated: Called with the keys that a reload will create, change, or delete, before the sink
             receives any of those changes. The sink can discard their values.
         on_reloaded: Called when the sink has received all records of one revision.
+        needs_confirmation: Whether other replicas also write to the store, so that the sink can lag.
     """
+
+    needs_confirmation = False
 
     def __init__(self) -> None:
         self._sink: Callable[[Sequence[KeyChange]], None] = lambda _: None
@@ -133,11 +136,6 @@ class RecordStore(ABC):
 
     async def wait_until_current(self) -> None:  # noqa: B027  # local stores are always current
         pass
-
-    @property
-    def needs_confirmation(self) -> bool:
-        """Whether other replicas also write to the store, so that the sink can lag behind it."""
-        return False
 
     @property
     def is_behind(self) -> bool:
@@ -265,8 +263,8 @@ def check_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]
                 accepted=f"at most {MAX_CHANGES} keys",
             )
     size = measure_batch(changes, expect)
-    keys = [key for key, _ in changes]
-    if len(set(keys)) < len(keys):
+    if len(dict(changes)) < len(changes):
+        keys = [key for key, _ in changes]
         repeated = next(key for key in keys if keys.count(key) > 1)
         raise bad_value("key", repeated, "a key that appears only once in the write")
     if size > MAX_BATCH_BYTES:

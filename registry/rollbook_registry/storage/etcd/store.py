@@ -97,6 +97,8 @@ class EtcdStore(RecordStore):
         may_compact: Whether `erase_history` may compact etcd, which affects all of its users.
     """
 
+    needs_confirmation = True
+
     def __init__(
         self,
         access: EtcdAccess,
@@ -212,10 +214,6 @@ class EtcdStore(RecordStore):
             self._space_monitor.start()
         if self._location_check is not None and self.state is StoreState.CURRENT:
             await self._location_check.mark_records_in_etcd()
-
-    @property
-    def needs_confirmation(self) -> bool:
-        return True
 
     @property
     def is_behind(self) -> bool:

@@ -10,10 +10,10 @@ whether it is unchanged, contains a transaction whose commit appeared to fail, o
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import functools
-import itertools
 import os
 import sqlite3
 import weakref
@@ -33,7 +33,6 @@ from rollbook_registry.storage.core.interface import (
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Generator, Mapping, Sequence
     from pathlib import Path
 
@@ -48,7 +47,7 @@ BUSY_TIMEOUT: Final = 1.0
 MAX_PATH_BYTES: Final = 500
 """SQLite limits absolute paths to 512 bytes, including the suffixes of its journal files."""
 MAX_PARAMETERS: Final = 150
-"""Maximum number of parameters per statement. SQLite copies all their values before it executes."""
+"""Maximum parameters per statement, a multiple of the number of columns. SQLite copies all their values."""
 PAGE_BYTES: Final = 1024 * 1024
 """A page of records ends once its values reach this size."""
 
@@ -108,71 +107,54 @@ class JobResult(NamedTuple):
     may_be_committed: bool = False
 
 
-class WriteJob:
-    __slots__ = ("changes", "expect", "future", "result", "size")
+_SUCCESS: Final = JobResult(StoreOutcome.COMMITTED)
 
-    def __init__(
-        self,
-        changes: Sequence[KeyChange],
-        *,
-        expect: Mapping[str, bytes | None],
-        size: int,
-        future: asyncio.Future[JobResult],
-    ) -> None:
+
+class DatabaseJob:
+    """A job for the thread, which sets ``result``. The event loop then passes the result to ``future``."""
+
+    result = JobResult(StoreOutcome.CLOSED)
+    size = 0
+
+    def __init__(self) -> None:
+        self.future: asyncio.Future[JobResult] = asyncio.get_running_loop().create_future()
+
+
+class WriteJob(DatabaseJob):
+    def __init__(self, changes: Sequence[KeyChange], expect: Mapping[str, bytes | None], size: int) -> None:
+        super().__init__()
         self.changes = changes
         self.expect = expect
         self.size = size
-        self.future = future
-        self.result = JobResult(StoreOutcome.CLOSED)
 
 
-class ReadJob:
-    __slots__ = ("future", "key", "result", "value")
-
-    def __init__(self, key: str, *, future: asyncio.Future[JobResult]) -> None:
+class ReadJob(DatabaseJob):
+    def __init__(self, key: str) -> None:
+        super().__init__()
         self.key = key
-        self.future = future
         self.value: bytes | None = None
-        self.result = JobResult(StoreOutcome.CLOSED)
 
 
-class PageJob:
+class PageJob(DatabaseJob):
     """Reads the next page of a snapshot."""
 
-    __slots__ = ("future", "limit", "records", "result", "snapshot")
-
-    def __init__(self, snapshot: SqliteSnapshot, *, limit: int, future: asyncio.Future[JobResult]) -> None:
+    def __init__(self, snapshot: SqliteSnapshot, *, limit: int) -> None:
+        super().__init__()
         self.snapshot = snapshot
         self.limit = limit
-        self.future = future
         self.records: list[KeyChange] = []
-        self.result = JobResult(StoreOutcome.CLOSED)
 
 
-class ProbeJob:
+class ProbeJob(DatabaseJob):
     """Tests whether the database can be written, without changing any record."""
 
-    __slots__ = ("future", "result")
 
-    def __init__(self, *, future: asyncio.Future[JobResult]) -> None:
-        self.future = future
-        self.result = JobResult(StoreOutcome.CLOSED)
-
-
-class VacuumJob(ProbeJob):
+class VacuumJob(DatabaseJob):
     """Replaces the file with one that contains only the current records."""
 
-    __slots__ = ()
 
-
-DatabaseJob = WriteJob | ReadJob | PageJob | ProbeJob
-
-
-class _Transaction(NamedTuple):
-    """The changes of a transaction, and the digest of the database once they are committed."""
-
-    changes: dict[str, bytes | None]
-    digest: int
+_Transaction = tuple[dict[str, bytes | None], int]
+"""The changes of a transaction, and the digest of the database once they are committed."""
 
 
 class SqliteDatabase:
@@ -248,7 +230,7 @@ class SqliteDatabase:
                     self._note_own_modification()
             except sqlite3.Error as error:
                 return JobResult(_classify_error(error), f"{self.path}: checkpoint failed: {error}")
-        return JobResult(StoreOutcome.COMMITTED)
+        return _SUCCESS
 
     def close(self) -> None:
         if self._connection is not None:
@@ -324,7 +306,7 @@ class SqliteDatabase:
         count = digest = 0
         for _, checksum in self._iter_records(connection, after=None):
             count += 1
-            digest ^= int.from_bytes(checksum, "big")
+            digest ^= int.from_bytes(checksum)
         return count, digest
 
     def _iter_records(
@@ -400,7 +382,8 @@ class SqliteDatabase:
 
     def _recover_transaction(self, connection: sqlite3.Connection, digest: int) -> None:
         """Accept a file with unexpected records only if they are the result of the last failed COMMIT."""
-        if self._in_doubt is None or digest != self._in_doubt.digest:
+        changes, expected = self._in_doubt or ({}, None)
+        if digest != expected:
             raise StoreOpenError(
                 StoreOutcome.REPLACED,
                 f"{self.path} was replaced by a file with different records; restore the original file, or "
@@ -410,7 +393,7 @@ class SqliteDatabase:
         # failure could truncate the log at this point and discard later, acknowledged commits.
         _checkpoint(connection)
         self._digest = digest
-        self._committed_changes += map(KeyChange._make, self._in_doubt.changes.items())
+        self._committed_changes += map(KeyChange._make, changes.items())
 
     # --- reading and writing ---------------------------------------------------------------------------
 
@@ -423,7 +406,7 @@ class SqliteDatabase:
         except (sqlite3.Error, StoreOpenError) as error:
             self.close()
             return self._make_failed_result(error)
-        return JobResult(StoreOutcome.COMMITTED)
+        return _SUCCESS
 
     def _read_page(
         self, connection: sqlite3.Connection, snapshot: SqliteSnapshot, limit: int
@@ -456,7 +439,7 @@ class SqliteDatabase:
             return failed
         self.has_uncheckpointed_commits = True
         self._failed_write_bytes = 0
-        return JobResult(StoreOutcome.COMMITTED)
+        return _SUCCESS
 
     def _run_vacuum(self, connection: sqlite3.Connection) -> JobResult:
         """Copy the records to a new file, because a plain ``VACUUM`` would build its copy in memory."""
@@ -489,7 +472,7 @@ class SqliteDatabase:
             with contextlib.suppress(OSError):
                 _remove_new_file(new)
             return self._make_failed_result(error)
-        return JobResult(StoreOutcome.COMMITTED)
+        return _SUCCESS
 
     def _reset_after_failure(self, connection: sqlite3.Connection, failed: JobResult) -> None:
         """Roll back, and close the connection unless the disk was merely full."""
@@ -501,8 +484,8 @@ class SqliteDatabase:
             for snapshot in self._list_snapshots():
                 keys = (change.key for write in writes for change in write.changes)
                 snapshot.save_values(keys, functools.partial(_select_value, connection))
-            results, transaction = _prepare_transaction(connection, writes, self._digest)
-            self._in_doubt = transaction
+            results, changes, digest = _prepare_transaction(connection, writes, self._digest)
+            self._in_doubt = changes, digest
             connection.execute("COMMIT")
         except sqlite3.Error as error:
             failed = self._make_failed_result(error)
@@ -522,10 +505,10 @@ class SqliteDatabase:
         self._in_doubt = None
         self.commits += 1
         self.has_uncheckpointed_commits = True
-        self._digest = transaction.digest
+        self._digest = digest
         for write, result in zip(writes, results, strict=True):
             write.result = result
-            if result.outcome is StoreOutcome.COMMITTED:
+            if result is _SUCCESS:
                 self._committed_changes += write.changes
 
     def _run_write_job_alone(self, connection: sqlite3.Connection, write: WriteJob) -> None:
@@ -587,7 +570,7 @@ class SqliteDatabase:
 
 def _prepare_transaction(
     connection: sqlite3.Connection, writes: Sequence[WriteJob], digest: int
-) -> tuple[list[JobResult], _Transaction]:
+) -> tuple[list[JobResult], dict[str, bytes | None], int]:
     """Begin a transaction and execute the writes whose preconditions hold. The caller commits it.
 
     The writes are combined into a few statements, because the thread may wait several milliseconds for the
@@ -598,52 +581,53 @@ def _prepare_transaction(
     changed: dict[str, bytes | None] = {}
     results = []
     for write in writes:
-        differs = next((k for k, v in write.expect.items() if checksums[k] != _compute_checksum(k, v)), None)
-        if differs is not None:
-            results.append(
-                JobResult(
-                    StoreOutcome.CONFLICT, f"{differs} was modified concurrently; read it again and retry"
-                )
-            )
-            continue
-        for key, value in write.changes:
-            digest ^= int.from_bytes(checksums[key], "big")
-            checksums[key] = _compute_checksum(key, value)
-            digest ^= int.from_bytes(checksums[key], "big")
-            changed[key] = value
-        results.append(JobResult(StoreOutcome.COMMITTED))
-    _execute_for_rows(connection, _DELETE_SQL, [(key,) for key, value in changed.items() if value is None])
-    _execute_for_rows(
-        connection,
-        _WRITE_SQL,
-        [(key, value, checksums[key]) for key, value in changed.items() if value is not None],
-    )
+        for key, value in write.expect.items():
+            if checksums[key] != _compute_checksum(key, value):
+                text = f"{key} was modified concurrently; read it again and retry"
+                results.append(JobResult(StoreOutcome.CONFLICT, text))
+                break
+        else:
+            for key, value in write.changes:
+                old, checksums[key] = checksums[key], _compute_checksum(key, value)
+                digest ^= int.from_bytes(old) ^ int.from_bytes(checksums[key])
+                changed[key] = value
+            results.append(_SUCCESS)
+    deleted: list[object] = []
+    written: list[object] = []
+    for key, value in changed.items():
+        if value is None:
+            deleted.append(key)
+        else:
+            written += key, value, checksums[key]
+    _execute_for_rows(connection, _DELETE_SQL, "(?)", deleted)
+    _execute_for_rows(connection, _WRITE_SQL, "(?,?,?)", written)
     if STATE_KEY in changed:
         version = SCHEMA_VERSION if changed[STATE_KEY] is None else ENCRYPTED_SCHEMA_VERSION
         connection.execute(f"PRAGMA user_version = {version}")
-    return results, _Transaction(changed, digest)
+    return results, changed, digest
 
 
 def _select_checksums(connection: sqlite3.Connection, writes: Sequence[WriteJob]) -> dict[str, bytes]:
     """Return the stored checksum of every key that the writes involve, or empty bytes for a missing key."""
-    checksums = dict.fromkeys((key for write in writes for key in write.expect), b"")
-    checksums |= dict.fromkeys((change.key for write in writes for change in write.changes), b"")
-    for (found,) in _execute_for_rows(connection, _READ_CHECKSUMS_SQL, [(key,) for key in checksums]):
+    checksums = {key: b"" for write in writes for key, _ in (*write.expect.items(), *write.changes)}
+    for (found,) in _execute_for_rows(connection, _READ_CHECKSUMS_SQL, "(?)", [*checksums]):
         for record in (found or "").split("\0")[1:]:
             checksums[record[_CHECKSUM_DIGITS:]] = bytes.fromhex(record[:_CHECKSUM_DIGITS])
     return checksums
 
 
-def _execute_for_rows(connection: sqlite3.Connection, sql: str, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
-    """Execute a statement with ``rows`` bound in place of its ``*``, in several chunks if necessary."""
-    found = []
-    size = MAX_PARAMETERS // len(rows[0]) if rows else 1
-    for start in range(0, len(rows), size):
-        some = rows[start : start + size]
-        row = f"({','.join('?' * len(some[0]))})"
-        statement = sql.replace("*", ",".join([row] * len(some)))
-        found += connection.execute(statement, [*itertools.chain.from_iterable(some)]).fetchall()
+def _execute_for_rows(connection: sqlite3.Connection, sql: str, row: str, values: list[Any]) -> list[Any]:
+    """Execute a statement with enough copies of ``row`` in place of its ``*`` to bind all the values."""
+    found: list[Any] = []
+    for start in range(0, len(values), MAX_PARAMETERS):
+        some = values[start : start + MAX_PARAMETERS]
+        found += connection.execute(_repeat_row(sql, row, len(some)), some)
     return found
+
+
+@functools.cache
+def _repeat_row(sql: str, row: str, parameters: int) -> str:
+    return sql.replace("*", ",".join([row] * (parameters // row.count("?"))))
 
 
 def _remove_new_file(path: Path) -> None:

@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 import structlog
@@ -32,6 +33,7 @@ from rollbook_registry.storage.core.interface import (
 )
 from rollbook_registry.storage.failure_recovery import StoreHealth
 from rollbook_registry.storage.sqlite.database import (
+    DatabaseJob,
     JobResult,
     PageJob,
     ProbeJob,
@@ -45,8 +47,6 @@ from rollbook_registry.storage.sqlite.snapshot import MAX_SAVED_BYTES, SqliteSna
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
     from pathlib import Path
-
-    from rollbook_registry.storage.sqlite.database import DatabaseJob
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -71,6 +71,8 @@ Records are safer in the main file, where SQLite detects corruption. In the log,
 corrupted entry as the end of the data.
 """
 
+_HEALTHY_OUTCOMES: Final = (StoreOutcome.COMMITTED, StoreOutcome.CONFLICT, StoreOutcome.REFUSED)
+
 
 class SqliteStore(RecordStore):
     """Owns the queue between the event loop and the database thread, and the deadline of each job.
@@ -94,7 +96,10 @@ class SqliteStore(RecordStore):
         self._timeout = timeout
         self._count_outcome = count_outcome
         self._waiting_jobs: deque[DatabaseJob] = deque()
-        self._jobs_changed = threading.Condition()
+        self._jobs_lock = threading.Lock()
+        """Guards the removal of jobs. Appending needs no lock, because it is atomic."""
+        self._wake_ups: SimpleQueue[None] = SimpleQueue()
+        """Tells the thread to check for jobs. Unlike a condition variable, this runs no Python code."""
         self._health = StoreHealth(self._probe, file=str(path))
         self._is_open = False
         self._is_closing = False
@@ -139,12 +144,11 @@ class SqliteStore(RecordStore):
         """Pass all records to the sink. Loading has no timeout, because a slow disk should not be fatal."""
         snapshot = SqliteSnapshot()
         while not snapshot.is_finished:
-            job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE, future=asyncio.get_running_loop().create_future())
-            with self._jobs_changed:
-                if self._is_closing:
-                    raise StoreOpenError(StoreOutcome.CLOSED, f"{self.path} was closed while it was loading")
-                self._waiting_jobs.append(job)
-                self._jobs_changed.notify()
+            if self._is_closing:
+                raise StoreOpenError(StoreOutcome.CLOSED, f"{self.path} was closed while it was loading")
+            job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE)
+            self._waiting_jobs.append(job)
+            self._wake_ups.put(None)
             result = await job.future
             if result.outcome is not StoreOutcome.COMMITTED:
                 raise StoreOpenError(result.outcome, result.text)
@@ -152,14 +156,14 @@ class SqliteStore(RecordStore):
                 self._sink(job.records)
 
     async def read_value(self, key: str) -> bytes | None:
-        job = ReadJob(key, future=asyncio.get_running_loop().create_future())
+        job = ReadJob(key)
         await self._run_job(job, "read")
         return job.value
 
     async def _read_snapshot(self) -> AsyncGenerator[list[KeyChange], None]:
         snapshot = SqliteSnapshot()
         while not snapshot.is_finished:
-            job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE, future=asyncio.get_running_loop().create_future())
+            job = PageJob(snapshot, limit=LOAD_CHUNK_SIZE)
             await self._run_job(job, "read")
             if snapshot.has_expired:
                 raise Problem(
@@ -176,28 +180,24 @@ class SqliteStore(RecordStore):
     async def write_batch(
         self, changes: Sequence[KeyChange], *, expect: Mapping[str, bytes | None] | None = None
     ) -> None:
-        size = check_batch(changes, expect or {})
-        future: asyncio.Future[JobResult] = asyncio.get_running_loop().create_future()
-        job = WriteJob(tuple(changes), expect=dict(expect or {}), size=size, future=future)
-        await self._run_job(job, "written")
+        expect = dict(expect or {})
+        await self._run_job(WriteJob(tuple(changes), expect, check_batch(changes, expect)), "written")
 
     async def replace_large_value(self, key: str, *, old: bytes, new: bytes) -> None:
-        changes, future = (KeyChange(key, new),), asyncio.get_running_loop().create_future()
-        job = WriteJob(changes, expect={key: old}, size=check_batch(changes, {}), future=future)
-        await self._run_job(job, "written")
+        changes = (KeyChange(key, new),)
+        await self._run_job(WriteJob(changes, {key: old}, check_batch(changes, {})), "written")
 
     async def erase_history(self) -> str:
         """Vacuum the file. This has no timeout, because it takes longer the more records there are."""
-        job = VacuumJob(future=asyncio.get_running_loop().create_future())
+        job = VacuumJob()
         result = self._enqueue_job(job) or await job.future
         if result.outcome is not StoreOutcome.COMMITTED:
             raise Problem("store_unavailable", f"the old values were not erased: {result.text}")
         return ""
 
     async def close(self) -> None:
-        with self._jobs_changed:
-            self._is_closing = True
-            self._jobs_changed.notify()
+        self._is_closing = True
+        self._wake_ups.put(None)
         await self._health.close()
         if self._thread_ended is None:
             return
@@ -208,12 +208,14 @@ class SqliteStore(RecordStore):
             log.error("store_not_closed", file=str(self._database.path), seconds=self._timeout)  # noqa: TRY400  # a traceback adds nothing
 
     async def _probe(self) -> bool:
-        result = await self._wait_for_result(ProbeJob(future=asyncio.get_running_loop().create_future()))
+        result = await self._wait_for_result(ProbeJob())
         return result.outcome is StoreOutcome.COMMITTED
 
     async def _run_job(self, job: DatabaseJob, action: str) -> None:
         outcome, text, may_be_committed = await self._wait_for_result(job)
         self._count_outcome(outcome)
+        if outcome is StoreOutcome.COMMITTED:
+            return
         if outcome is StoreOutcome.CONFLICT:
             raise Problem("conflict", text)
         if may_be_committed:
@@ -221,13 +223,12 @@ class SqliteStore(RecordStore):
                 "store_unavailable",
                 f"not acknowledged ({outcome.value}): {text}; the write may still be committed",
             )
-        if outcome is not StoreOutcome.COMMITTED:
-            raise Problem("store_unavailable", f"nothing was {action} ({outcome.value}): {text}")
+        raise Problem("store_unavailable", f"nothing was {action} ({outcome.value}): {text}")
 
     async def _wait_for_result(self, job: DatabaseJob) -> JobResult:
         result = self._enqueue_job(job)
         if result is None:
-            loop = asyncio.get_running_loop()
+            loop = job.future.get_loop()
             self._deadlines[job] = loop.time() + self._timeout
             if self._deadline_timer is None:
                 self._deadline_timer = loop.call_later(self._timeout, self._check_deadlines)
@@ -241,19 +242,17 @@ class SqliteStore(RecordStore):
         return result
 
     def _enqueue_job(self, job: DatabaseJob) -> JobResult | None:
-        with self._jobs_changed:
-            if self._is_closing or not self._is_open:
-                return JobResult(StoreOutcome.CLOSED, "the store is not open")
-            if len(self._waiting_jobs) >= MAX_WAITING_JOBS:
-                return JobResult(
-                    StoreOutcome.OVERLOADED, f"too many pending reads and writes (limit: {MAX_WAITING_JOBS})"
-                )
-            self._waiting_jobs.append(job)
-            if not self._is_collecting_jobs:
-                self._is_collecting_jobs = True
-                asyncio.get_running_loop().call_soon(
-                    self._collect_jobs, len(self._waiting_jobs), COLLECTING_ITERATIONS
-                )
+        if self._is_closing or not self._is_open:
+            return JobResult(StoreOutcome.CLOSED, "the store is not open")
+        count = len(self._waiting_jobs)
+        if count >= MAX_WAITING_JOBS:
+            return JobResult(
+                StoreOutcome.OVERLOADED, f"too many pending reads and writes (limit: {MAX_WAITING_JOBS})"
+            )
+        if not self._is_collecting_jobs:
+            self._is_collecting_jobs = True
+            job.future.get_loop().call_soon(self._collect_jobs, count + 1, COLLECTING_ITERATIONS)
+        self._waiting_jobs.append(job)
         return None
 
     def _collect_jobs(self, known: int, iterations: int) -> None:
@@ -262,12 +261,12 @@ class SqliteStore(RecordStore):
         if count > known and iterations:
             asyncio.get_running_loop().call_soon(self._collect_jobs, count, iterations - 1)
             return
-        with self._jobs_changed:
-            self._is_collecting_jobs = False
-            self._jobs_changed.notify()
+        self._is_collecting_jobs = False
+        if self._wake_ups.empty():
+            self._wake_ups.put(None)
 
     def _withdraw_job(self, job: DatabaseJob) -> bool:
-        with self._jobs_changed:
+        with self._jobs_lock:
             try:
                 self._waiting_jobs.remove(job)
             except ValueError:
@@ -319,19 +318,23 @@ class SqliteStore(RecordStore):
 
     def _take_jobs(self) -> list[DatabaseJob] | None:
         """Wait for jobs. Return an empty list on shutdown, or ``None`` when a checkpoint is due."""
-        with self._jobs_changed:
-            while (not self._waiting_jobs or self._is_collecting_jobs) and not self._is_closing:
-                if not self._jobs_changed.wait(
-                    CHECKPOINT_DELAY if self._database.has_uncheckpointed_commits else None
-                ):
-                    return None
-            jobs: list[DatabaseJob] = []
-            size = 0
-            while self._waiting_jobs and len(jobs) < MAX_WRITES_PER_COMMIT and size < MAX_BYTES_PER_COMMIT:
-                jobs.append(job := self._waiting_jobs.popleft())
-                if isinstance(job, WriteJob):
-                    size += job.size
-            return jobs
+        jobs: list[DatabaseJob] = []
+        waiting, size = self._waiting_jobs, 0
+        while True:
+            is_closing = self._is_closing  # Read this first, so that no accepted job is left behind.
+            if is_closing or not self._is_collecting_jobs:
+                with self._jobs_lock:
+                    while waiting and len(jobs) < MAX_WRITES_PER_COMMIT and size < MAX_BYTES_PER_COMMIT:
+                        jobs.append(job := waiting.popleft())
+                        size += job.size
+            if jobs or is_closing:
+                return jobs
+            try:
+                self._wake_ups.get(
+                    timeout=CHECKPOINT_DELAY if self._database.has_uncheckpointed_commits else None
+                )
+            except Empty:
+                return None
 
     # --- back on the event loop ------------------------------------------------------------------------
 
@@ -344,7 +347,7 @@ class SqliteStore(RecordStore):
                 job.future.set_result(job.result)
 
     def _report_if_failed(self, result: JobResult) -> None:
-        if result.outcome not in {StoreOutcome.COMMITTED, StoreOutcome.CONFLICT, StoreOutcome.REFUSED}:
+        if result.outcome not in _HEALTHY_OUTCOMES:
             self._health.report_failure(result.outcome, result.text)
 
 

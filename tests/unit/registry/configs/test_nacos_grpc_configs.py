@@ -449,7 +449,7 @@ async def test_configuration_is_not_reported_missing_during_a_store_outage(regis
         return False
 
     service = registry.server.record_service
-    monkeypatch.setattr(type(service), "needs_confirmation", True)
+    monkeypatch.setattr(service, "needs_confirmation", True)
     monkeypatch.setattr(service, "confirm_current", confirm_current)
     assert (await client.query())["content"] == "a"
     # This error code makes clients fall back to their cached copies.

@@ -160,6 +160,23 @@ async def test_writes_in_consecutive_loop_iterations_share_a_commit(open_store):
     assert store.commit_count == 1
 
 
+async def test_writes_that_race_with_the_thread_are_neither_lost_nor_left_waiting(open_store, monkeypatch):
+    monkeypatch.setattr(module, "CHECKPOINT_DELAY", 600)  # A checkpoint would hide a missed wake-up.
+    store, memory = await open_store()
+
+    async def write(key):
+        for number in range(50):
+            canceled = asyncio.create_task(store.write_batch([KeyChange(f"{key}/{number}", b"")]))
+            for _ in range(random.randrange(30)):
+                await asyncio.sleep(0)
+            canceled.cancel()
+            await store.write_batch([KeyChange(key, b"%d" % number)])
+            assert memory[key] == b"%d" % number
+
+    await asyncio.gather(*map(write, "abc"))
+    assert await store.read_all_values() == memory
+
+
 async def test_a_failed_expectation_changes_nothing(open_store):
     counted = []
     store, memory = await open_store(count_outcome=counted.append)
