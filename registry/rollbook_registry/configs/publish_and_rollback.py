@@ -13,8 +13,8 @@ A write returns only after the catalog has applied it, so a client can immediate
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
+import logging
 from collections import Counter
 from typing import TYPE_CHECKING, Final, TypeVar
 from weakref import WeakValueDictionary
@@ -95,6 +95,7 @@ class ConfigWriter:
     ) -> None:
         self._catalog = catalog
         self._record_service = record_service
+        self._write_if_unchanged = record_service.write_if_unchanged
         self._planner = ConfigPlanner(catalog, wall=wall, max_configs=max_configs, max_bytes=max_bytes)
         self._history = HistoryReader(catalog)
         self._wall = wall
@@ -305,10 +306,13 @@ class ConfigWriter:
             for entry in self._catalog.history(key)
         ]
         expected = [ConfigChange(key, record)]
-        with contextlib.suppress(_Conflict):
+        try:
             for start in range(0, len(history), MAX_CHANGES):
-                await self._commit_batch(expected, history[start : start + MAX_CHANGES])
-            await self._commit_batch(expected, [ConfigChange(key, None)])
+                await self._write_if_unchanged(expected, history[start : start + MAX_CHANGES])
+            await self._write_if_unchanged(expected, [ConfigChange(key, None)])
+        except Problem as problem:
+            if problem.code != "conflict":
+                raise
 
     async def _make_room(self, size: int) -> None:
         """Free ``size`` bytes by purging deleted configurations, starting with the oldest deletion.
@@ -360,18 +364,21 @@ class ConfigWriter:
             changes, result = planned.changes, planned.result
             if not changes:
                 return result
-            with contextlib.suppress(_Conflict):
-                self._pending_configs += growth.configs
-                self._pending_bytes += growth.size
-                try:
-                    await self._commit(changes)
-                finally:
-                    self._pending_configs -= growth.configs
-                    self._pending_bytes -= growth.size
-                    self._write_finished.set()
-                    self._write_finished.clear()
+            self._pending_configs += growth.configs
+            self._pending_bytes += growth.size
+            try:
+                await self._commit(changes)
+            except Problem as problem:
+                if problem.code != "conflict":
+                    raise
+            else:
                 self._record_changes(changes)
                 return result
+            finally:
+                self._pending_configs -= growth.configs
+                self._pending_bytes -= growth.size
+                self._write_finished.set()
+                self._write_finished.clear()
         names = ", ".join(map(str, keys))
         raise Problem(
             "conflict", f"the write to {names} repeatedly conflicted with concurrent changes; try again"
@@ -387,19 +394,20 @@ class ConfigWriter:
         while True:
             planned = plan()
             growth = self._measure_plan(planned.changes)
-            self._check_limits(growth)
             if self._fits_with_pending(growth):
                 return planned, growth
+            self._check_limits(growth)
             while not self._fits_with_pending(growth) and (self._pending_configs or self._pending_bytes):
                 await self._write_finished.wait()
 
     def _measure_plan(self, changes: Sequence[RecordChange]) -> CatalogGrowth:
         # A deletion adds a history entry and a tombstone, but it must succeed because it is how users free
         # space. Those records are purged as soon as another write needs the room.
-        if not any(isinstance(change, ConfigTextChange) and change.text is not None for change in changes):
-            return CatalogGrowth(0, 0)
-        growth = self._catalog.measure_growth(changes)
-        return CatalogGrowth(max(0, growth.configs), max(0, growth.size))
+        for change in changes:
+            if isinstance(change, ConfigTextChange) and change.text is not None:
+                configs, size = self._catalog.measure_growth(changes)
+                return CatalogGrowth(max(0, configs), max(0, size))
+        return CatalogGrowth(0, 0)
 
     def _check_limits(self, growth: CatalogGrowth) -> None:
         if growth.configs and len(self._catalog) + growth.configs > self._max_configs:
@@ -425,9 +433,10 @@ class ConfigWriter:
                 self.change_counts["deleted" if change.record.is_deleted else "published"] += 1
                 config, gray = change.key
                 get_audited_request().changed[str(config) if gray == FORMAL else f"{config} ({gray})"] = None
-                if not self._unlogged_changes:
-                    asyncio.get_running_loop().call_soon(self._log_changes)
-                self._unlogged_changes.append(change)
+                if log.is_enabled_for(logging.INFO):
+                    if not self._unlogged_changes:
+                        asyncio.get_running_loop().call_soon(self._log_changes)
+                    self._unlogged_changes.append(change)
 
     def _log_changes(self) -> None:
         """Log who changed which configurations, omitting content. Simultaneous changes share one entry."""
@@ -456,14 +465,14 @@ class ConfigWriter:
         because an entry stays hidden until its version has been replaced.
         """
         try:
-            await self._commit_batch(expected, changes)
+            await self._write_if_unchanged(expected, changes)
         except Problem as problem:
             entries = [c for c in changes if isinstance(c, ConfigHistoryChange) and c.entry is not None]
             if problem.code != "too_large" or not entries:
                 raise
             for entry in entries:
-                await self._commit_batch(expected, [self._planner.make_independent_entry(entry)])
-            await self._commit_batch(expected, [change for change in changes if change not in entries])
+                await self._write_if_unchanged(expected, [self._planner.make_independent_entry(entry)])
+            await self._write_if_unchanged(expected, [change for change in changes if change not in entries])
 
     async def _purge_versions(self, current: Sequence[ConfigChange]) -> None:
         """Delete versions together with their history, because a full store has no room for tombstones."""
@@ -474,19 +483,11 @@ class ConfigWriter:
             for entry in reversed(self._catalog.history(change.key))
         ]
         for start in range(0, len(history), MAX_CHANGES):
-            await self._commit_batch(current, history[start : start + MAX_CHANGES])
+            await self._write_if_unchanged(current, history[start : start + MAX_CHANGES])
         removals: list[RecordChange] = [ConfigChange(change.key, None) for change in current]
         removals += [ConfigTextChange(change.key, None) for change in current]
-        await self._commit_batch(current, removals)
+        await self._write_if_unchanged(current, removals)
         log.warning("deleted_configs_removed", configs=[str(change.key.config) for change in current])
-
-    async def _commit_batch(self, expected: Sequence[ConfigChange], changes: list[RecordChange]) -> None:
-        try:
-            await self._record_service.write_if_unchanged(expected, changes)
-        except Problem as problem:
-            if problem.code != "conflict":
-                raise
-            raise _Conflict from None
 
 
 def _name_write(number: int, step: Callable[[], T]) -> T:
@@ -514,7 +515,3 @@ def _describe_change(key: VersionKey, record: ConfigRecord) -> dict[str, str | i
         "source": record.source,
     }
     return {name: value for name, value in described.items() if value}
-
-
-class _Conflict(Exception):  # noqa: N818  # used for control flow within this module
-    """The configuration has changed since it was read."""

@@ -70,10 +70,11 @@ class CatalogGrowth(NamedTuple):
 class _Version:
     """The records of one version. ``served`` holds the latest metadata and content that match each other."""
 
-    __slots__ = ("content", "content_md5", "history", "history_bytes", "record", "served")
+    __slots__ = ("content", "content_md5", "history", "history_bytes", "record", "record_bytes", "served")
 
     def __init__(self) -> None:
         self.record: ConfigRecord | None = None
+        self.record_bytes = 0
         self.content = b""
         self.content_md5 = ""
         self.served: StoredConfig | None = None
@@ -139,9 +140,9 @@ class ConfigCatalog:
                 self._apply_history_change(change)
             elif isinstance(change, ConfigChange):
                 version = touched[change.key] = self._find_or_add_version(*change.key)
-                self.stored_bytes -= measure_record(change.key.config, version.record)
-                self.stored_bytes += measure_record(change.key.config, change.record)
-                version.record = change.record
+                size = measure_record(change.key.config, change.record)
+                self.stored_bytes += size - version.record_bytes
+                version.record, version.record_bytes = change.record, size
             elif isinstance(change, ConfigTextChange):
                 version = touched[change.key] = self._find_or_add_version(*change.key)
                 self.stored_bytes -= len(version.content)
@@ -189,7 +190,7 @@ class ConfigCatalog:
 
     def measure_growth(self, changes: Iterable[RecordChange]) -> CatalogGrowth:
         """Return how much the catalog would grow if the changes were applied."""
-        size = 0
+        count = size = 0
         exists: dict[ConfigKey, dict[str, bool]] = {}
         for key, new in changes:
             versions = self._configs.get(key.config, {})
@@ -200,13 +201,14 @@ class ConfigCatalog:
             elif isinstance(new, ConfigRecord):
                 # A record always changes together with its content, and holds the size of that content.
                 size += measure_record(key.config, new) + new.size
-                size -= measure_record(key.config, version.record) + len(version.content)
-                if key.gray == PROPOSAL:
-                    continue
+                size -= version.record_bytes + len(version.content)
+                if key.gray == PROPOSAL or (version.served is None) is new.is_deleted:
+                    continue  # This change neither adds nor removes a served version.
                 if key.config not in exists:
                     exists[key.config] = {name: v.served is not None for name, v in _list_published(versions)}
                 exists[key.config][key.gray] = not new.is_deleted
-        count = sum(any(after.values()) - self._is_served(config) for config, after in exists.items())
+        for config, after in exists.items():
+            count += any(after.values()) - self._is_served(config)
         return CatalogGrowth(count, size)
 
     def _find_or_add_version(self, config: ConfigKey, gray: str) -> _Version:

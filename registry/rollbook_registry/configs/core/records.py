@@ -214,8 +214,8 @@ def pack_content(content: bytes) -> ConfigText:
     text = ConfigText(text=content.decode()) if len(content) <= MAX_PLAIN_TEXT else None
     if text is None or len(msgspec.json.encode(text)) > len(content) * 4 // 3 + TINY_TEXT:
         text = ConfigText(packed=zlib.compress(content, 1))
-    # Fill the cached property, so that the content does not have to be decoded again.
-    text.__dict__["content"] = _copy_exactly(content)
+    # Fill the cached properties, so that the content does not have to be decoded again.
+    text.__dict__.update(content=_copy_exactly(content), md5=compute_md5(content))
     return text
 
 

@@ -131,7 +131,7 @@ class ConfigPlanner:
         record = self._make_record(key, version.record, text, details, rule, author)
         if _is_same(version.record, record):
             return WritePlan([], version)
-        changes = self._plan_replacement(key, record, text)
+        changes = self._plan_replacement(key, version, record, text)
         return WritePlan(changes, StoredConfig(key, record, version.content))
 
     def plan_promotion(
@@ -207,13 +207,14 @@ class ConfigPlanner:
     ) -> WritePlan[StoredConfig]:
         """Plan to publish the content of a gray release or proposal as the regular version."""
         formal_key = VersionKey(version.key.config)
-        self._check_may_replace(self._find_current(formal_key), author, formal_condition)
+        formal = self._find_current(formal_key)
+        self._check_may_replace(formal, author, formal_condition)
         before = self._catalog.find_record(formal_key)
         details = ConfigDetails(encrypted_data_key=version.record.encrypted_data_key)
         text = pack_content(version.content)
         author = author._replace(note=author.note or version.record.note)
         record = self._make_record(formal_key, before, text, details, None, author)
-        changes = self._plan_replacement(formal_key, record, text)
+        changes = self._plan_replacement(formal_key, formal, record, text)
         return WritePlan(changes, StoredConfig(formal_key, record, version.content))
 
     def make_independent_entry(self, change: ConfigHistoryChange) -> ConfigHistoryChange:
@@ -237,15 +238,15 @@ class ConfigPlanner:
         rule: GrayRule | None,
         author: Author,
         condition: Condition | None,
-    ) -> WritePlan[StoredConfig]:
+    ) -> tuple[list[RecordChange], StoredConfig]:
         current = self._find_current(key)
         self._check_may_replace(current, author, condition)
         before = current.record if current is not None else self._catalog.find_record(key)
         record = self._make_record(key, before, text, details, rule, author)
         if current is not None and current.content and _is_same(current.record, record):
-            return WritePlan([], current)
+            return [], current
         self._check_limits(key, current, record.size)
-        return WritePlan(self._plan_replacement(key, record, text), StoredConfig(key, record, text.content))
+        return self._plan_replacement(key, current, record, text), StoredConfig(key, record, text.content)
 
     def _find_gray_version(self, key: VersionKey) -> StoredConfig:
         version = self._catalog.find_version(key)
@@ -337,10 +338,9 @@ class ConfigPlanner:
             raise NoRoom(missing)
 
     def _plan_replacement(
-        self, key: VersionKey, record: ConfigRecord, text: ConfigText | None
+        self, key: VersionKey, current: StoredConfig | None, record: ConfigRecord, text: ConfigText | None
     ) -> list[RecordChange]:
         changes: list[RecordChange] = [ConfigChange(key, record), ConfigTextChange(key, text)]
-        current = self._find_current(key)
         before = current.record if current is not None else self._catalog.find_record(key)
         if before is not None:
             entry = make_history_record(
@@ -359,7 +359,7 @@ class ConfigPlanner:
             changed_by=author.name,
             changed_ip=author.ip,
         )
-        return self._plan_replacement(version.key, record, None)
+        return self._plan_replacement(version.key, self._find_current(version.key), record, None)
 
 
 def _plan_erasure(key: VersionKey) -> list[RecordChange]:
