@@ -63,7 +63,7 @@ def parse_config_details(
     given = {
         name: text
         for name, text in parameters.items()
-        if text is not None and (text.strip() or not ignore_empty)
+        if text is not None and (not ignore_empty or text.strip())
     }
     type_ = given.get("type", "").strip().lower()
     type_ = {"yml": "yaml", "htm": "html"}.get(type_, type_)

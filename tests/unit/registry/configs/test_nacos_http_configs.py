@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import aiohttp
 import pytest
+import structlog
 from tests.support.configs.config_center import ALICE, open_config_center
 from tests.support.nacos.http_client import JAVA, Nacos
 from tests.support.registry.servers import until
@@ -111,6 +112,24 @@ async def test_fast_path_and_aiohttp_return_the_same_publish_response(registry, 
         assert answers[0] == answers[1]
     assert "server md5 may have changed" in str(answers[0].body)
     assert (await read_bytes(registry))[1] == b"a: 1"
+
+
+@pytest.mark.parametrize("path", ["v1/cs/configs", "v2/cs/config", "v3/admin/cs/config"])
+async def test_fast_path_and_aiohttp_log_the_same_audit_event(registry, path):
+    for fields, target, result in (
+        ({"dataId": " app.yaml "}, "public/G/app.yaml", "success"),
+        ({"tenant": " ", "namespaceId": "shop", "groupName": "H"}, "shop/H/app.yaml", "success"),
+        ({"import": ""}, "public/G/app.yaml", "success"),
+        ({"content": " "}, "public/G/app.yaml", "failed"),
+    ):
+        with structlog.testing.capture_logs() as logs:
+            for content, headers in (("a: 1", {}), ("a: 2", UNKNOWN_HEADER)):
+                form = APP | {"content": content} | fields
+                async with aiohttp.ClientSession() as session:
+                    await session.post(f"{registry.url}/nacos/{path}", data=form, headers=headers)
+        fast, regular = (entry for entry in logs if entry["event"] == "audit")
+        assert fast == regular
+        assert (fast["action"], fast["object"], fast["result"]) == ("config.publish", target, result)
 
 
 @pytest.mark.parametrize(

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import TYPE_CHECKING
 
-from rollbook_registry.api.http.audit_events import audit_reply
-from rollbook_registry.api.nacos.audit_events import describe_http_call
 from rollbook_registry.api.nacos.http.call_types import Handler, NacosCall
-from rollbook_registry.auth.audit import AuditedRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from rollbook_registry.api.http.declarations.route_types import HttpReply
     from rollbook_registry.api.nacos.http.clients import ClientHandlers
     from rollbook_registry.api.nacos.http.health_and_switches import ServerStateHandlers
     from rollbook_registry.api.nacos.http.instances import InstanceHandlers
     from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
-    from rollbook_registry.api.nacos.http.parameters import Parameters
-    from rollbook_registry.api.nacos.http.response_formats import V1Codec
     from rollbook_registry.api.nacos.http.roles import RoleHandlers
     from rollbook_registry.api.nacos.http.services import ServiceHandlers
     from rollbook_registry.api.nacos.http.users import UserHandlers
-    from rollbook_registry.auth.core.identity import ClientIdentity
 
 
 def _public(handler: Handler) -> NacosCall:
@@ -189,26 +179,4 @@ def make_call_table(
         # Configurations
         **configs,
     }
-    return {
-        line: _audit_fast_path(line, call) if isinstance(call, NacosCall) else NacosCall(call)
-        for line, call in table.items()
-    }
-
-
-def _audit_fast_path(line: str, call: NacosCall) -> NacosCall:
-    """Add auditing to a fast-path form handler. Other fast-path handlers serve reads or routine writes."""
-    handle_form = call.handle_form
-    if handle_form is None:
-        return call
-
-    def handle(
-        parameters: Parameters, codec: V1Codec, address: str, identity: ClientIdentity
-    ) -> Awaitable[HttpReply] | None:
-        reply = handle_form(parameters, codec, address, identity)
-        if reply is None:
-            return None
-        audited = AuditedRequest(api="nacos-http", address=address, identity=identity)
-        describe_http_call(audited, line, parameters.values)
-        return audit_reply(audited, reply)
-
-    return dataclasses.replace(call, handle_form=handle)
+    return {line: call if isinstance(call, NacosCall) else NacosCall(call) for line, call in table.items()}

@@ -38,7 +38,7 @@ FormHandler = Callable[["Parameters", V1Codec, str, ClientIdentity], Awaitable[H
 """A fast-path handler for form submissions.
 
 It takes the parameters, the codec, and the client's address and identity. It returns an awaitable response,
-or ``None`` to fall back to the regular handler.
+or ``None`` to fall back to the regular handler. The handler itself audits the change that it makes.
 """
 
 

@@ -135,14 +135,11 @@ class Parameters:
         """Return a required parameter, or raise the error that Nacos uses for Spring-bound parameters."""
         return self.get_text(name) or _raise_missing(f"Parameter '{name}' is missing")
 
-    def require_typed(
-        self,
-        name: str,
-        type_: str = "String",
-        message: str = "Required parameter '{}' type {} is not present",
-    ) -> str:
+    def require_typed(self, name: str, type_: str = "String") -> str:
         """Return a required parameter, or raise the error that the Nacos v2 handlers use."""
-        return self.get_text(name) or _raise_missing(message.format(name, type_))
+        return self.get_text(name) or _raise_missing(
+            f"Required parameter '{name}' type {type_} is not present"
+        )
 
     def get_boolean(self, name: str, *, default: bool) -> bool:
         text = self.get_text(name)

@@ -86,15 +86,12 @@ class V1ConfigCodec(V1Codec):
         return f"caused: {html.escape(error.text).replace('&#x27;', '&#39;')};".encode(), TEXT
 
     def require(self, parameters: Parameters, name: str, type_: str = "String") -> str:
-        if name in parameters.values and name not in parameters:
+        if text := parameters.get_text(name):
+            return text
+        if name in parameters.values:
             raise NacosError(f"invalid {name} : ", code=NacosErrorCode.INVALID)
-        try:
-            return parameters.require_typed(
-                name, type_, "Required request parameter '{}' for method parameter type {} is not present"
-            )
-        except NacosError as error:
-            error.status = 500
-            raise
+        text = f"Required request parameter '{name}' for method parameter type {type_} is not present"
+        raise NacosError(text, code=NacosErrorCode.MISSING, status=500)
 
 
 class EnvelopeCodec(V1Codec):

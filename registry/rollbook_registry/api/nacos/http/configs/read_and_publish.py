@@ -13,12 +13,15 @@ from urllib.parse import quote
 
 from rollbook.model.configs import BETA, ENCRYPTED_DATA_KEY_HEADER, TAG_PREFIX, TYPE_HEADER
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook_registry.api.http.audit_events import audit_reply
 from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.http.serving.middleware import CONTEXT_KEY
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, TEXT, V1_CONFIGS, encode_json
+from rollbook_registry.auth.audit import AuditedRequest
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
+from rollbook_registry.configs.core.write_request import NO_DETAILS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
@@ -219,18 +222,19 @@ class ConfigHandlers:
     def publish_form(
         self, parameters: Parameters, codec: V1Codec, client_ip: str, identity: ClientIdentity
     ) -> Awaitable[HttpReply] | None:
-        center, key = self._center, _parse_key(parameters, codec)
-        if "content" not in parameters.values or any(name in parameters for name in OTHER_WRITES):
+        center, key, values = self._center, _parse_key(parameters, codec), parameters.values
+        if "content" not in values or not values.keys().isdisjoint(OTHER_WRITES):
             return None
         if center.needs_confirmation or not center.access.can_access(identity, key, WRITE):
             return None
-        details = config_parameters.parse_config_details(parameters.values)
-        if details != config_parameters.parse_config_details(
-            parameters.values, ignore_empty=False, ignore_text=False
-        ):
+        details = config_parameters.parse_config_details(values, ignore_empty=False, ignore_text=False)
+        if details != NO_DETAILS and details != config_parameters.parse_config_details(values):
             return None  # the meaning depends on the client, which only the headers identify
         author = _make_author(parameters, client_ip, identity, can_read=center.access.can_read(identity, key))
-        return self._publish(key, parameters, details, codec, author, {})
+        audited = AuditedRequest(
+            api="nacos-http", address=client_ip, action="config.publish", target=str(key), identity=identity
+        )
+        return audit_reply(audited, self._publish(key, parameters, details, codec, author, {}))
 
     async def _publish(
         self,
