@@ -32,6 +32,7 @@ SUBJECTS: Final = {
         "silence",
         "catalog_size",
         "collector",
+        "pauses",
     ),
     "replicas": ("replicated_push", "replicated_load", "replication", "joining", "durable_writes"),
     "nacos": ("nacos_http", "nacos_udp", "nacos_grpc", "nacos_configs", "bridge"),
