@@ -73,7 +73,7 @@ RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
 # Use the C library's allocator, which returns more free memory to the operating system. A single live object
 # pins a 1 MiB arena in Python's allocator, but only a 4 KiB page with malloc. See
-# registry/rollbook_registry/runtime/memory_compaction.py.
+# registry/rollbook_registry/runtime/heap_trimming.py.
 ENV PYTHONMALLOC=malloc
 USER 65532:65532
 EXPOSE 8848 9848 7848

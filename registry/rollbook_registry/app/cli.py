@@ -12,7 +12,8 @@ import gc
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Final
+import time
+from typing import Final
 
 import structlog
 
@@ -24,17 +25,12 @@ from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.runtime.garbage_collection import GarbageCollector
+from rollbook_registry.runtime.heap_trimming import HeapTrimmer
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
-from rollbook_registry.runtime.memory_compaction import MemoryCompaction
-
-if TYPE_CHECKING:
-    from rollbook_registry.discovery.registry import Registry
 
 log = structlog.get_logger("rollbook.registry")
 
 EXIT_USAGE: Final = 2
-SERVICE_CLEANUP: Final = 20.0
-"""Seconds to allow for empty services to be removed after ``--empty-service-after`` has elapsed."""
 
 FAILED_SHUTDOWN_TIMEOUT: Final = 20.0
 """Seconds to allow for shutdown after a task has failed, because shutdown may be waiting for that task."""
@@ -65,19 +61,20 @@ async def run_registry(settings: RegistrySettings) -> int:
     try:
         async with RegistryServer(settings, supervisor=supervisor) as server:
             starting = None
-            metrics = server.runtime_metrics
+            metrics, services = server.runtime_metrics, server.registry.catalog.services
+            trimmer = HeapTrimmer()
+
+            def manage_memory() -> None:
+                collector.collect_garbage()
+                trimmer.trim_if_due(services.instance_count + len(services), time.monotonic())
+
             with (
                 supervisor.supervise(),
-                GarbageCollector(
-                    metrics,
-                    interval=settings.collect_interval,
-                    compaction=_make_compaction(server.registry, settings),
-                    count_services=lambda: len(server.registry.catalog.services),
-                ) as collector,
+                GarbageCollector(metrics, interval=settings.collect_interval) as collector,
                 EventLoopMonitor(
                     metrics,
                     max_step=settings.slow_callback,
-                    on_check=collector.collect_garbage,
+                    on_check=manage_memory,
                     collector_seconds=lambda: collector.pause_seconds,
                 ),
             ):
@@ -100,15 +97,6 @@ def _report_end(supervisor: TaskSupervisor) -> int:
         "include the traceback from the preceding stopped event",
     )
     return 1
-
-
-def _make_compaction(registry: Registry, settings: RegistrySettings) -> MemoryCompaction:
-    return MemoryCompaction(
-        registry.remembered_past(),
-        lambda: registry.catalog.services.instance_count,
-        delay=settings.empty_service_after + SERVICE_CLEANUP,
-        indexes=registry.instance_indexes(),
-    )
 
 
 OPTION_GROUPS: Final = (

@@ -34,12 +34,11 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, Notifica
     )
     collect_interval: float = setting(
         3600.0,
-        "Interval between full garbage collections, which the registry runs when it is mostly idle. Use 0 "
-        "to disable them.",
+        "Interval between scheduled full garbage collections, which the registry runs when it is mostly "
+        "idle. Use 0 to disable them.",
         unit="s",
         minimum=0.0,
         maximum=604_800.0,
-        danger="A full collection blocks all requests for up to about 2 ms per 1,000 instances.",
     )
     slow_callback: float = setting(
         0.1,

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook.model.identifiers import ServiceKey
+from rollbook_registry.naming.packed_log import PackedLog
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.events import PodsEnded, ServiceRemoved
@@ -26,6 +28,9 @@ MAX_ENDED_POD_AGE: Final = 600.0
 Subscribers may still have these pods in lists that they cached before the registry restarted.
 """
 
+MAX_REMOVED_SERVICES: Final = 50_000
+"""How many services are remembered as removed during initial sync. Any others count as not yet known."""
+
 
 class InitialSync:
     def __init__(
@@ -33,7 +38,9 @@ class InitialSync:
     ) -> None:
         self._catalog = catalog
         self._subscriptions = subscriptions
-        self.removed_services: dict[ServiceKey, None] = {}
+        self._removed_services: PackedLog[ServiceKey, None] = PackedLog(
+            ServiceKey, None, capacity=MAX_REMOVED_SERVICES
+        )
         self._started = started
         self._duration = duration
         self.completion_listeners: list[Callable[[], None]] = []
@@ -51,7 +58,7 @@ class InitialSync:
             return
         self._subscriptions.end_initial_sync()
         self.recently_ended_pods.clear()
-        self.removed_services.clear()
+        self._removed_services.clear()
         log.info("settled", services=len(self._catalog.services), leases=self._catalog.lease_count)
         for listener in self.completion_listeners:
             listener()
@@ -64,8 +71,8 @@ class InitialSync:
 
     def remember_removed_service(self, event: ServiceRemoved) -> None:
         if not self._subscriptions.initial_sync_complete:
-            self.removed_services[event.service] = None
+            self._removed_services.append(event.service, None)
 
     def may_still_appear(self, key: ServiceKey) -> bool:
         """Return whether a service may be missing only because its clients have not reconnected yet."""
-        return not (self._subscriptions.initial_sync_complete or key in self.removed_services)
+        return not (self._subscriptions.initial_sync_complete or key in self._removed_services)

@@ -230,26 +230,6 @@ class Registry:
             self._latest_now = now
         return self._latest_now
 
-    def remembered_past(self) -> list[dict[Any, Any] | deque[Any]]:
-        """Return the containers of events, health counts, and ended leases, which outlive their instances."""
-        return [
-            *self.history.containers(),
-            *self.health_history.containers(),
-            *self.catalog.ended_leases.ended_containers(),
-            self.initial_sync.removed_services,
-            self.catalog.groups.departures,
-        ]
-
-    def instance_indexes(self) -> list[dict[Any, Any]]:
-        """Return the dictionaries that grow with the number of instances or services."""
-        return [
-            self.catalog.leases.by_id,
-            *self.catalog.groups.indexes(),
-            *self.catalog.services.indexes(),
-            *self.catalog.instance_lists.indexes(),
-            self.expiry.timers.slot_of,
-        ]
-
     def apply(self, command: Callable[[Catalog, float], T]) -> T:
         try:
             return command(self.catalog, self.now())
@@ -408,7 +388,9 @@ class Registry:
         self.health_history.record_pending()
         if now - self._cleaned_up_at >= CLEANUP_INTERVAL:
             self._cleaned_up_at = now
-            self.catalog.clean_up(now)
+            for _ in self.catalog.clean_up_in_steps(now):
+                self._dispatch_events()
+                yield
         self._dispatch_events()
         self.initial_sync.complete_if_due(now)
 

@@ -41,7 +41,8 @@ RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024
 
 
 class UdpPushCodec(Protocol):
-    def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes: ...
+    def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes | None:
+        """Return the datagram, or ``None`` if the list is obviously too large for one."""
 
     def decode_udp_ack(self, data: bytes) -> int | None:
         """Return the acknowledged token, or ``None`` if the datagram is not an acknowledgment."""
@@ -168,10 +169,9 @@ class UdpPushSocket(asyncio.DatagramProtocol):
         self._schedule_send()
 
 
-def _log_oversized_push(service: ServiceKey, size: int) -> None:
+def _log_oversized_push(service: ServiceKey) -> None:
     log.warning(
         "too_large_for_udp",
         service=str(service),
-        bytes=size,
         effect="UDP subscribers of this service will see changes only when they poll",
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.identifiers import format_instance_key
+from rollbook_common.program.pausable_computations import Steps, finish_steps
 from rollbook_registry.naming.commands.http_instances import HttpInstanceCommands
 from rollbook_registry.naming.commands.operator_leases import OperatorCommands
 from rollbook_registry.naming.commands.orphaned_leases import OrphanCommands
@@ -199,10 +200,13 @@ class Catalog:
         return instances[0] if instances else None
 
     def clean_up(self, now: float) -> None:
+        finish_steps(self.clean_up_in_steps(now))
+
+    def clean_up_in_steps(self, now: float) -> Steps[None]:
         """Discard ended leases, fences, and empty services whose retention period has passed."""
         if now - self._fences_cleaned_at >= FENCE_CLEANUP_INTERVAL:
             self._fences_cleaned_at = now
             self.pods.remove_old_fences(now)
-        self.ended_leases.remove_old_records(now)
+        yield from self.ended_leases.remove_old_records(now)
         self.groups.remove_old_departures(now)
-        self.instance_lists.remove_old_services(now)
+        yield from self.instance_lists.remove_old_services(now)

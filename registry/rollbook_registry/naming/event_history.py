@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -17,6 +17,7 @@ from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_k
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered
+from rollbook_registry.naming.packed_log import PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -63,7 +64,7 @@ class ChangeNotice(msgspec.Struct, frozen=True, gc=False):
     action: str = ""
 
 
-class PastEvent(msgspec.Struct, gc=False):
+class PastEvent(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
     """An event of an instance or, if ``key`` is empty, of the service's settings.
 
     Attributes:
@@ -111,11 +112,10 @@ class EventHistory:
     """
 
     def __init__(self, capacity: int) -> None:
-        self._capacity = capacity
         self.recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
-        # Use lists, because even an empty deque takes more memory than a dozen events.
-        self._by_service: dict[ServiceKey, list[PastEvent]] = {}
-        self._order: deque[ServiceKey] = deque()
+        self._events: PackedLog[ServiceKey, PastEvent] = PackedLog(
+            ServiceKey, PastEvent, capacity=capacity, per_key=MAX_EVENTS_PER_SERVICE
+        )
         self._early_notices: dict[tuple[ServiceKey, str, str], tuple[ChangeNotice, float]] = {}
 
     def add_event(
@@ -125,7 +125,7 @@ class EventHistory:
         if self._early_notices:
             self._expire_notices(at)
             if early := self._early_notices.pop((past.service, past.key, past.reason), None):
-                past.by, past.action = early[0].by, early[0].action
+                past = _add_author(past, early[0])
         self._append(past)
 
     def add_notice(self, notice: ChangeNotice, *, at: float, version: int) -> None:
@@ -137,12 +137,15 @@ class EventHistory:
         if reason in {EventReason.SETTINGS_CHANGED, EventReason.SETTINGS_DELETED}:
             self._append(PastEvent(at, service, key, EventReason(reason), version, notice.by))
             return
-        own = (e for e in reversed(self._by_service.get(service, ())) if e.key == key)
-        recent = takewhile(lambda e: at - e.at < NOTICE_INTERVAL and e.reason not in _ARRIVALS, own)
+        latest = takewhile(lambda e: at - e.at < NOTICE_INTERVAL, self._events.find_values(service))
+        recent = takewhile(lambda e: e.reason not in _ARRIVALS, (e for e in latest if e.key == key))
         # An instance with several publishers has one removal event for each of them.
         found = [e for e in takewhile(lambda e: e.reason != reason or not e.by, recent) if e.reason == reason]
         for event in found if reason in REMOVAL_REASONS else found[:1]:
-            event.by, event.action = notice.by, notice.action
+            attributed = _add_author(event, notice)
+            self._events.replace_value(service, event, attributed)
+            if event in self.recent:
+                self.recent[self.recent.index(event)] = attributed
         if not found:
             self._expire_notices(at)
             self._early_notices[service, key, reason] = notice, at
@@ -153,30 +156,12 @@ class EventHistory:
             del notices[oldest]
 
     def _append(self, past: PastEvent) -> None:
-        events = self._by_service.get(past.service)
-        if events is None:
-            events = self._by_service[past.service] = []
-        events.append(past)
+        self._events.append(past.service, past)
         self.recent.append(past)
-        if len(events) > MAX_EVENTS_PER_SERVICE:
-            # Reuse the slot of this service's oldest event, so that a busy service cannot evict the history
-            # of other services.
-            del events[0]
-        else:
-            self._order.append(past.service)
-        while len(self._order) > self._capacity:
-            service = self._order.popleft()
-            events = self._by_service[service]
-            del events[0]
-            if not events:
-                del self._by_service[service]
-
-    def containers(self) -> list[dict[Any, Any] | deque[Any]]:
-        return [self._by_service, self._order, self.recent]
 
     def service_events(self, service: ServiceKey, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield a service's events, newest first."""
-        return _show_events(reversed(self._by_service.get(service, ())), with_authors=with_authors)
+        return _show_events(self._events.find_values(service), with_authors=with_authors)
 
     def recent_events(self, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield the latest events across all services, newest first."""
@@ -187,8 +172,8 @@ class EventHistory:
     ) -> Steps[list[PastEvent]]:
         """Return the removal of each matching instance that is no longer registered, newest first."""
         found = []
-        for key, events in list(self._by_service.items()):
-            service = services.get(key)
+        for key in self._events.iterate_keys():
+            service, events = services.get(key), reversed([*self._events.find_values(key)])
             removals = {event.key: event for event in events if event.reason in REMOVAL_REASONS}
             listed = service.instances if service is not None else {}
             found += [event for event in removals.values() if event.key not in listed and matches(event)]
@@ -196,10 +181,14 @@ class EventHistory:
         return (yield from sort_in_steps(found, lambda event: -event.at))
 
     def __contains__(self, service: ServiceKey) -> bool:
-        return service in self._by_service
+        return service in self._events
 
     def __len__(self) -> int:
-        return len(self._order)
+        return len(self._events)
+
+
+def _add_author(event: PastEvent, notice: ChangeNotice) -> PastEvent:
+    return msgspec.structs.replace(event, by=notice.by, action=notice.action)
 
 
 def _show_events(events: Iterable[PastEvent], *, with_authors: bool) -> Iterator[PastEvent]:

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 import functools
 from array import array
-from collections import OrderedDict
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
+from rollbook.model.identifiers import ServiceKey
+from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, finish_steps
+from rollbook_registry.naming.packed_log import PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from rollbook.model.identifiers import ServiceKey
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
     from rollbook_registry.naming.services import Service, ServiceIndex
@@ -44,11 +44,16 @@ class HealthHistory:
         self._services = services
         self._clock = clock
         self._started = clock()
-        self._records: dict[ServiceKey, array[int]] = {}
-        """The records of services whose counts have changed. Stable services use `Service.health_record`."""
+        self._records: dict[ServiceKey, bytes] = {}
+        """The records of services whose counts have changed. Stable services use `Service.health_record`.
+
+        The arrays are stored as bytes, which the garbage collector does not scan.
+        """
         self._pending: dict[Service, list[tuple[int, int]]] = {}
         """The healthy and total counts after each change. Changes arrive in bursts, so they are batched."""
-        self._removed_in: OrderedDict[ServiceKey, int] = OrderedDict()
+        self._removed: PackedLog[ServiceKey, bytes] = PackedLog(
+            ServiceKey, bytes, capacity=MAX_REMOVED_SERVICES
+        )
 
     def record_change(self, event: ServiceChanged) -> None:
         service = self._services.get(event.service)
@@ -69,7 +74,8 @@ class HealthHistory:
         self._pending.clear()
 
     def _record_counts(self, service: Service, counts: list[tuple[int, int]], minute: int) -> None:
-        records = self._records.get(service.key, service.health_record)
+        stored = self._records.get(service.key) or self._restore_records(service)
+        records = array("I", stored) if stored else service.health_record
         before = records[-2] if records else 0
         dip, dip_unhealthy = _NO_DIP, 0
         for healthy, total in counts:
@@ -84,8 +90,7 @@ class HealthHistory:
             if healthy == records[-2] and unhealthy == records[-1]:
                 return
         if isinstance(records, tuple):
-            records = self._records[service.key] = array("I", records)
-            service.health_record = ()
+            records, service.health_record = array("I", records), ()
         if not records or records[-_RECORD] != minute:
             records.extend((minute, _NO_DIP, 0, 0, 0))
             if len(records) > (MINUTES + 1) * _RECORD:
@@ -93,24 +98,28 @@ class HealthHistory:
         if dip < records[-4]:
             records[-4], records[-3] = dip, dip_unhealthy
         records[-2], records[-1] = healthy, unhealthy
+        self._records[service.key] = records.tobytes()
+
+    def _restore_records(self, service: Service) -> bytes | None:
+        """Continue the history of a service that was removed and has been created again."""
+        former = (
+            self._removed.pop_latest(service.key) if self._removed and not service.health_record else None
+        )
+        if former:
+            self._records[service.key] = former
+        return former
 
     def record_removal(self, event: ServiceRemoved) -> None:
         """Keep the history of a removed service for an hour, and discard histories that are older."""
         self.record_pending()
-        removed_in, minute = self._removed_in, self._read_minute()
-        removed_in[event.service] = minute
-        removed_in.move_to_end(event.service)
-        while len(removed_in) > MAX_REMOVED_SERVICES or next(iter(removed_in.values())) < minute - MINUTES:
-            key, _ = removed_in.popitem(last=False)
-            if self._services.get(key) is None:
-                self._records.pop(key, None)
-
-    def containers(self) -> list[dict[ServiceKey, Any]]:
-        return [self._records, self._removed_in]
+        if self._services.get(event.service) is None and (records := self._records.pop(event.service, None)):
+            self._removed.append(event.service, records)
+        oldest = self._read_minute() - MINUTES
+        finish_steps(self._removed.remove_oldest_while(lambda old: array("I", old)[-_RECORD] < oldest))
 
     def list_services(self) -> list[ServiceKey]:
-        removed = [key for key in self._removed_in if self._services.get(key) is None]
-        return [*self._services.keys(), *removed]
+        removed = (key for key in self._removed.iterate_keys() if self._services.get(key) is None)
+        return [*self._services.keys(), *sorted(removed)]
 
     def sum_counts(
         self, keys: Iterable[ServiceKey], include: Callable[[ServiceKey], bool]
@@ -145,7 +154,9 @@ class HealthHistory:
 
     def _find_records(self, key: ServiceKey) -> Sequence[int]:
         service = self._services.get(key)
-        return self._records.get(key, service.health_record if service else ())
+        if service is not None and service.health_record:
+            return service.health_record
+        return array("I", self._records.get(key) or self._removed.find_latest(key) or b"")
 
     def _read_minute(self) -> int:
         return int(self._clock() - self._started) // 60

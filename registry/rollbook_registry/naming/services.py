@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""
 
+LARGE_SERVICE_INSTANCES: Final = 1000
+"""A service with more instances is never hashed or encoded for a subscriber in a single step."""
+
 _get_key: Final = attrgetter("key")
 
 
@@ -103,6 +106,10 @@ class Service(msgspec.Struct, gc=False, eq=False):
     _change_count: int = 0
 
     @property
+    def is_large(self) -> bool:
+        return len(self.instances) > LARGE_SERVICE_INSTANCES
+
+    @property
     def digest(self) -> int:
         if self._digest is None:
             self._digest = compute_list_digest(self.instances.values())
@@ -116,6 +123,8 @@ class Service(msgspec.Struct, gc=False, eq=False):
 
     def apply_change(self, version: int, put: Sequence[Instance], drop: Sequence[InstanceKey]) -> None:
         instances = self.instances
+        if self._digest is None and len(instances) + len(put) > LARGE_SERVICE_INSTANCES:
+            self._digest = compute_list_digest(instances.values())  # Start while it is still cheap.
         for instance in put:
             if (old := instances.get(instance.key)) is not None:
                 self._count_instance(old, -1)
@@ -224,9 +233,6 @@ class ServiceIndex:
 
     def keys(self) -> Collection[ServiceKey]:
         return self._services.keys()
-
-    def indexes(self) -> list[dict[ServiceKey, Service]]:
-        return [self._services]
 
     @property
     def combined_digest(self) -> int:

@@ -2,15 +2,15 @@
 
 Commands and client connections leave no reference cycles behind, which
 ``tests/unit/registry/runtime/test_reference_cycles.py`` verifies. Full collections therefore find nothing,
-yet they take 85 ms with 100,000 plain HTTP clients. This module avoids most of that cost:
+yet they would take up to a second with a full catalog. This module bounds the cost of every collection:
 
-- Objects that exist after startup are frozen, so the collector never scans them. Freezing is repeated as the
-  catalog grows, because scanning the keys of a million services would take over a second.
 - Young objects are collected several times per second. Python triggers a collection only when the number of
   objects grows, so under steady churn it would let 100,000 young objects accumulate and then take 50 ms to
   scan them. The automatic threshold is also raised, because most young objects belong to short-lived
   requests.
-- Full collections run only at long intervals, preferably while the process is idle.
+- Whenever enough old objects have accumulated, they are collected once and then frozen, so that the collector
+  never scans them again. The objects that exist after startup are frozen as well.
+- Otherwise, old objects are collected only at long intervals, preferably while the process is idle.
 """
 
 from __future__ import annotations
@@ -20,9 +20,6 @@ import time
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rollbook_registry.runtime.memory_compaction import MemoryCompaction
     from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 IDLE_CPU_SHARE: Final = 0.5
@@ -36,11 +33,13 @@ MAX_DEFERRED_INTERVALS: Final = 2.0
 YOUNG_OBJECTS: Final = 20_000
 """Number of new objects that triggers an automatic collection, which takes about 1 ms."""
 
-MAX_UNFROZEN_SERVICES: Final = 10_000
-"""How far the number of services can grow before all objects are frozen again.
+MAX_OLD_OBJECTS: Final = 10_000
+"""Number of old objects that causes a freeze. Reference counting still frees frozen objects."""
 
-Reference counting still frees frozen objects, but a cycle among them would leak. Only a new peak in the
-number of services causes a freeze, so churn cannot make such leaks accumulate.
+MAX_OLD_GARBAGE: Final = 100_000
+"""Number of old objects that must be found in reference cycles before frozen objects are scanned again.
+
+Such cycles are a bug. Those that were frozen would leak, so a long pause is then the lesser evil.
 """
 
 _DISABLED_THRESHOLD: Final = 2**31 - 1
@@ -70,18 +69,9 @@ class FullCollectionSchedule:
 class GarbageCollector:
     """A context manager that takes over the scheduling of Python's garbage collector."""
 
-    def __init__(
-        self,
-        metrics: RuntimeMetrics,
-        *,
-        interval: float,
-        compaction: MemoryCompaction,
-        count_services: Callable[[], int],
-    ) -> None:
-        self._count_services = count_services
-        self._frozen_services = count_services()
+    def __init__(self, metrics: RuntimeMetrics, *, interval: float) -> None:
         self._metrics = metrics
-        self._compaction = compaction
+        self._old_garbage = self._promotions = 0
         self._schedule = FullCollectionSchedule(time.monotonic(), time.process_time(), interval=interval)
         self._started_at = 0.0
         self._thresholds = gc.get_threshold()
@@ -101,16 +91,20 @@ class GarbageCollector:
 
     def collect_garbage(self) -> None:
         """Collect young objects, or all objects when due. Call this several times per second."""
-        now = time.monotonic()
-        everything = self._schedule.is_full_collection_due(now, time.process_time())
-        if self._compaction.is_due(now) and self._schedule.idle:
-            self._compaction.compact_memory()
-            return
-        young = 1 if gc.get_count()[1] >= self._thresholds[1] else 0
-        gc.collect(2 if everything else young)
-        if (services := self._count_services()) > self._frozen_services + MAX_UNFROZEN_SERVICES:
-            self._frozen_services = services
+        is_due = self._schedule.is_full_collection_due(time.monotonic(), time.process_time())
+        gc.collect(1 if is_due or gc.get_count()[1] >= self._thresholds[1] else 0)
+        # Python counts the collections that have added old objects since the last full collection.
+        has_grown, self._promotions = gc.get_count()[2] != self._promotions, gc.get_count()[2]
+        if is_due and self._old_garbage > MAX_OLD_GARBAGE:
+            self._old_garbage = 0
+            gc.unfreeze()
+            gc.collect()
             gc.freeze()
+        elif has_grown and len(gc.get_objects(2)) > MAX_OLD_OBJECTS:
+            self._old_garbage += gc.collect()
+            gc.freeze()
+        elif is_due:
+            self._old_garbage += gc.collect()
 
     def _on_collection(self, phase: Literal["start", "stop"], info: dict[str, int]) -> None:
         if phase == "start":

@@ -16,6 +16,7 @@ import unicodedata
 from typing import Final, NamedTuple, NewType
 
 from rollbook.errors import bad_value
+from rollbook.model.name_caches import cache_names
 from rollbook.phrases import Phrase
 
 LeaseId = NewType("LeaseId", str)
@@ -91,7 +92,7 @@ class ServiceKey(NamedTuple):
         return f"{self.namespace}/{self.group}@@{self.name}"
 
 
-@functools.lru_cache(maxsize=16_384)
+@cache_names(maxsize=16_384)
 def intern_service_key(namespace: str, group: str, name: str) -> ServiceKey:
     """Return a shared key object. This saves memory, because many objects hold the same key."""
     return ServiceKey(sys.intern(namespace), sys.intern(group), sys.intern(name))
@@ -117,7 +118,7 @@ def check_group(value: str, field: str = "group") -> str:
     return value
 
 
-@functools.lru_cache(maxsize=16_384)
+@cache_names(maxsize=16_384)
 def check_service(value: str, field: str = "service") -> str:
     # "." and ".." cannot be used in URLs, because clients and proxies remove them when they normalize paths.
     if len(value) > MAX_NAME_LENGTH or "@@" in value or value in {".", ".."} or not _SERVICE.fullmatch(value):
@@ -164,7 +165,7 @@ match_ipv4_address: Final = _IPV4.fullmatch
 """Match an IPv4 address in canonical form. Returns ``None`` for any other string."""
 
 
-@functools.lru_cache(maxsize=16_384)
+@cache_names(maxsize=16_384)
 def _normalize_ip(value: str, field: str) -> str:
     try:
         address = ipaddress.ip_address(value)
@@ -287,7 +288,7 @@ class InstanceKeyParts(NamedTuple):
     owner: str
 
 
-@functools.lru_cache(maxsize=32_768)
+@cache_names(maxsize=32_768)
 def parse_instance_key(value: str, field: str = "key") -> InstanceKeyParts:
     """Parse ``ip:port[:cluster[:owner]]``. The cluster defaults to ``DEFAULT``."""
     found = _INSTANCE_KEY.fullmatch(value)

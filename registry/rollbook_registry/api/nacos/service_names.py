@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.errors import Problem, bad_value
 from rollbook.model import identifiers
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook.model.name_caches import cache_names
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
@@ -61,7 +62,7 @@ def parse_service_key(service: str, group: str = "", namespace: str = "") -> Ser
     return _cached_service_key(service, group, namespace)
 
 
-@functools.lru_cache(maxsize=16_384)
+@cache_names(maxsize=16_384)
 def _cached_service_key(service: str, group: str, namespace: str) -> ServiceKey:
     before, name = identifiers.split_grouped_name(service)
     if before == "":

@@ -18,6 +18,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
+from rollbook_registry.api.http.services.list_cache import LARGE_LIST_INSTANCES
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import NacosSubscription
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
@@ -84,10 +85,11 @@ class NacosUdpCodec:
     def __init__(self, context: NacosContext) -> None:
         self._service_info_cache = context.service_info_cache
 
-    def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes:
-        data = self._service_info_cache.get_encoded_list(
-            service, ServiceInfoQuery(NacosTransport.UDP, clusters)
-        )
+    def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes | None:
+        lists, query = self._service_info_cache, ServiceInfoQuery(NacosTransport.UDP, clusters)
+        if lists.is_large_list(service) and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
+            return None
+        data = lists.get_encoded_list(service, query)
         packet = _encode(_PushPacket("dom", data.decode(), token))
         # Favor speed over size, and omit the timestamp so that the output is deterministic.
         return packet if len(packet) < MIN_GZIP_BYTES else gzip.compress(packet, compresslevel=1, mtime=0)

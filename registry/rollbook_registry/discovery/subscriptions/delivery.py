@@ -16,13 +16,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.model.digest import format_digest
 from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice, make_unsubscribed_frame
-from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
+from rollbook_registry.discovery.subscriptions.large_lists import LargeListQueue
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, QUEUED_VERSION
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from rollbook import protocol
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQueue
     from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
@@ -77,6 +79,7 @@ class ListDelivery:
         self._on_removal_acknowledged = on_removal_acknowledged
         self._changed_topics: dict[Topic, float] = {}
         self._delivery: _ChangeDelivery | None = None
+        self._large_lists = LargeListQueue(self._encode_large_list, self._send_large_list)
         self._unacknowledged: dict[Subscription, float] = {}
         """The send time of each unacknowledged frame, oldest first."""
 
@@ -92,6 +95,7 @@ class ListDelivery:
         current_digest, current_version = (service.digest, service.version) if service else (0, 0)
         known_version = self._frames.parse_revision(revision) if revision else None
         self._unacknowledged.pop(subscription, None)
+        self._large_lists.discard_subscription(subscription)
         subscription.changed_at = subscription.pending_at = None
         if digest and digest == format_digest(current_digest):
             subscription.sent_version = subscription.acked_version = current_version
@@ -118,6 +122,7 @@ class ListDelivery:
         topic = subscription.topic
         self._notices.discard_notice(subscription.subscriber, topic.key)
         self._unacknowledged.pop(subscription, None)
+        self._large_lists.discard_subscription(subscription)
         if not topic.subscriptions:
             self._changed_topics.pop(topic, None)
         self._barriers.stop_waiting(subscription)
@@ -126,7 +131,7 @@ class ListDelivery:
 
     @property
     def has_unsent_changes(self) -> bool:
-        return bool(self._delivery or self._changed_topics)
+        return bool(self._delivery or self._changed_topics or self._large_lists.has_work)
 
     def queue_change(self, topic: Topic) -> None:
         topic.changed_at = self._wall()
@@ -147,6 +152,8 @@ class ListDelivery:
             if checked < limit:
                 self._delivery = None
             limit -= checked
+        if self._large_lists.has_work:
+            self._large_lists.continue_sending()
 
     def _next_delivery(self) -> _ChangeDelivery | None:
         if self._delivery is None and self._changed_topics:
@@ -176,31 +183,55 @@ class ListDelivery:
             subscriber = subscription.subscriber
             if subscriber.blocked:
                 self._notices.queue_notice(subscriber, topic.key, Notice.LIST)
-            else:
-                subscriber.send_frame(self._next_list_frame(subscription, service, version))
+            elif (data := self._next_list_frame(subscription, service, version)) is not None:
+                subscriber.send_frame(data)
         if coalesced:
             self._on_coalesced(coalesced)
         return checked
 
     def next_notice_frame(self, subscriber: Subscriber) -> bytes | None:
-        """Take a subscriber's oldest notice, and return its frame or ``None`` if the notice is obsolete."""
+        """Take a subscriber's oldest notice, and return its frame or ``None`` if there is nothing to send."""
         key, notice = self._notices.take_notice(subscriber)
         if notice is not Notice.LIST:
             return subscriber.encoding.encode_frame(make_unsubscribed_frame(subscriber, key, notice))
         subscription = subscriber.subscriptions[key]
         service = self._get_service(key)
         version = service.version if service else 0
-        if subscription.sent_version == version:
+        if subscription.sent_version in {version, QUEUED_VERSION}:
             return None
         return self._next_list_frame(subscription, service, version)
 
-    def _next_list_frame(self, subscription: Subscription, service: Service | None, version: int) -> bytes:
-        base_version, subscription.sent_version = subscription.sent_version, version
-        self._unacknowledged.setdefault(subscription, self._clock())
-        topic = subscription.topic
-        return self._frames.encode_list(
-            topic, topic.key, service, base_version, subscription.subscriber.encoding
+    def _next_list_frame(
+        self, subscription: Subscription, service: Service | None, version: int
+    ) -> bytes | None:
+        """Return the frame to send, or queue the subscription if it needs a large service's full list."""
+        topic, subscriber = subscription.topic, subscription.subscriber
+        base_version = subscription.sent_version if subscriber.receives_deltas else NO_VERSION
+        data = self._frames.encode_list(topic, topic.key, service, base_version, subscriber.encoding)
+        if data is None:
+            subscription.sent_version = QUEUED_VERSION
+            self._large_lists.add_subscription(subscription)
+        else:
+            subscription.sent_version = version
+            self._unacknowledged.setdefault(subscription, self._clock())
+        return data
+
+    def _encode_large_list(self, subscription: Subscription) -> Steps[tuple[int, bytes]]:
+        topic, subscriber = subscription.topic, subscription.subscriber
+        service, subprotocol = self._get_service(topic.key), subscriber.encoding.subprotocol
+        return self._frames.encode_large_list(
+            topic, topic.key, service, subprotocol, subscriber.encode_large_list
         )
+
+    def _send_large_list(self, subscription: Subscription, version: int, data: bytes) -> None:
+        subscriber = subscription.subscriber
+        if subscriber.blocked:
+            subscription.sent_version = subscription.acked_version = NO_VERSION
+            self._notices.queue_notice(subscriber, subscription.topic.key, Notice.LIST)
+        else:
+            subscription.sent_version = version
+            self._unacknowledged.setdefault(subscription, self._clock())
+            subscriber.send_frame(data)
 
     # --- acknowledgments -------------------------------------------------------------------------------
 

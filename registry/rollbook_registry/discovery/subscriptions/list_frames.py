@@ -20,11 +20,14 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.durable_records import SubscriberSettings
     from rollbook_registry.naming.services import Service
 
 NO_VERSION: Final = -1
 """The version of a subscriber that has no list yet and therefore needs a full one."""
+QUEUED_VERSION: Final = -2
+"""The version in flight to a subscriber whose full list has not been encoded yet."""
 _MAX_VERSION_DIGITS: Final = 18
 
 
@@ -82,7 +85,10 @@ class ListFrames:
         service: Service | None,
         base_version: int,
         encoding: ListEncoding,
-    ) -> bytes:
+    ) -> bytes | None:
+        """Return a delta or a full list, or ``None`` if the caller must use :meth:`encode_large_list`."""
+        if base_version == NO_VERSION and service and service.is_large:
+            return None
         frames = encoded.frames_for_version(
             service.version if service else 0, initial_sync_complete=self.initial_sync_complete
         )
@@ -96,6 +102,26 @@ class ListFrames:
             data = frames[base_version, encoding.subprotocol] = encoding.encode_frame(frame)
         return data
 
+    def encode_large_list(
+        self,
+        encoded: EncodedList,
+        key: ServiceKey,
+        service: Service | None,
+        subprotocol: str,
+        encode: Callable[[protocol.Snapshot], Steps[bytes]],
+    ) -> Steps[tuple[int, bytes]]:
+        """Return the version that a service has before the first step, and the full list of that version."""
+        version = service.version if service else 0
+        frames = encoded.frames_for_version(version, initial_sync_complete=self.initial_sync_complete)
+        if (NO_VERSION, subprotocol) not in frames:
+            frames[NO_VERSION, subprotocol] = yield from encode(self._make_snapshot(key, service))
+        return version, frames[NO_VERSION, subprotocol]
+
+    def _make_snapshot(self, key: ServiceKey, service: Service | None) -> protocol.Snapshot:
+        instances = list(service.instances.values()) if service else []
+        fields = self._common_fields(key, service)
+        return protocol.Snapshot(**fields, settled=self.initial_sync_complete, instances=instances)
+
     def _make_frame(
         self,
         key: ServiceKey,
@@ -104,13 +130,13 @@ class ListFrames:
         changes: tuple[list[Instance], list[InstanceKey]] | None,
         changed_at: float,
     ) -> protocol.Snapshot | protocol.Delta:
-        fields = self._common_fields(key, service)
         if changes is None:
-            instances = list(service.instances.values()) if service else []
-            return protocol.Snapshot(**fields, settled=self.initial_sync_complete, instances=instances)
+            return self._make_snapshot(key, service)
         put, drop = changes
         base = self.format_revision(base_version)
-        return protocol.Delta(**fields, base=base, put=put, drop=drop, at=changed_at)
+        return protocol.Delta(
+            **self._common_fields(key, service), base=base, put=put, drop=drop, at=changed_at
+        )
 
     def make_unchanged_frame(self, key: ServiceKey, service: Service | None) -> protocol.Current:
         return protocol.Current(**self._common_fields(key, service), settled=self.initial_sync_complete)

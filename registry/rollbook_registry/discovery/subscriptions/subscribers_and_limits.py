@@ -5,8 +5,12 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
+from rollbook import protocol
 from rollbook.errors import Problem, over_limit
 from rollbook_common.api.split_callers import FULL_SUPPORT
+from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
 from rollbook_registry.naming.service_filter import any_service
 
@@ -15,6 +19,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook.patterns import Pattern
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
     from rollbook_registry.naming.service_filter import ServiceFilter
 
@@ -40,6 +45,7 @@ class Subscriber:
     """
 
     transport = "session"
+    receives_deltas = True
     is_caller = True
     """Whether the client sends requests to the services that it subscribes to by name."""
 
@@ -74,6 +80,17 @@ class Subscriber:
 
     def send_frame(self, data: bytes) -> None:
         raise NotImplementedError
+
+    def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
+        """Return the same bytes as ``encoding.encode_frame``, reading all mutable state in the first step."""
+        encode = protocol.FrameCodec(self.encoding.subprotocol).encode_frame
+        encoded: list[msgspec.Raw] = []
+        for part in split_into_steps(snapshot.instances):
+            encoded += map(msgspec.Raw, map(encode, part))
+            yield
+        data = self.encoding.encode_frame(msgspec.structs.replace(snapshot, instances=encoded))
+        yield
+        return data
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
         raise NotImplementedError

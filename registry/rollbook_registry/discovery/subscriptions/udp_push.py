@@ -130,7 +130,7 @@ class UdpSubscriptions:
         encode: Builds the datagram for a service, a cluster filter, and a token.
         schedule_send: Called when the result of :meth:`take_due_datagrams` or :meth:`next_send_at` may have
             changed.
-        on_oversized: Called with the service and the encoded size when a list outgrows a datagram.
+        on_oversized: Called with the service when its list outgrows a datagram.
         first_token: The initial token. It must exceed all tokens used before a restart, so that late
             acknowledgments are not mistaken for new ones. It must not exceed 2 ** 53, because some clients
             parse numbers as doubles.
@@ -138,12 +138,12 @@ class UdpSubscriptions:
 
     def __init__(
         self,
-        encode: Callable[[ServiceKey, str, int], bytes],
+        encode: Callable[[ServiceKey, str, int], bytes | None],
         *,
         clock: Callable[[], float],
         schedule_send: Callable[[], None],
         meter: UdpPushMeter,
-        on_oversized: Callable[[ServiceKey, int], None],
+        on_oversized: Callable[[ServiceKey], None],
         limits: UdpPushLimits,
         first_token: int,
     ) -> None:
@@ -372,10 +372,10 @@ class UdpSubscriptions:
     def _encode_feed(self, feed: PushFeed) -> None:
         self._last_token += 1
         data = self._encode(feed.service, feed.clusters, self._last_token)
-        fits = len(data) <= MAX_DATAGRAM_BYTES
+        fits = data is not None and len(data) <= MAX_DATAGRAM_BYTES
         feed.is_current, feed.token, feed.data = True, self._last_token, data if fits else None
         if not (fits or feed.is_oversized):
-            self._on_oversized(feed.service, len(data))
+            self._on_oversized(feed.service)
         feed.is_oversized = not fits
 
     def _remember_token(self, subscription: UdpSubscription, token: int) -> None:

@@ -41,9 +41,7 @@ class OperatorCommands:
     @property
     def has_operator(self) -> bool:
         """Whether an operator is reporting the state of Kubernetes, to this replica or to another one."""
-        return any(
-            o.kind.is_operator and (o.holder is not None or o.attached) for o in self._leases.by_id.values()
-        )
+        return any(o.holder is not None or o.attached for o in self._leases.list_operator_leases())
 
     def check_operator_cluster(self, lease: LeaseId) -> None:
         """Reject an operator from another cluster, whose epoch would otherwise displace the current one."""

@@ -113,9 +113,7 @@ class ReplicatedWriteCommands:
         return ReplicationResult.APPLIED
 
     def _create_foreign_lease(self, write: LeaseWrite, ref: EntryRef, origin: int, now: float) -> None:
-        lease = self._leases.by_id[write.id] = Lease(
-            write.id, write.kind, origin, write.term, write.epoch, now
-        )
+        lease = self._leases.add_lease(Lease(write.id, write.kind, origin, write.term, write.epoch, now))
         lease.n, lease.owner, lease.attached = write.n, write.owner, write.attached
         self._single_entries.add_single_entry(lease, write.put[0], ref, EventReason.REGISTERED, now)
 
@@ -125,8 +123,8 @@ class ReplicatedWriteCommands:
         if lease is not None and lease.origin == self._leases.ordinal:
             self._hand_over_lease(lease, write)
         if lease is None:
-            lease = self._leases.by_id[write.id] = Lease(
-                write.id, kind=write.kind, origin=origin, term=0, epoch=write.epoch, last_heartbeat=now
+            lease = self._leases.add_lease(
+                Lease(write.id, kind=write.kind, origin=origin, term=0, epoch=write.epoch, last_heartbeat=now)
             )
         complete = write.synced and not (lease.synced and lease.epoch == write.epoch)
         self._update_foreign_lease(lease, write, origin, now)

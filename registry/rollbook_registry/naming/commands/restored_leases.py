@@ -96,7 +96,7 @@ class RestoreCommands:
             lease.last_heartbeat += self._timings.reconnection_grace
         if write.kind is LeaseKind.OPERATOR:
             self._operators.epoch = max(self._operators.epoch, write.epoch)
-        self._leases.by_id[write.id] = lease
+        self._leases.add_lease(lease)
         if (first := self._single_entries.single_entry_ref(write)) is not None:
             self._single_entries.add_single_entry(lease, write.put[0], first, EventReason.RESTORED, now)
         else:

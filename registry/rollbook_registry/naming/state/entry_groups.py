@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.naming.leases import LeaseEntry
 from rollbook_registry.naming.merge import (
@@ -79,9 +79,6 @@ class EntryGroups:
         self.pending_merges: dict[GroupKey, None] = {}
         self.silent_pods: dict[str, float] = {}
         self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)
-
-    def indexes(self) -> list[dict[Any, Any]]:
-        return [self._groups, self._at_address]
 
     def __contains__(self, key: GroupKey) -> bool:
         return key in self._groups

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
+    from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.durable_records import DurableRecords
     from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.merge import GroupKey, ListedInstances
@@ -45,9 +46,6 @@ class InstanceLists:
         """The most recent version given to any service."""
         self._empty_services: dict[ServiceKey, float] = {}
         """The time at which each service last became empty. It may have gained instances since."""
-
-    def indexes(self) -> list[dict[ServiceKey, float]]:
-        return [self._empty_services]
 
     def update_services(self, now: float) -> None:
         put: dict[ServiceKey, list[Instance]] = {}
@@ -102,17 +100,18 @@ class InstanceLists:
         self._remove_service(key)
         return True
 
-    def remove_old_services(self, now: float) -> None:
+    def remove_old_services(self, now: float) -> Steps[None]:
         """Remove the services without settings that have been empty for ``empty_service_ttl``."""
         for service_key in list(self._empty_services):
             service = self._services.get(service_key)
             if service is None or service.instances:
-                del self._empty_services[service_key]
+                self._empty_services.pop(service_key, None)
             elif (
-                now - self._empty_services[service_key] >= self._timings.empty_service_ttl
+                now - self._empty_services.get(service_key, now) >= self._timings.empty_service_ttl
                 and service_key not in self._durable_records.service_settings
             ):
                 self._remove_service(service_key)
+            yield
 
     def _remove_service(self, key: ServiceKey) -> None:
         self._services.remove_service(key)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
@@ -16,7 +15,7 @@ from rollbook_registry.naming.leases import (
     make_entry_record,
     make_lease_write,
 )
-from rollbook_registry.naming.state.ended_leases import ENDED_AT_STEP, EndedLease, EndedLeases
+from rollbook_registry.naming.state.ended_leases import EndedLease, EndedLeases
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -60,6 +59,17 @@ class LeaseTable:
         self._entries = entries
         self.ordinal = ordinal
         self.by_id: dict[LeaseId, Lease] = {}
+        self._operator_ids: list[LeaseId] = []
+
+    def add_lease(self, lease: Lease) -> Lease:
+        self.by_id[lease.id] = lease
+        if lease.kind.is_operator:
+            self._operator_ids = [*{other.id for other in self.list_operator_leases()} | {lease.id}]
+        return lease
+
+    def list_operator_leases(self) -> list[Lease]:
+        leases = map(self.by_id.get, self._operator_ids)
+        return [lease for lease in leases if lease is not None and lease.kind.is_operator]
 
     def own_lease_ids(self) -> Iterator[LeaseId]:
         """Yield the IDs of the leases that this replica owns and replicates to its peers."""
@@ -105,7 +115,7 @@ class LeaseTable:
         lease = self.by_id.get(id_)
         if lease is None:
             ended_term = self._ended_leases.forget_lease(id_)
-            lease = self.by_id[id_] = Lease(id_, kind, self.ordinal, ended_term, epoch, now)
+            lease = self.add_lease(Lease(id_, kind, self.ordinal, ended_term, epoch, now))
         elif lease.kind is not kind:
             raise Problem(
                 "forbidden",
@@ -169,10 +179,8 @@ class LeaseTable:
         del self.by_id[lease.id]
         if instance_reason is None and (removed := self._ended_leases.removed_instances.pop(lease.id, None)):
             instance_reason = removed.reason
-        # Round the time so that leases that end together can share one EndedLease object.
-        at = math.ceil(now / ENDED_AT_STEP) * ENDED_AT_STEP
         self._ended_leases.remember_ended_lease(
-            lease.id, EndedLease(at, instance_reason, lease.term, lease.owner)
+            lease.id, EndedLease(now, instance_reason, lease.term, lease.owner)
         )
         if lease.origin == self.ordinal and lease.kind.replicated:
             self._pending_writes.by_lease.pop(lease.id, None)

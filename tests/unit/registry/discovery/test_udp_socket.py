@@ -289,7 +289,7 @@ async def test_oversized_list_is_logged_once(registry, open_udp, listen):
             register(registry, port)
             await until(lambda p=port: push_count(registry, "too_large") == p - 8079)
     entries = [e for e in logs if e["event"] == "too_large_for_udp"]
-    assert [(e["service"], e["bytes"]) for e in entries] == [(str(ORDERS), 65_508)]
+    assert [e["service"] for e in entries] == [str(ORDERS)]
     assert client.raw == []
 
 

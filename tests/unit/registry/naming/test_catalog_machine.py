@@ -533,7 +533,7 @@ class CatalogMachine(RuleBasedStateMachine):
         catalog = self.state.catalog
         assert self.held() == []
         assert set(catalog.leases.by_id) <= {CHECKS}
-        assert (catalog.ended_leases._ended, catalog.ended_leases.removed_instances) == ({}, {})
+        assert (len(catalog.ended_leases._ended), catalog.ended_leases.removed_instances) == (0, {})
         assert (
             catalog.groups._groups,
             catalog.groups._at_address,

@@ -52,7 +52,7 @@ def test_total_limit_evicts_the_oldest_events_across_services():
     assert event_ports(history, "second") == [3, 2, 1, 0]
     add_event(history, "third", 0)
     assert event_ports(history, "first") == []
-    assert sum(1 for _ in history._by_service) == 2, "a service without events must be dropped"
+    assert key_of("first") not in history
 
 
 def test_busy_service_does_not_evict_events_of_other_services():
@@ -69,7 +69,7 @@ def test_event_count_stays_accurate_across_evictions():
     history = EventHistory(50)
     for n in range(2000):
         add_event(history, f"service-{(n * 7) % 13}", n)
-        held = sum(len(events) for events in history._by_service.values())
+        held = sum(len(event_ports(history, f"service-{number}")) for number in range(13))
         assert len(history) == held <= 50
 
 

@@ -390,15 +390,15 @@ def test_a_heartbeat_before_the_removal_prevents_it(state):
     assert not state.only().healthy, "the lease's timer must be rescheduled"
 
 
-def test_ended_lease_history_is_limited_by_age_and_count(state, monkeypatch):
+def test_ended_lease_history_is_limited_by_age_and_count(monkeypatch):
     monkeypatch.setattr("rollbook_registry.naming.state.ended_leases.MAX_ENDED_LEASES", 200)
+    state = SimulatedCatalog()
     refs = [a_ref(port=port) for port in range(1, 302)]
     for ref in refs:
         state.register_http(an_entry(port=ref.port))
         state.delete(ref)
     remembered = [state.catalog.ended_leases.has_http_instance_ended(http_lease_id(ref)) for ref in refs]
-    # Each eviction drops 1% of the limit, which is two leases here.
-    assert remembered == [False] * 102 + [True] * 199
+    assert remembered == [False] * 101 + [True] * 200
     state.wait(600.0 - TICK)
     assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
     state.wait(TICK)

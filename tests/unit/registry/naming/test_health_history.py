@@ -86,11 +86,12 @@ def test_a_flapping_service_keeps_one_record_per_minute_for_an_hour(world):
         world.wait(10)
         world.register(alive=second % 20 != 0)
     assert world.counts()[:-1] == [(0, 1)] * 59
-    assert len(world.history._records[ORDERS]) == 61 * 5
+    assert len(world.history._find_records(ORDERS)) == 61 * 5
 
 
-def test_the_histories_of_removed_services_are_limited_in_number_and_age(world, monkeypatch):
+def test_the_histories_of_removed_services_are_limited_in_number_and_age(monkeypatch):
     monkeypatch.setattr(health_history, "MAX_REMOVED_SERVICES", 2)
+    world = World()
 
     def come_and_go(service):
         world.register(service=service)

@@ -11,6 +11,8 @@ import subprocess
 import sys
 import textwrap
 import time
+import weakref
+from collections import deque
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -19,12 +21,12 @@ from tests.support.registry.servers import until
 
 from rollbook_registry.runtime.garbage_collection import (
     MAX_DEFERRED_INTERVALS,
-    MAX_UNFROZEN_SERVICES,
+    MAX_OLD_GARBAGE,
+    MAX_OLD_OBJECTS,
     FullCollectionSchedule,
     GarbageCollector,
 )
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
-from rollbook_registry.runtime.memory_compaction import MemoryCompaction
 from rollbook_registry.runtime.metrics import RuntimeMetrics
 
 
@@ -72,15 +74,6 @@ def runtime_metrics(metrics):
     return RuntimeMetrics(metrics)
 
 
-def make_collector(runtime_metrics, *, interval, count_services=lambda: 0):
-    return GarbageCollector(
-        runtime_metrics,
-        interval=interval,
-        compaction=MemoryCompaction([], lambda: 0, delay=0.0),
-        count_services=count_services,
-    )
-
-
 class Cycle:
     """An object that references itself."""
 
@@ -90,7 +83,7 @@ class Cycle:
 
 def test_pythons_own_full_collections_are_disabled_and_restored(runtime_metrics):
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
-    with make_collector(runtime_metrics, interval=0.0):
+    with GarbageCollector(runtime_metrics, interval=0.0):
         assert gc.isenabled()
         assert 0 < gc.get_threshold()[0] < 100_000
         assert gc.get_threshold()[2] > 10**9
@@ -101,7 +94,7 @@ def test_pythons_own_full_collections_are_disabled_and_restored(runtime_metrics)
 
 
 def test_growth_triggers_no_full_collection(runtime_metrics, metrics):
-    with make_collector(runtime_metrics, interval=0.0) as collector:
+    with GarbageCollector(runtime_metrics, interval=0.0) as collector:
         kept = [[] for _ in range(200_000)]
     collections = [
         metrics.get_sample_value("rollbook_collector_pause_seconds_count", {"generation": str(n)})
@@ -114,7 +107,7 @@ def test_growth_triggers_no_full_collection(runtime_metrics, metrics):
 
 
 def test_young_cycles_are_collected_and_counted(runtime_metrics, metrics):
-    with make_collector(runtime_metrics, interval=0.0):
+    with GarbageCollector(runtime_metrics, interval=0.0):
         for _ in range(50_000):
             Cycle()
     assert metrics.get_sample_value("rollbook_collector_found_total") > 10_000
@@ -122,7 +115,7 @@ def test_young_cycles_are_collected_and_counted(runtime_metrics, metrics):
 
 def test_old_cycles_are_collected_by_full_collections(runtime_metrics):
     gone = []
-    with make_collector(runtime_metrics, interval=1e-9) as collector:
+    with GarbageCollector(runtime_metrics, interval=1e-9) as collector:
         cycles = [Cycle() for _ in range(10)]
         for cycle in cycles:
             cycle.finalizer = type("Finalizer", (), {"__del__": lambda self: gone.append(1)})()
@@ -136,14 +129,32 @@ def test_old_cycles_are_collected_by_full_collections(runtime_metrics):
         assert len(gone) == 10
 
 
-def test_objects_are_frozen_only_when_the_service_count_reaches_a_new_peak(runtime_metrics):
-    services, is_scanned = 0, []
-    with make_collector(runtime_metrics, interval=0.0, count_services=lambda: services) as collector:
-        for multiple in (1, 2, 0, 2, 4):
-            services, survivor = multiple * MAX_UNFROZEN_SERVICES, Cycle()
+def test_no_collection_scans_more_than_a_limited_number_of_old_objects(runtime_metrics):
+    """The objects are replaced all the time, as in a catalog of a constant size."""
+    kept, scanned = deque(maxlen=100), []
+    with GarbageCollector(runtime_metrics, interval=0.0) as collector:
+        for _ in range(300):
+            kept.append([[] for _ in range(300)])
             collector.collect_garbage()
-            is_scanned.append(id(survivor) in map(id, gc.get_objects()))
-    assert is_scanned == [True, False, True, True, False]
+            scanned.append(len(gc.get_objects(2)))
+    assert 0 < max(scanned) <= MAX_OLD_OBJECTS
+
+
+def test_frozen_cycles_are_collected_once_old_objects_are_known_to_form_cycles(runtime_metrics):
+    with GarbageCollector(runtime_metrics, interval=1e-9) as collector:
+        cycles = [Cycle() for _ in range(2 * MAX_OLD_OBJECTS)]
+        collector.collect_garbage()
+        frozen = weakref.ref(cycles.pop())
+        for _ in range(MAX_OLD_GARBAGE // 5000 + 1):
+            assert frozen() is not None
+            cycles = [Cycle() for _ in range(5000)]
+            gc.collect(1)
+            cycles.clear()
+            collector.collect_garbage()
+            if frozen() is None:
+                break
+        collector.collect_garbage()
+        assert frozen() is None
 
 
 def block_event_loop(seconds):
@@ -238,7 +249,7 @@ def test_replaced_young_objects_are_collected_early(runtime_metrics, metrics):
     def count_collections():
         return metrics.get_sample_value("rollbook_collector_pause_seconds_count", {"generation": "0"})
 
-    with make_collector(runtime_metrics, interval=0.0) as collector:
+    with GarbageCollector(runtime_metrics, interval=0.0) as collector:
         collector.collect_garbage()
         before = count_collections()
         for n in range(50_000):

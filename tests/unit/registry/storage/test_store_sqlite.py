@@ -23,7 +23,6 @@ from tests.support.programs.killed_writers import (
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook_registry.runtime.memory_compaction import MemoryCompaction
 from rollbook_registry.storage import failure_recovery
 from rollbook_registry.storage.core.interface import (
     MAX_BATCH_BYTES,
@@ -420,19 +419,6 @@ def faults(monkeypatch):
     monkeypatch.setattr(failure_recovery, "MIN_PROBE_INTERVAL", 0.01)
     monkeypatch.setattr(failure_recovery, "MAX_PROBE_INTERVAL", 0.01)
     return faults
-
-
-async def test_memory_compaction_does_not_keep_a_closed_connection_locked(open_store, faults):
-    store, memory = await open_store()
-    compaction = MemoryCompaction([], lambda: 0, delay=0.0)
-    faults["INSERT"] = "before"
-    assert "nothing was written" in await expect_error(
-        store.write_batch([KeyChange("a", b"1")]), "store_unavailable"
-    )
-    faults.clear()
-    await store.write_batch([KeyChange("b", b"1")])
-    assert memory == {"b": b"1"}
-    del compaction
 
 
 @pytest.mark.parametrize(("when", "expected"), [("before", {"a": b"1"}), ("after", {"b": b"2"})])

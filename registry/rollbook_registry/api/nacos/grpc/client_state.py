@@ -127,22 +127,36 @@ class GrpcPushEncoder:
         return self._encode_push
 
     def _encode_push(self, frame: protocol.RegistryFrame) -> bytes:
-        if not isinstance(frame, (protocol.Snapshot, protocol.Delta)):
+        if not isinstance(frame, protocol.Snapshot):
             # Other frame types belong to pattern subscriptions, which Nacos clients cannot create.
             raise TypeError(f"{type(frame).__name__} does not contain an instance list")
         key = ServiceKey(frame.namespace, frame.group, frame.service)
-        return encode_message(
-            NotifySubscriber(
-                request_id=str(PushId(frame.revision, key, self._query.clusters)),
-                service_info=msgspec.Raw(self._service_info_cache.get_encoded_list(key, self._query)),
-            )
+        return self._wrap_list(
+            key, frame.revision, self._service_info_cache.get_encoded_list(key, self._query)
         )
+
+    def encode_large_push(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
+        key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
+        data = self._service_info_cache.find_encoded_list(key, self._query)
+        joined = bytearray()
+        for part in () if data else self._service_info_cache.encode_large_list(key, self._query):
+            joined += part
+            yield
+        push = self._wrap_list(key, snapshot.revision, data or joined)
+        yield
+        return push
+
+    def _wrap_list(self, key: ServiceKey, revision: str, data: bytes | bytearray) -> bytes:
+        request_id = str(PushId(revision, key, self._query.clusters))
+        return encode_message(NotifySubscriber(request_id=request_id, service_info=msgspec.Raw(data)))
 
 
 class GrpcSubscriber(Subscriber):
     """The subscriptions of one connection that share a cluster filter."""
 
     transport = "grpc"
+    receives_deltas = False
+    encoding: GrpcPushEncoder
 
     __slots__ = ("_connection", "clusters")
 
@@ -156,6 +170,9 @@ class GrpcSubscriber(Subscriber):
 
     def send_frame(self, data: bytes) -> None:
         self._connection.stream.send_payload(data)
+
+    def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
+        return self.encoding.encode_large_push(snapshot)
 
     def describe_client(self) -> tuple[str, str]:
         peer = self._connection.peer
@@ -510,6 +527,11 @@ class NacosConnection:
         # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
         # client ignores the response and waits for a push.
         registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+
+    def repeat_push(self, key: ServiceKey, clusters: str) -> None:
+        subscriber = self._subscribers.get(clusters)
+        if subscriber is not None and key in subscriber.subscriptions:
+            self._context.registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
 
     def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
         """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""

@@ -128,8 +128,14 @@ class NamingRequestHandlers:
     ) -> messages.NacosResponse:
         healthy_only = bool(request.healthy_only or request.health_only)
         query = ServiceInfoQuery(NacosTransport.GRPC, request.cluster or "", healthy_only)
-        key, lists = _read_service(request), self._context.service_info_cache
+        key = _read_service(request)
         self._access.check_access(identity, key, READ)
+        return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
+
+    async def _encode_list(
+        self, connection: NacosConnection, key: ServiceKey, query: ServiceInfoQuery
+    ) -> msgspec.Raw:
+        lists = self._context.service_info_cache
         data = lists.find_encoded_list(key, query)
         if data is None:
             # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
@@ -138,7 +144,7 @@ class NamingRequestHandlers:
                 data = await lists.load_large_list(key, query) or b"".join(
                     [part async for part in paced(lists.encode_large_list(key, query))]
                 )
-        return messages.QueryServiceResponse(service_info=msgspec.Raw(data))
+        return msgspec.Raw(data)
 
     async def handle_service_list(
         self, _: NacosConnection, identity: ClientIdentity, request: messages.ServiceListRequest
@@ -162,13 +168,16 @@ class NamingRequestHandlers:
         else:
             connection.unsubscribe_from_service(key, clusters)
             self._access.check_access(identity, key, READ)  # the response contains the list
-        query = ServiceInfoQuery(NacosTransport.GRPC, clusters)
-        return messages.SubscribeServiceResponse(
-            message="success", service_info=self._encode_list(key, query)
-        )
+        version = self._read_version(key)
+        data = await self._encode_list(connection, key, ServiceInfoQuery(NacosTransport.GRPC, clusters))
+        if self._read_version(key) != version:
+            # A push may have overtaken this response, which would then replace the client's newer list.
+            connection.repeat_push(key, clusters)
+        return messages.SubscribeServiceResponse(message="success", service_info=data)
 
-    def _encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> msgspec.Raw:
-        return msgspec.Raw(self._context.service_info_cache.get_encoded_list(key, query))
+    def _read_version(self, key: ServiceKey) -> int:
+        service = self._context.registry.catalog.get_service(key)
+        return service.version if service else 0
 
     def _read_allowed_service(
         self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True

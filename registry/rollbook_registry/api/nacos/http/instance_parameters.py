@@ -17,6 +17,7 @@ from rollbook.model.identifiers import (
     ServiceKey,
     match_ipv4_address,
 )
+from rollbook.model.name_caches import cache_names
 from rollbook_registry.api.nacos.http.errors import NacosError
 from rollbook_registry.api.nacos.http.parameters import MAX_CACHED_LENGTH, Parameters, parse_port_parameter
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput
@@ -90,7 +91,7 @@ def _parse_common_parameters(text: str, codec: V1Codec) -> _CommonParameters | N
     )
 
 
-@lru_cache(maxsize=4096)
+@cache_names(maxsize=4096)
 def _parse_encoded_service(text: str, group: str, namespace: str) -> ServiceKey:
     name = Parameters(f"serviceName={text}").require_text("serviceName")
     return parse_service_key(name, group, namespace)

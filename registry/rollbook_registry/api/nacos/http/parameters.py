@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT, NO_PORT
 from rollbook.model.limits import ACCEPTED_METADATA, MAX_METADATA_BYTES, MAX_WEIGHT
+from rollbook.model.name_caches import cache_names
 from rollbook_registry.api.nacos import lenient_json, service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, illegal_parameter
@@ -270,7 +271,7 @@ def _decode_percent(text: str) -> str:
     raise NacosError(reason, code=NacosErrorCode.INVALID)
 
 
-_cached_decode_percent: Final = lru_cache(maxsize=4096)(_decode_percent)
+_cached_decode_percent: Final = cache_names(maxsize=4096)(_decode_percent)
 
 
 def _decode_parameter(text: str) -> str:

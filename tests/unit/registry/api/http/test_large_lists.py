@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 import pytest
 from tests.support.nacos.grpc_client import connected
@@ -13,6 +14,9 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ServiceSettings
 from rollbook_registry.api.http.services import list_cache
+from rollbook_registry.api.nacos import udp
+from rollbook_registry.api.nacos.service_info import ServiceInfoCache
+from rollbook_registry.naming import services
 from rollbook_registry.naming.leases import http_lease_id
 from rollbook_registry.naming.record_kinds import ServiceSettingsChange
 
@@ -31,6 +35,7 @@ def register(registry, port):
 async def registry(start, monkeypatch):
     """A registry with a protected service that exceeds the threshold for large lists."""
     monkeypatch.setattr(list_cache, "LARGE_LIST_INSTANCES", 300)
+    monkeypatch.setattr(services, "LARGE_SERVICE_INSTANCES", 300)
     registry = await start(nacos_grpc=True, grpc_port=0, max_list_cache=1024 * 1024)
     for port in range(1, 601):
         register(registry, port)
@@ -66,6 +71,48 @@ async def test_a_grpc_query_returns_a_large_list(registry):
     async with connected(registry.server.grpc_port) as client:
         _, body = await client.about("ServiceQueryRequest")
     assert len(body["serviceInfo"]["hosts"]) == 600
+
+
+async def test_a_grpc_subscriber_never_makes_the_registry_encode_a_large_list_at_once(registry, monkeypatch):
+    monkeypatch.setattr(ServiceInfoCache, "encode_list", None)
+    async with connected(registry.server.grpc_port) as client:
+        _, body = await client.subscribe()
+        assert len(body["serviceInfo"]["hosts"]) == 600
+        register(registry, 601)
+        assert len((await client.pushed())["hosts"]) == 601
+
+
+async def test_a_push_that_overtakes_the_response_to_a_subscription_is_repeated(registry, monkeypatch):
+    load_large_list, is_loaded, may_respond = (
+        ServiceInfoCache.load_large_list,
+        asyncio.Event(),
+        asyncio.Event(),
+    )
+
+    async def load_slowly(*arguments):
+        data = await load_large_list(*arguments)
+        is_loaded.set()
+        await may_respond.wait()
+        return data
+
+    monkeypatch.setattr(ServiceInfoCache, "load_large_list", load_slowly)
+    async with connected(registry.server.grpc_port) as client:
+        subscribing = asyncio.create_task(client.subscribe(first=False))
+        await client.pushed()
+        await is_loaded.wait()
+        register(registry, 601)
+        assert len((await client.pushed())["hosts"]) == 601
+        may_respond.set()
+        assert len((await subscribing)[1]["serviceInfo"]["hosts"]) == 600
+        assert len((await client.pushed())["hosts"]) == 601
+
+
+async def test_a_large_list_is_not_encoded_for_udp_unless_a_filter_makes_it_small(registry, monkeypatch):
+    monkeypatch.setattr(udp, "LARGE_LIST_INSTANCES", 300)
+    lists = ServiceInfoCache(registry.server.api, SimpleNamespace(last_ref_time=lambda *_: 1))
+    codec = udp.NacosUdpCodec(SimpleNamespace(service_info_cache=lists))
+    assert codec.encode_udp_push(ORDERS, "", 1) is None
+    assert codec.encode_udp_push(ORDERS, "c1", 1)
 
 
 async def test_a_large_list_is_consistent_and_cached_only_while_it_is_current(registry):

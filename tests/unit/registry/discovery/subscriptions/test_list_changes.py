@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -15,8 +16,10 @@ from rollbook._session.core.state import SessionState
 from rollbook.events import ListChanged
 from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId
+from rollbook_common.program import pacing
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+from rollbook_registry.naming import services
 from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
@@ -117,7 +120,7 @@ class SimulatedConnection:
             self.world.subscriptions.send_pending(1000)
             while self.down:
                 self.client_reads()
-            if not self.up:
+            if not self.up and not self.world.subscriptions._flush_requested:
                 return
         raise AssertionError("the client and the registry never stopped exchanging frames")
 
@@ -154,10 +157,16 @@ steps = st.one_of(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("large", [1, services.LARGE_SERVICE_INSTANCES])
 @settings(max_examples=200)
-@given(st.lists(steps, min_size=20, max_size=60))
-def test_clients_converge_regardless_of_delivery_delays(steps):
-    world = RegistryHarness([protocol.MSGPACK_SUBPROTOCOL, protocol.JSON_SUBPROTOCOL])
+@given(st.lists(steps, min_size=20, max_size=60), st.sampled_from(protocol.SUBPROTOCOLS))
+def test_clients_converge_regardless_of_delivery_delays(large, steps, second):
+    # Without a time slice, the delivery of a large list pauses after every step.
+    with patch.object(services, "LARGE_SERVICE_INSTANCES", large), patch.object(pacing, "SLICE_SECONDS", 0.0):
+        check_convergence(RegistryHarness([protocol.MSGPACK_SUBPROTOCOL, second]), steps)
+
+
+def check_convergence(world, steps):
     for what, argument, *more in steps:
         if what == "put":
             world.state.enter("a", an_entry(argument, weight=more[0]))
@@ -201,6 +210,51 @@ def test_client_that_keeps_up_receives_only_one_snapshot(subprotocol):
         wire.settle()
     assert wire.snapshots == 1
     assert len(wire.mirror) == 7
+
+
+@pytest.fixture
+def large_world(monkeypatch):
+    """Two clients that have asked for a large list, whose delivery pauses after every step."""
+    monkeypatch.setattr(pacing, "SLICE_SECONDS", 0.0)
+    world = RegistryHarness([protocol.MSGPACK_SUBPROTOCOL] * 2)
+    world.state.enter("a", *(an_entry(port) for port in range(1, services.LARGE_SERVICE_INSTANCES + 2)))
+    world.deliver_events()
+    for wire in world.wires:
+        wire.registry_reads()
+    return world
+
+
+def test_constant_changes_do_not_keep_a_large_list_from_its_subscribers(large_world):
+    first, second = large_world.wires
+    iterations = 0
+    while not (first.down and second.down):
+        iterations += 1
+        assert iterations < 20
+        large_world.state.register("a", an_entry(20_000 + iterations))
+        large_world.deliver_events()
+        large_world.subscriptions.send_pending(1000)
+    assert iterations > 5
+    assert first.down[0] is second.down[0]
+    first.settle()
+    assert (first.snapshots, len(first.mirror)) == (1, services.LARGE_SERVICE_INSTANCES + 1 + iterations)
+
+
+def test_a_large_list_is_not_sent_after_the_subscription_has_ended(large_world):
+    first, second = large_world.wires
+    large_world.subscriptions.send_pending(1000)
+    large_world.subscriptions.unsubscribe_service(first.subscriber, ORDERS)
+    second.settle()
+    assert (len(first.down), second.snapshots) == (0, 1)
+
+
+def test_a_barrier_waits_for_a_large_list_that_is_still_being_encoded(large_world):
+    passed = []
+    large_world.subscriptions.send_pending(1000)
+    large_world.subscriptions.add_subscriber_barrier([ORDERS], lambda: passed.append(True))
+    for wire in large_world.wires:
+        assert not passed
+        wire.settle()
+    assert passed
 
 
 def test_client_converges_when_the_list_reverts_during_a_refresh():

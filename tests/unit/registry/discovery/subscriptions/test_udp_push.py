@@ -40,7 +40,7 @@ class UdpPushHarness:
             clock=lambda: self.now,
             schedule_send=self.wake,
             meter=self,
-            on_oversized=lambda *report: self.oversized.append(report),
+            on_oversized=self.oversized.append,
             limits=UdpPushLimits(**limits),
             first_token=FIRST_TOKEN,
         )
@@ -237,7 +237,7 @@ def test_oversized_list_is_reported_once_and_pushed_when_it_fits_again():
     for _ in range(3):
         harness.change()
         assert harness.take() == []
-    assert harness.oversized == [(ORDERS, MAX_DATAGRAM_BYTES + 1)]
+    assert harness.oversized == [ORDERS]
     assert harness.counts[UdpPushOutcome.TOO_LARGE] == 6
     assert len(harness.encoded) == 3
     harness.size = MAX_DATAGRAM_BYTES

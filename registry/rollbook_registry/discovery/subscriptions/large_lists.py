@@ -1,0 +1,70 @@
+"""The queue of subscriptions that need the full list of a large service.
+
+Encoding such a list takes too long for one event loop iteration, so it is done in steps. The subscriptions
+that are waiting for the same service and format then receive the same frame, one per step. If the service has
+changed in the meantime, they catch up after they have acknowledged the frame, so a service that changes all
+the time cannot starve its subscribers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_common.program.pacing import run_slice
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_common.program.pausable_computations import Steps
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription
+
+
+class LargeListQueue:
+    """Serves the waiting subscriptions in order, one batch at a time.
+
+    Args:
+        encode: Returns the current version of a subscription's service, and the frame of its full list.
+        send: Receives a subscription, a version, and a frame.
+    """
+
+    def __init__(
+        self,
+        encode: Callable[[Subscription], Steps[tuple[int, bytes]]],
+        send: Callable[[Subscription, int, bytes], None],
+    ) -> None:
+        self._encode = encode
+        self._send = send
+        self._waiting: dict[Subscription, None] = {}
+        self._batch: dict[Subscription, None] = {}
+        self._steps: Steps[None] | None = None
+
+    @property
+    def has_work(self) -> bool:
+        return self._steps is not None or bool(self._waiting)
+
+    def add_subscription(self, subscription: Subscription) -> None:
+        self._waiting[subscription] = None
+
+    def discard_subscription(self, subscription: Subscription) -> None:
+        self._waiting.pop(subscription, None)
+        self._batch.pop(subscription, None)
+
+    def continue_sending(self) -> None:
+        """Work for one time slice. If this raises an exception, the next call starts with the next batch."""
+        steps, self._steps = self._steps or self._serve_batches(), None
+        if not run_slice(steps):
+            self._steps = steps
+
+    def _serve_batches(self) -> Steps[None]:
+        while self._waiting:
+            first = next(iter(self._waiting))
+            subprotocol = first.subscriber.encoding.subprotocol
+            self._batch = {
+                other: self._waiting.pop(other)
+                for other in first.topic.subscriptions
+                if other in self._waiting and other.subscriber.encoding.subprotocol == subprotocol
+            }
+            version, data = yield from self._encode(first)
+            while self._batch:
+                self._send(self._batch.popitem()[0], version, data)
+                yield

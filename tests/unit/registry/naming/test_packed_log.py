@@ -1,0 +1,63 @@
+"""`PackedLog` behaves like a list of records, whatever text they contain."""
+
+from __future__ import annotations
+
+import gc
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rollbook_registry.naming.packed_log import PackedLog
+
+TEXTS = ["a", "ab", "", "\n", "\t", '"a"', 'a"\t"a', '\n"a"\t', "服务"]
+texts = st.sampled_from(TEXTS)
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from(["append", "append", "pop", "replace"]), texts, texts), max_size=60)
+)
+def test_the_log_matches_a_list_for_each_key(operations):
+    log, model = PackedLog(str, str, capacity=200, per_key=3), {key: [] for key in TEXTS}
+    for operation, key, value in operations:
+        values = model[key]
+        if operation == "append":
+            log.append(key, value)
+            values[:] = [value, *values[:2]]
+        elif operation == "pop":
+            assert log.pop_latest(key) == (values.pop(0) if values else None)
+        elif values:
+            log.replace_value(key, values[-1], value)
+            values[values.index(values[-1])] = value
+    for key, values in model.items():
+        assert list(log.find_values(key)) == values
+        assert log.find_latest(key) == next(iter(values), None)
+        assert (key in log) == bool(values)
+    assert sorted(log.iterate_keys()) == sorted(key for key, values in model.items() if values)
+
+
+def test_the_oldest_records_are_evicted_across_buffers():
+    log = PackedLog(int, int, capacity=1000)
+    for number in range(2500):
+        log.append(number, number)
+    assert sorted(log.iterate_keys()) == list(range(1500, 2500))
+
+
+def test_a_record_that_was_popped_and_added_again_expires_in_its_new_place():
+    log = PackedLog(str, int, capacity=1000)
+    for at, key in enumerate("abc"):
+        log.append(key, at)
+    log.pop_latest("a")
+    log.append("a", 3)
+    list(log.remove_oldest_while(lambda at: at < 2))
+    assert sorted(log.iterate_keys()) == ["a", "c"]
+    log.clear()
+    assert (len(log), list(log.iterate_keys())) == (0, [])
+
+
+def test_records_create_no_objects_for_the_garbage_collector():
+    log = PackedLog(tuple[str, int], list[int], capacity=5000)
+    gc.collect()
+    before = len(gc.get_objects())
+    for number in range(5000):
+        log.append(("orders", number), [number])
+    assert len(gc.get_objects()) - before < 100
