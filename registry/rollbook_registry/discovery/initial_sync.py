@@ -29,7 +29,7 @@ Subscribers may still have these pods in lists that they cached before the regis
 """
 
 MAX_REMOVED_SERVICES: Final = 50_000
-"""How many services are remembered as removed during initial sync. Any others count as not yet known."""
+"""Beyond this limit, the services that were removed first are treated as if they could still appear."""
 
 
 class InitialSync:

@@ -391,6 +391,7 @@ class Registry:
             for _ in self.catalog.clean_up_in_steps(now):
                 self._dispatch_events()
                 yield
+                self._read_clock()
         self._dispatch_events()
         self.initial_sync.complete_if_due(now)
 

@@ -6,8 +6,10 @@ lease's owner, and the author in a `ChangeNotice` from the replica that served t
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from itertools import takewhile
+from operator import indexOf
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -137,15 +139,15 @@ class EventHistory:
         if reason in {EventReason.SETTINGS_CHANGED, EventReason.SETTINGS_DELETED}:
             self._append(PastEvent(at, service, key, EventReason(reason), version, notice.by))
             return
-        latest = takewhile(lambda e: at - e.at < NOTICE_INTERVAL, self._events.find_values(service))
-        recent = takewhile(lambda e: e.reason not in _ARRIVALS, (e for e in latest if e.key == key))
+        own = (e for e in self._events.find_values(service, containing=key) if e.key == key)
+        recent = takewhile(lambda e: at - e.at < NOTICE_INTERVAL and e.reason not in _ARRIVALS, own)
         # An instance with several publishers has one removal event for each of them.
         found = [e for e in takewhile(lambda e: e.reason != reason or not e.by, recent) if e.reason == reason]
         for event in found if reason in REMOVAL_REASONS else found[:1]:
             attributed = _add_author(event, notice)
             self._events.replace_value(service, event, attributed)
-            if event in self.recent:
-                self.recent[self.recent.index(event)] = attributed
+            with contextlib.suppress(ValueError):
+                self.recent[-1 - indexOf(reversed(self.recent), event)] = attributed
         if not found:
             self._expire_notices(at)
             self._early_notices[service, key, reason] = notice, at

@@ -5,7 +5,7 @@ memory that those instances have freed, and a single live object keeps a whole p
 operating system. The garbage collector would also have to scan them.
 
 Each record is a line with a key and a value, both in JSON, which escapes the separators. The hash of the key
-selects a buffer of a few kilobytes, so searching for a key takes about a microsecond.
+selects a buffer, which usually holds only a few kilobytes, so searching for a key is fast.
 """
 
 from __future__ import annotations
@@ -29,18 +29,24 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class PackedLog(Generic[K, V]):
-    """Keeps the latest ``capacity`` records. It returns copies, so changing a value does not affect the log.
+    """Keeps up to ``capacity`` records, including popped ones, and evicts the oldest first.
+
+    It returns copies, so changing a value does not affect the log.
 
     Args:
         key_type: The type ``K``, which msgspec must be able to decode.
-        value_type: The type ``V``, likewise.
+        value_type: The type ``V``, which msgspec must be able to decode.
         per_key: The maximum number of records with the same key. A further record replaces the key's oldest
-            one, so that a busy key cannot evict the records of other keys.
+            one, so that a busy key cannot fill the log. The order of eviction within its buffer is then only
+            approximate.
     """
 
     def __init__(self, key_type: Any, value_type: Any, *, capacity: int, per_key: int = 1) -> None:
         self._decode_key: Callable[[bytes | bytearray], K] = msgspec.json.Decoder(key_type).decode
         self._decode_value: Callable[[bytes | bytearray], V] = msgspec.json.Decoder(value_type).decode
+        self._decode_items: Callable[[bytes], list[tuple[K, V]]] = msgspec.json.Decoder(
+            list[tuple[key_type, value_type]]
+        ).decode
         self._capacity = capacity
         self._per_key = per_key
         # A buffer starts with a newline, and each line ends with one. The buffers are created together, so
@@ -101,24 +107,37 @@ class PackedLog(Generic[K, V]):
         del buffer[start + 1 : end]
         return value
 
-    def find_values(self, key: K) -> Iterator[V]:
-        """Return the values that a key has now, newest first. Each is decoded only when it is needed."""
+    def find_values(self, key: K, *, containing: str | None = None) -> Iterator[V]:
+        """Return the values that a key has now, newest first. Each is decoded only when it is needed.
+
+        With ``containing``, values in which that string does not occur can be omitted, which saves time.
+        """
         buffer, prefix = self._locate_key(key)
-        lines = buffer.split(prefix)[:0:-1]
-        return (self._decode_value(line.partition(b"\n")[0]) for line in lines)
+        parts, wanted = buffer.split(prefix)[:0:-1], b"" if containing is None else _encode(containing)
+        return (self._decode_value(part.partition(b"\n")[0]) for part in parts if part.find(wanted) >= 0)
 
     def replace_value(self, key: K, old: V, new: V) -> None:
         """Replace the latest record that equals ``old``, which must exist."""
         buffer, prefix = self._locate_key(key)
-        encoded = _encode(old)
-        start = buffer.rindex(b"%b%b\n" % (prefix, encoded)) + len(prefix)
-        buffer[start : start + len(encoded)] = _encode(new)
+        line = len(buffer)
+        while True:
+            line = buffer.rindex(prefix, 0, line)
+            value = slice(line + len(prefix), buffer.index(b"\n", line + 1))
+            if self._decode_value(buffer[value]) == old:
+                buffer[value] = _encode(new)
+                return
 
     def iterate_keys(self) -> Iterator[K]:
         """Yield each key once, in no particular order. The log can change between two keys."""
         for buffer in self._buffers:
             keys = dict.fromkeys(line.partition(b"\t")[0] for line in bytes(buffer).split(b"\n") if line)
             yield from map(self._decode_key, keys)
+
+    def iterate_items(self) -> Iterator[tuple[K, V]]:
+        """Yield all records, in no particular order."""
+        for buffer in self._buffers:
+            if lines := b"],[".join(filter(None, buffer.split(b"\n"))):
+                yield from self._decode_items(b"[[%b]]" % lines.replace(b"\t", b","))
 
     def clear(self) -> None:
         for buffer in self._buffers:

@@ -30,7 +30,7 @@ MAX_LOGGED_CHANGES: Final = 128
 """Length of each service's change log. A subscriber that is further behind receives the full list."""
 
 LARGE_SERVICE_INSTANCES: Final = 1000
-"""A service with more instances is never hashed or encoded for a subscriber in a single step."""
+"""Subscribers receive the full list of a service with more instances through `LargeListQueue`."""
 
 _get_key: Final = attrgetter("key")
 
@@ -124,7 +124,8 @@ class Service(msgspec.Struct, gc=False, eq=False):
     def apply_change(self, version: int, put: Sequence[Instance], drop: Sequence[InstanceKey]) -> None:
         instances = self.instances
         if self._digest is None and len(instances) + len(put) > LARGE_SERVICE_INSTANCES:
-            self._digest = compute_list_digest(instances.values())  # Start while it is still cheap.
+            # Compute the digest while the list is small. Later changes update it incrementally.
+            self._digest = compute_list_digest(instances.values())
         for instance in put:
             if (old := instances.get(instance.key)) is not None:
                 self._count_instance(old, -1)

@@ -39,7 +39,8 @@ MAX_OLD_OBJECTS: Final = 10_000
 MAX_OLD_GARBAGE: Final = 100_000
 """Number of old objects that must be found in reference cycles before frozen objects are scanned again.
 
-Such cycles are a bug. Those that were frozen would leak, so a long pause is then the lesser evil.
+Such cycles are a bug. Those that were frozen would leak, so a long pause is then the lesser evil. This
+safeguard notices the bug only if some of its cycles die before they are frozen.
 """
 
 _DISABLED_THRESHOLD: Final = 2**31 - 1

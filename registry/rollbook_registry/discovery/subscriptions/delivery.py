@@ -79,7 +79,10 @@ class ListDelivery:
         self._on_removal_acknowledged = on_removal_acknowledged
         self._changed_topics: dict[Topic, float] = {}
         self._delivery: _ChangeDelivery | None = None
-        self._large_lists = LargeListQueue(self._encode_large_list, self._send_large_list)
+        self._large_lists = LargeListQueue(
+            self._encode_large_list, self._send_large_list, abandon=self._start_ack_timeout
+        )
+        self.restart_large_lists = self._large_lists.restart_batch
         self._unacknowledged: dict[Subscription, float] = {}
         """The send time of each unacknowledged frame, oldest first."""
 
@@ -230,8 +233,11 @@ class ListDelivery:
             self._notices.queue_notice(subscriber, subscription.topic.key, Notice.LIST)
         else:
             subscription.sent_version = version
-            self._unacknowledged.setdefault(subscription, self._clock())
+            self._start_ack_timeout(subscription)
             subscriber.send_frame(data)
+
+    def _start_ack_timeout(self, subscription: Subscription) -> None:
+        self._unacknowledged.setdefault(subscription, self._clock())
 
     # --- acknowledgments -------------------------------------------------------------------------------
 
@@ -258,12 +264,12 @@ class ListDelivery:
             subscription.changed_at = None
         self._barriers.acknowledge_version(subscription, version)
         service = self._get_service(key)
+        pending_at, subscription.pending_at = subscription.pending_at, None
         if (service.version if service else 0) != version:
-            if subscription.pending_at is None:
+            if pending_at is None:
                 subscription.changed_at = self._changed_topics.get(subscription.topic)
             else:
-                subscription.changed_at = subscription.pending_at
-            subscription.pending_at = None
+                subscription.changed_at = pending_at
             self._notices.queue_notice(subscriber, key, Notice.LIST)
         elif service is None:
             self._on_removal_acknowledged(subscription)

@@ -25,15 +25,18 @@ class LargeListQueue:
     Args:
         encode: Returns the current version of a subscription's service, and the frame of its full list.
         send: Receives a subscription, a version, and a frame.
+        abandon: Receives each subscription that has lost its turn because of an unexpected exception.
     """
 
     def __init__(
         self,
         encode: Callable[[Subscription], Steps[tuple[int, bytes]]],
         send: Callable[[Subscription, int, bytes], None],
+        abandon: Callable[[Subscription], None],
     ) -> None:
         self._encode = encode
         self._send = send
+        self._abandon = abandon
         self._waiting: dict[Subscription, None] = {}
         self._batch: dict[Subscription, None] = {}
         self._steps: Steps[None] | None = None
@@ -49,11 +52,20 @@ class LargeListQueue:
         self._waiting.pop(subscription, None)
         self._batch.pop(subscription, None)
 
+    def restart_batch(self) -> None:
+        """Discard the frame that is being encoded or sent, because it must not reach any more subscribers."""
+        self._waiting, self._batch, self._steps = self._batch | self._waiting, {}, None
+
     def continue_sending(self) -> None:
-        """Work for one time slice. If this raises an exception, the next call starts with the next batch."""
+        """Work for one time slice."""
         steps, self._steps = self._steps or self._serve_batches(), None
-        if not run_slice(steps):
-            self._steps = steps
+        try:
+            if not run_slice(steps):
+                self._steps = steps
+        except Exception:
+            while self._batch:
+                self._abandon(self._batch.popitem()[0])
+            raise
 
     def _serve_batches(self) -> Steps[None]:
         while self._waiting:

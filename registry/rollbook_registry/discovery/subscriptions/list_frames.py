@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 NO_VERSION: Final = -1
 """The version of a subscriber that has no list yet and therefore needs a full one."""
 QUEUED_VERSION: Final = -2
-"""The version in flight to a subscriber whose full list has not been encoded yet."""
+"""The ``sent_version`` of a subscription that is waiting in `LargeListQueue`."""
 _MAX_VERSION_DIGITS: Final = 18
 
 
@@ -110,7 +110,7 @@ class ListFrames:
         subprotocol: str,
         encode: Callable[[protocol.Snapshot], Steps[bytes]],
     ) -> Steps[tuple[int, bytes]]:
-        """Return the version that a service has before the first step, and the full list of that version."""
+        """Encode the full list in steps, and return it with the version at which encoding began."""
         version = service.version if service else 0
         frames = encoded.frames_for_version(version, initial_sync_complete=self.initial_sync_complete)
         if (NO_VERSION, subprotocol) not in frames:

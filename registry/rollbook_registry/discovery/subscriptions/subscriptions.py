@@ -235,6 +235,8 @@ class Subscriptions:
 
     def end_initial_sync(self) -> None:
         self.initial_sync_complete = self._frames.initial_sync_complete = True
+        # A list that was encoded as unsettled must not arrive after the notice that the sync is complete.
+        self._delivery.restart_large_lists()
         for key in [k for k in self._topics if self._get_service(k) is None]:
             self._end_service(key)
         all_watchers, self._watchers = self._watchers, {}

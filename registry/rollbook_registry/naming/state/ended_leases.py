@@ -55,8 +55,7 @@ class EndedLeases:
         return None if ended is None else ended.term
 
     def ended_terms(self) -> dict[LeaseId, int]:
-        ids = sorted(id_ for id_ in self._ended.iterate_keys() if not isinstance(id_, int))
-        return {id_: self.ended_term(id_) or 0 for id_ in ids}
+        return {id_: ended.term for id_, ended in self._ended.iterate_items() if not isinstance(id_, int)}
 
     def has_http_instance_ended(self, id_: LeaseId) -> bool:
         return self._ended_key(id_) in self._ended or id_ in self.removed_instances

@@ -109,6 +109,31 @@ def test_the_histories_of_removed_services_are_limited_in_number_and_age(monkeyp
     assert world.history.list_services() == [ORDERS, key_of("d")]
 
 
+def test_removing_many_services_takes_many_steps_and_does_not_count_as_a_stall(world):
+    for number in range(100):
+        world.register(service=f"s{number}")
+        world.deregister(service=f"s{number}")
+    registry, services = world.registry, world.registry.catalog.services
+    largest_step = 0
+    while len(services):
+        world.now += 0.1
+        before = len(services)
+        for _ in registry.maintenance_steps():
+            largest_step, before = max(largest_step, before - len(services)), len(services)
+            world.now += 0.1
+    assert (largest_step, registry._stall_free_clock.stalled_seconds) == (1, 0)
+
+
+def test_a_service_that_returns_continues_its_history(world):
+    world.register()
+    world.wait(60)
+    world.deregister()
+    world.wait(60)
+    world.remove_empty_services()
+    world.register()
+    assert world.counts() == [(1, 0), (0, 0), (1, 0)]
+
+
 def test_new_services_share_a_record_until_their_counts_change(world):
     for number in range(1000):
         world.register(service=f"s{number}")

@@ -33,6 +33,7 @@ def test_the_log_matches_a_list_for_each_key(operations):
         assert log.find_latest(key) == next(iter(values), None)
         assert (key in log) == bool(values)
     assert sorted(log.iterate_keys()) == sorted(key for key, values in model.items() if values)
+    assert sorted(log.iterate_items()) == sorted((key, value) for key in model for value in model[key])
 
 
 def test_the_oldest_records_are_evicted_across_buffers():

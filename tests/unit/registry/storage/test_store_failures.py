@@ -65,7 +65,6 @@ async def test_the_copy_of_etcd_needs_no_temporary_directory(tmp_path, temporary
 
 
 async def test_a_failed_write_does_not_leave_the_store_locked(tmp_path):
-    # Use a real process, because an in-process registry does not set up memory compaction.
     async with RegistryProcess(tmp_path) as registry:
         database = tmp_path / "book" / "rulings.db"
         moved = database.rename(tmp_path / "moved")

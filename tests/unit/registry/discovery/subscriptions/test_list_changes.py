@@ -247,6 +247,34 @@ def test_a_large_list_is_not_sent_after_the_subscription_has_ended(large_world):
     assert (len(first.down), second.snapshots) == (0, 1)
 
 
+def test_a_large_list_is_not_sent_as_unsettled_after_the_initial_sync_has_ended(large_world):
+    subscriptions = large_world.subscriptions
+    subscriptions.initial_sync_complete = subscriptions._frames.initial_sync_complete = False
+    subscriptions.send_pending(1000)
+    subscriptions.end_initial_sync()
+    for wire in large_world.wires:
+        wire.settle()
+        assert wire.client.views[ORDERS].settled
+
+
+def test_subscribers_time_out_if_their_large_list_cannot_be_encoded(large_world, monkeypatch):
+    monkeypatch.setattr(QueueSubscriber, "encode_large_list", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        large_world.subscriptions.send_pending(1000)
+    large_world.subscriptions.send_pending(1000)
+    assert len(list(large_world.subscriptions.overdue_acknowledgements(0))) == 2
+
+
+def test_a_change_that_a_large_list_includes_does_not_count_toward_later_latencies(large_world):
+    first, second = large_world.wires
+    large_world.subscriptions._notices.send_notices(2, large_world.subscriptions._next_notice_frame)
+    large_world.state.register("a", an_entry(20_000))
+    large_world.deliver_events()
+    first.settle()
+    second.settle()
+    assert first.subscriber.subscriptions[ORDERS].pending_at is None
+
+
 def test_a_barrier_waits_for_a_large_list_that_is_still_being_encoded(large_world):
     passed = []
     large_world.subscriptions.send_pending(1000)
