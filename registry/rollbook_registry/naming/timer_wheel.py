@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 from typing import Generic, TypeVar
 
+from rollbook_registry.naming.staggered_index import make_staggered_index
+
 K = TypeVar("K")
 
 
@@ -19,12 +21,13 @@ class TimerWheel(Generic[K]):
     def __init__(self, now: float, *, tick: float) -> None:
         self._tick = tick
         self._slots: dict[int, dict[K, None]] = {}
-        self.slot_of: dict[K, int] = {}
+        self._slot_of: dict[K, int] = make_staggered_index(3)
+        self._padding = len(self._slot_of)
         self._next = math.floor(now / tick)
         self._latest_slot = self._next
 
     def __len__(self) -> int:
-        return len(self.slot_of)
+        return len(self._slot_of) - self._padding
 
     def schedule_key(self, key: K, at: float) -> None:
         """Schedule a key, unless it already has an earlier deadline."""
@@ -33,7 +36,7 @@ class TimerWheel(Generic[K]):
         if slot == self._latest_slot:
             slot = self._latest_slot
         self._latest_slot = slot
-        known = self.slot_of.get(key)
+        known = self._slot_of.get(key)
         if known is not None:
             if slot >= known:
                 return
@@ -42,7 +45,7 @@ class TimerWheel(Generic[K]):
             del keys[key]
             if not keys:
                 del self._slots[known]
-        self.slot_of[key] = slot
+        self._slot_of[key] = slot
         others = self._slots.get(slot)
         if others is None:
             others = self._slots[slot] = {}
@@ -58,13 +61,13 @@ class TimerWheel(Generic[K]):
             slots = [slot for slot in range(self._next, last + 1) if slot in self._slots]
         for slot in slots:
             for key in self._slots.pop(slot):
-                del self.slot_of[key]
+                del self._slot_of[key]
                 due.append(key)
         self._next = max(self._next, last + 1)
         return due
 
     def cancel_key(self, key: K) -> None:
-        slot = self.slot_of.pop(key, None)
+        slot = self._slot_of.pop(key, None)
         if slot is not None:
             keys = self._slots[slot]
             del keys[key]

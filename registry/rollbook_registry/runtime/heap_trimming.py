@@ -9,10 +9,14 @@ kept in large buffers. See ``naming/packed_log.py``.
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from rollbook.model.name_caches import clear_name_caches
 from rollbook_common.program.heap import trim_heap
+from rollbook_common.program.pacing import run_slice
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 MIN_REMOVED: Final = 10_000
 """Minimum number of removed instances and services that justifies trimming. They occupy about 15 MiB."""
@@ -28,14 +32,17 @@ class HeapTrimmer:
     def __init__(self) -> None:
         self._peak = self._trimmed_count = 0
         self._trimmed_at = self._trim_until = -math.inf
+        self._clearing: Iterator[None] | None = None
 
     def trim_if_due(self, count: int, now: float) -> None:
         """Call this several times per second with the number of instances and services."""
         self._peak = max(self._peak, count)
         if self._peak - count >= max(MIN_REMOVED, self._peak // 4):
             self._peak, self._trim_until = count, now + TRIM_DURATION
-        if now - self._trimmed_at >= TRIM_INTERVAL:
+        if self._clearing is None and now - self._trimmed_at >= TRIM_INTERVAL:
             if now < self._trim_until and count < self._trimmed_count:
-                clear_name_caches()
-                trim_heap()
+                self._clearing = clear_name_caches()
             self._trimmed_at, self._trimmed_count = now, count
+        if self._clearing is not None and run_slice(self._clearing):
+            self._clearing = None
+            trim_heap()

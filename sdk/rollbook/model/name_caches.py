@@ -9,7 +9,7 @@ import functools
 from typing import TYPE_CHECKING, Final, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 T = TypeVar("T")
 
@@ -27,6 +27,8 @@ def cache_names(maxsize: int) -> Callable[[T], T]:
     return decorate
 
 
-def clear_name_caches() -> None:
+def clear_name_caches() -> Iterator[None]:
+    """Clear one cache in each step, because a full one takes several milliseconds."""
     for clear in _cache_clearers:
         clear()
+        yield

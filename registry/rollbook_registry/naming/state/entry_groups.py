@@ -15,6 +15,7 @@ from rollbook_registry.naming.merge import (
     merge_entries,
 )
 from rollbook_registry.naming.metadata_size import metadata_size
+from rollbook_registry.naming.staggered_index import make_staggered_index
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -73,9 +74,9 @@ class EntryGroups:
         self._totals = totals
         # Most groups have a single entry. To save memory, such an entry is stored in place of its group, and
         # its ``listed_alone`` field holds the resulting instance.
-        self._groups: dict[GroupKey, EntryGroup | LeaseEntry] = {}
+        self._groups: dict[GroupKey, EntryGroup | LeaseEntry] = make_staggered_index(1)
         # Most addresses have a single group, so store its key directly and avoid the overhead of a set.
-        self._at_address: dict[str, GroupKey | set[GroupKey]] = {}
+        self._at_address: dict[str, GroupKey | set[GroupKey]] = make_staggered_index(2)
         self.pending_merges: dict[GroupKey, None] = {}
         self.silent_pods: dict[str, float] = {}
         self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)

@@ -35,6 +35,7 @@ from rollbook_registry.naming.record_kinds import (
     ServiceSettingsChange,
 )
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
+from rollbook_registry.naming.staggered_index import PADDING
 
 SESSIONS = ("a", "b", "c")
 OPERATORS = ("op1", "op2")
@@ -501,8 +502,9 @@ class CatalogMachine(RuleBasedStateMachine):
             assert held.ref is ref, "the entry and its key must share one reference object"
             by_group[group_key(ref)].add(held)
             addresses[ref.ip].add(group_key(ref))
-        assert {key: set(catalog.groups.get(key).entries) for key in catalog.groups._groups} == by_group
-        assert set(catalog.groups._at_address) == set(addresses)
+        groups = catalog.groups._groups.keys() - PADDING
+        assert {key: set(catalog.groups.get(key).entries) for key in groups} == by_group
+        assert catalog.groups._at_address.keys() - PADDING == set(addresses)
         for ip, there in addresses.items():
             assert set(catalog.groups.groups_at_address(ip)) == there
         usage = catalog.services.namespace_usage("public")
@@ -535,11 +537,11 @@ class CatalogMachine(RuleBasedStateMachine):
         assert set(catalog.leases.by_id) <= {CHECKS}
         assert (len(catalog.ended_leases._ended), catalog.ended_leases.removed_instances) == (0, {})
         assert (
-            catalog.groups._groups,
-            catalog.groups._at_address,
+            catalog.groups._groups.keys() - PADDING,
+            catalog.groups._at_address.keys() - PADDING,
             catalog.groups.pending_merges,
             catalog.instance_lists._empty_services,
-        ) == ({}, {}, {}, {})
+        ) == (set(), set(), {}, {})
         assert len(catalog.services) == 0
         assert catalog.catalog_digest == 0
         assert (catalog.services._service_digests, catalog.services._outdated_digests) == ({}, {})

@@ -13,6 +13,7 @@ from rollbook_registry.naming.leases import LeaseKind
 from rollbook_registry.naming.merge import MergeRule
 from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
+from rollbook_registry.naming.staggered_index import PADDING
 
 POD = {"owner": "u"}
 
@@ -245,7 +246,7 @@ def test_explanation_names_the_deciding_rule(state, why, made, because):
     made(state)
     owners = {
         h.entry.owner
-        for group in state.catalog.groups._groups
+        for group in state.catalog.groups._groups.keys() - PADDING
         for h in state.catalog.groups.get(group).entries
     }
     found = explained(state, a_ref(owner=owners.pop()))

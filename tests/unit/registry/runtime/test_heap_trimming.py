@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from rollbook.model.name_caches import clear_name_caches
+from rollbook_common.program import pacing
 from rollbook_registry.runtime import heap_trimming
 from rollbook_registry.runtime.heap_trimming import MIN_REMOVED, TRIM_DURATION, HeapTrimmer
 
@@ -22,6 +23,7 @@ from rollbook_registry.runtime.heap_trimming import MIN_REMOVED, TRIM_DURATION, 
     ids=["few removals", "a small share", "while the count falls", "not indefinitely"],
 )
 def test_the_heap_is_trimmed_after_a_mass_removal(monkeypatch, counts, expected):
+    monkeypatch.setattr(pacing, "SLICE_SECONDS", 60.0)
     trimmer, trimmed_at = HeapTrimmer(), []
     for now, count in counts.items():
         monkeypatch.setattr(heap_trimming, "trim_heap", lambda now=now: trimmed_at.append(now))
@@ -40,7 +42,7 @@ async def test_no_object_refers_to_a_removed_service(start):
     core.apply(lambda catalog, now: catalog.clean_up(now + 100))
 
     core.history.recent.clear()  # These are only a few hundred events.
-    clear_name_caches()
+    list(clear_name_caches())
     unshared = object()
     other_references = sys.getrefcount(key) - sys.getrefcount(unshared)
     assert other_references == 0
