@@ -15,6 +15,9 @@ PROTO_MODULE: Final = "rollbook_common.nacos.proto"
 MAX_ENVELOPE_BYTES: Final = 64 * 1024
 """Size limit for everything but the body. Without it, a message full of headers takes seconds to decode."""
 
+_BODY_TAG: Final = b"\x1a"  # Payload.body is field 3, with a length prefix.
+_VALUE_TAG: Final = b"\x12"  # Any.value is field 2, with a length prefix.
+
 
 class InvalidPayload(ValueError):  # noqa: N818  # named after the input that it rejects
     pass
@@ -65,6 +68,16 @@ def encode_payload(payload: Payload) -> bytes:
     message.metadata.clientIp = payload.client_ip
     if payload.headers:
         message.metadata.headers.update(payload.headers)
+    if len(payload.body) > MAX_ENVELOPE_BYTES:
+        # Append a large body by hand, because the library would copy it three times.
+        value = _VALUE_TAG + _encode_varint(len(payload.body))
+        body = _BODY_TAG + _encode_varint(len(value) + len(payload.body))
+        return b"".join((message.SerializeToString(), body, value, payload.body))
     message.body.value = payload.body
     data: bytes = message.SerializeToString()
     return data
+
+
+def _encode_varint(value: int) -> bytes:
+    rest, low = divmod(value, 128)
+    return bytes([low + 128]) + _encode_varint(rest) if rest else bytes([low])

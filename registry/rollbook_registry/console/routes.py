@@ -123,7 +123,9 @@ class Console:
             self._pages += SingleSignOnPages(context.settings, sessions, login_pages).make_pages()
 
     def compile_shared_templates(self) -> None:
-        self._renderer.compile_templates("base.html", "macros.html", "health_chart.html", "overview.html")
+        self._renderer.compile_templates(
+            "base.html", "macros.html", "health_chart.html", "overview.html", "services.html"
+        )
 
     async def handle_request(self, request: web.Request) -> web.StreamResponse:
         sessions = self._sessions

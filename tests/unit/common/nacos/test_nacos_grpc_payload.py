@@ -85,3 +85,11 @@ def test_invalid_payload_is_rejected_with_a_reason(data, message):
 def test_random_bytes_raise_only_invalid_payload(data):
     with contextlib.suppress(InvalidPayload):
         payload.decode_payload(data)
+
+
+@pytest.mark.parametrize("size", [65_537, 2**21 - 5, 2**21 - 1, 2**21])
+def test_a_large_body_is_encoded_exactly_as_the_library_would_encode_it(size, monkeypatch):
+    message = Payload("NotifySubscriberRequest", b"x" * size, {"a": "b"}, "10.0.0.1")
+    by_hand = payload.encode_payload(message)
+    monkeypatch.setattr("rollbook_common.nacos.payload.MAX_ENVELOPE_BYTES", size)
+    assert by_hand == payload.encode_payload(message)
