@@ -528,11 +528,6 @@ class NacosConnection:
         # client ignores the response and waits for a push.
         registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
 
-    def repeat_push(self, key: ServiceKey, clusters: str) -> None:
-        subscriber = self._subscribers.get(clusters)
-        if subscriber is not None and key in subscriber.subscriptions:
-            self._context.registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
-
     def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
         """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""
         named = self._subscribers.get(clusters)

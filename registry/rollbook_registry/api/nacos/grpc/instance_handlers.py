@@ -162,22 +162,15 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.SubscribeRequest
     ) -> messages.NacosResponse:
         key, clusters = _read_service(request), request.clusters or ""
-        if request.subscribe:
+        if not request.subscribe:
+            connection.unsubscribe_from_service(key, clusters)
+        self._access.check_access(identity, key, READ)  # Both responses contain the list.
+        data = await self._encode_list(connection, key, ServiceInfoQuery(NacosTransport.GRPC, clusters))
+        # Subscribe only now, so that no push can overtake the response, which would replace its newer list.
+        if request.subscribe and not connection.is_closed:
             self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
-        else:
-            connection.unsubscribe_from_service(key, clusters)
-            self._access.check_access(identity, key, READ)  # the response contains the list
-        version = self._read_version(key)
-        data = await self._encode_list(connection, key, ServiceInfoQuery(NacosTransport.GRPC, clusters))
-        if self._read_version(key) != version:
-            # A push may have overtaken this response, which would then replace the client's newer list.
-            connection.repeat_push(key, clusters)
         return messages.SubscribeServiceResponse(message="success", service_info=data)
-
-    def _read_version(self, key: ServiceKey) -> int:
-        service = self._context.registry.catalog.get_service(key)
-        return service.version if service else 0
 
     def _read_allowed_service(
         self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True

@@ -82,7 +82,7 @@ async def test_a_grpc_subscriber_never_makes_the_registry_encode_a_large_list_at
         assert len((await client.pushed())["hosts"]) == 601
 
 
-async def test_a_push_that_overtakes_the_response_to_a_subscription_is_repeated(registry, monkeypatch):
+async def test_a_change_during_a_subscription_request_is_pushed_after_the_response(registry, monkeypatch):
     load_large_list, is_loaded, may_respond = (
         ServiceInfoCache.load_large_list,
         asyncio.Event(),
@@ -98,10 +98,9 @@ async def test_a_push_that_overtakes_the_response_to_a_subscription_is_repeated(
     monkeypatch.setattr(ServiceInfoCache, "load_large_list", load_slowly)
     async with connected(registry.server.grpc_port) as client:
         subscribing = asyncio.create_task(client.subscribe(first=False))
-        await client.pushed()
         await is_loaded.wait()
         register(registry, 601)
-        assert len((await client.pushed())["hosts"]) == 601
+        assert registry.core.subscriptions.subscription_count == 0
         may_respond.set()
         assert len((await subscribing)[1]["serviceInfo"]["hosts"]) == 600
         assert len((await client.pushed())["hosts"]) == 601
