@@ -10,6 +10,7 @@ selects a buffer, which usually holds only a few kilobytes, so searching for a k
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
@@ -41,14 +42,15 @@ class PackedLog(Generic[K, V]):
             approximate.
     """
 
-    def __init__(self, key_type: Any, value_type: Any, *, capacity: int, per_key: int = 1) -> None:
+    def __init__(self, key_type: Any, value_type: Any, *, capacity: int, per_key: int | None = None) -> None:
         self._decode_key: Callable[[bytes | bytearray], K] = msgspec.json.Decoder(key_type).decode
         self._decode_value: Callable[[bytes | bytearray], V] = msgspec.json.Decoder(value_type).decode
         self._decode_items: Callable[[bytes], list[tuple[K, V]]] = msgspec.json.Decoder(
             list[tuple[key_type, value_type]]
         ).decode
         self._capacity = capacity
-        self._per_key = per_key
+        self._per_key = per_key or capacity + 1
+        self._shortest_line = sys.maxsize
         # A buffer starts with a newline, and each line ends with one. The buffers are created together, so
         # that their headers share a few pages.
         self._buffers = [bytearray(b"\n") for _ in range(capacity // RECORDS_PER_BUFFER + 1)]
@@ -63,7 +65,10 @@ class PackedLog(Generic[K, V]):
     def append(self, key: K, value: V) -> None:
         buffer, prefix = self._locate_key(key)
         line = b"%b%b\n" % (prefix[1:], _encode(value))
-        if len(buffer) > self._per_key * len(prefix) and buffer.count(prefix) >= self._per_key:
+        if len(line) < self._shortest_line:  # noqa: PLR1730  # calling min() would be slower
+            self._shortest_line = len(line)
+        # Counting is slow, so first check whether the buffer is large enough to reach the limit.
+        if len(buffer) > self._per_key * self._shortest_line and buffer.count(prefix) >= self._per_key:
             start = buffer.index(prefix)
             del buffer[start : buffer.index(b"\n", start + 1)]
         else:
