@@ -109,6 +109,7 @@ async def _measure_catalog(services: int, options: Options, *, with_changes: boo
             port=port,
             ready="/readyz",
         )
+        bridge.start_timeout = 300.0  # Copying the larger catalog takes a minute even on a fast core.
         began = time.monotonic()
         bridge.start()
         try:
