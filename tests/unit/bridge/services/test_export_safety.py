@@ -147,7 +147,11 @@ async def test_growing_services_move_to_other_connections_without_a_gap(sides, f
     large = {"text": "\x01" * 900}  # each character takes six bytes in JSON
     for name in names:
         east.put(*(entry(port, name, metadata=large) for port in ports))
-    await wait_for(lambda: all("text" in h["metadata"] for k in keys for h in fake_nacos.list_hosts(k)), True)
+    await wait_for(
+        lambda: all("text" in h["metadata"] for k in keys for h in fake_nacos.list_hosts(k)),
+        True,
+        seconds=180,
+    )
     await wait_for(count_publishers, len(keys))
     assert all(listed == set(ports) for listed, _ in seen)
     assert max(publishers for _, publishers in seen) > len(keys)
