@@ -158,7 +158,7 @@ def _read_result(figures: Path, benchmark: str) -> dict[str, Any]:
 
 
 def _describe_processor(result: dict[str, Any]) -> str:
-    return re.sub(r"\(R\)| Processor", "", result["machine"]["processor"])
+    return re.sub(r"\(R\)| Processor| @ .*", "", result["machine"]["processor"])
 
 
 def _format_table(lines: Iterable[list[str]], caption: str) -> str:
