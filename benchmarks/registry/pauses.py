@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 INSTANCES: Final = 190_000
 PER_SERVICE: Final = 4
 LARGE_SERVICE: Final = 20_000
-"""The size of the large service. Its Nacos list is close to the 10 MiB that a Nacos client accepts."""
+"""The number of instances in the large service."""
 
 LOOKUP_INTERVAL: Final = 0.005
 COLLECT_INTERVAL: Final = 10

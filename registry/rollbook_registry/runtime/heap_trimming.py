@@ -35,7 +35,10 @@ class HeapTrimmer:
         self._clearing: Iterator[None] | None = None
 
     def trim_if_due(self, count: int, now: float) -> None:
-        """Call this several times per second with the number of instances and services."""
+        """Trim the heap if ``count``, the number of instances and services, has dropped sharply.
+
+        Call this several times per second.
+        """
         self._peak = max(self._peak, count)
         if self._peak - count >= max(MIN_REMOVED, self._peak // 4):
             self._peak, self._trim_until = count, now + TRIM_DURATION

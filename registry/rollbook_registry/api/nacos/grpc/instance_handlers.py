@@ -166,7 +166,8 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         data = await self._encode_list(connection, key, ServiceInfoQuery(NacosTransport.GRPC, clusters))
-        # Subscribe only now, so that no push can overtake the response, which would replace its newer list.
+        # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
+        # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:
             self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
