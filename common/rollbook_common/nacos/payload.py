@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
+from rollbook_common.grpc.varints import encode_varint
+
 PROTO_MODULE: Final = "rollbook_common.nacos.proto"
 """Imported lazily, because protobuf adds 2 MiB to the memory footprint."""
 
@@ -70,14 +72,9 @@ def encode_payload(payload: Payload) -> bytes:
         message.metadata.headers.update(payload.headers)
     if len(payload.body) > MAX_ENVELOPE_BYTES:
         # Append a large body by hand, because the library would copy it three times.
-        value = _VALUE_TAG + _encode_varint(len(payload.body))
-        body = _BODY_TAG + _encode_varint(len(value) + len(payload.body))
+        value = _VALUE_TAG + encode_varint(len(payload.body))
+        body = _BODY_TAG + encode_varint(len(value) + len(payload.body))
         return b"".join((message.SerializeToString(), body, value, payload.body))
     message.body.value = payload.body
     data: bytes = message.SerializeToString()
     return data
-
-
-def _encode_varint(value: int) -> bytes:
-    rest, low = divmod(value, 128)
-    return bytes([low + 128]) + _encode_varint(rest) if rest else bytes([low])

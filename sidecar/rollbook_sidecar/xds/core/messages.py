@@ -11,6 +11,8 @@ import functools
 from itertools import starmap
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.grpc.varints import encode_varint, read_varint
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
@@ -38,7 +40,6 @@ _MAX_EJECTION_PERCENT: Final = 50
 _VARINT: Final = 0
 _LENGTH_DELIMITED: Final = 2
 _FIXED_SIZES: Final = {1: 8, 5: 4}  # by wire type
-_CONTINUATION_BIT: Final = 0x80
 
 
 class DiscoveryRequest(NamedTuple):
@@ -161,37 +162,21 @@ def _duration(number: int, seconds: float) -> bytes:
 
 def _field(number: int, value: bytes | str | int) -> bytes:
     if isinstance(value, int):
-        return _encode_varint(number << 3 | _VARINT) + _encode_varint(value)
+        return encode_varint(number << 3 | _VARINT) + encode_varint(value)
     data = value.encode() if isinstance(value, str) else value
-    return _encode_varint(number << 3 | _LENGTH_DELIMITED) + _encode_varint(len(data)) + data
-
-
-def _encode_varint(value: int) -> bytes:
-    if value < _CONTINUATION_BIT:
-        return value.to_bytes()
-    return (value & 0x7F | _CONTINUATION_BIT).to_bytes() + _encode_varint(value >> 7)
-
-
-def _read_varint(data: bytes, start: int) -> tuple[int, int]:
-    """Return the value at ``start`` and the position after it."""
-    value = 0
-    for index, byte in enumerate(data[start : start + 10]):
-        value |= (byte & 0x7F) << 7 * index
-        if byte < _CONTINUATION_BIT:
-            return value, start + index + 1
-    raise ValueError("a number is truncated or too long")
+    return encode_varint(number << 3 | _LENGTH_DELIMITED) + encode_varint(len(data)) + data
 
 
 def _read_fields(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the number and content of each length-delimited field, and skip all other fields."""
     position = 0
     while position < len(data):
-        tag, position = _read_varint(data, position)
+        tag, position = read_varint(data, position)
         wire_type = tag & 7
         if wire_type == _VARINT:
-            _, position = _read_varint(data, position)
+            _, position = read_varint(data, position)
         elif wire_type == _LENGTH_DELIMITED:
-            size, start = _read_varint(data, position)
+            size, start = read_varint(data, position)
             position = start + size
             yield tag >> 3, data[start:position]
         elif wire_type in _FIXED_SIZES:
