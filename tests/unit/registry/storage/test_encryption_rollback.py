@@ -8,7 +8,6 @@ import contextlib
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import aiohttp
@@ -70,8 +69,7 @@ def old(request, tmp_path_factory):
     command = ["git", "archive", f"--output={sources / 'old.tar'}", request.param, *PACKAGES]
     if subprocess.run(command, cwd=Path(__file__).parents[4], check=False).returncode:
         pytest.skip(f"this checkout does not contain commit {request.param}")
-    with tarfile.open(sources / "old.tar") as archive:
-        archive.extractall(sources, filter="data")
+    subprocess.run(["tar", "-xf", "old.tar"], cwd=sources, check=True)
     return OldVersion(sources)
 
 
