@@ -27,7 +27,7 @@ def check_encryption(first: ClusterView, views: Mapping[int, ClusterView]) -> It
     if status is None:
         return
     yield _describe_records(first, status)
-    unfinished = _check_write_key(views) or _check_rewrite(views)
+    unfinished = _check_write_key(views) or _check_rewrite(views) or _check_copies(views)
     if unfinished is not None:
         yield unfinished
     elif unused := _check_unused_keys(first, views):
@@ -87,6 +87,15 @@ def _check_rewrite(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
     else:
         return None
     return "warning", "re-encryption", detail, _REENCRYPT_ADVICE
+
+
+def _check_copies(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
+    replicas = ", ".join(str(n) for n, status in _list_statuses(views) if status.has_outdated_copy)
+    if not replicas:
+        return None
+    detail = f"the local copy of etcd may still contain old values on these replicas: {replicas}"
+    advice = "Each replica replaces its copy as soon as it can reach etcd. Run this command again shortly."
+    return "warning", "re-encryption", detail, advice
 
 
 def _check_unused_keys(first: ClusterView, views: Mapping[int, ClusterView]) -> ClusterFinding | None:

@@ -27,6 +27,8 @@ class EncryptionStatus(msgspec.Struct, kw_only=True):
             administrator of etcd has to erase them.
         leftover_files: The names of old databases and exports in the data directory. They are never
             rewritten, so they can contain plaintext.
+        has_outdated_copy: Whether this replica has yet to replace its local copy of etcd, as it does after
+            each step of a key change. Until then, the copy can contain plaintext or need an old key.
     """
 
     keys: list[str]
@@ -34,3 +36,4 @@ class EncryptionStatus(msgspec.Struct, kw_only=True):
     records: dict[str, int]
     history: str
     leftover_files: list[str] = []
+    has_outdated_copy: bool = False

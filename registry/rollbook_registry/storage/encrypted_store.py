@@ -129,6 +129,7 @@ class EncryptedStore(RecordStore):
             records={key_id: count for key_id, count in self._counts.items() if count},
             history=HISTORY_ERASED if self.encryption is None else self.encryption.history,
             leftover_files=leftover_files,
+            has_outdated_copy=self.inner.has_outdated_copy,
         )
 
     # --- the state record ------------------------------------------------------------------------------

@@ -118,6 +118,11 @@ class RecordStore(ABC):
         return None
 
     @property
+    def has_outdated_copy(self) -> bool:
+        """Whether the local copy of a remote store is waiting to be replaced."""
+        return False
+
+    @property
     def is_etcd(self) -> bool:
         return False
 

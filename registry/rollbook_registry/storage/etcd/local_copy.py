@@ -68,6 +68,9 @@ class EtcdCopy:
 
     The copy is disabled if ``directory`` is ``None``. An existing copy with a different ``origin`` is
     discarded.
+
+    Attributes:
+        needs_rebuild: Whether the file is no longer updated, because it is going to be replaced.
     """
 
     def __init__(self, directory: Path | None, *, origin: str) -> None:
@@ -83,7 +86,7 @@ class EtcdCopy:
         self._failure: StoreOutcome | None = None
         self._unusable_since: float | None = None
         self._is_stalled = False
-        self._needs_rebuild = False
+        self.needs_rebuild = False
         self._needs_origin = False
         self._is_incomplete = False
         self._retries = 0
@@ -126,7 +129,7 @@ class EtcdCopy:
         return False
 
     def queue_changes(self, changes: Sequence[KeyChange]) -> None:
-        if self._path is None or self._needs_rebuild:
+        if self._path is None or self.needs_rebuild:
             return
         for key, value in changes:
             # Move the key to the end of the queue, so that changes are written in order.
@@ -150,7 +153,7 @@ class EtcdCopy:
 
     def request_rebuild(self) -> None:
         """Stop updating the file, and replace it once etcd is available. Until then, it remains usable."""
-        self._needs_rebuild, self._needs_origin = self._path is not None, False
+        self.needs_rebuild, self._needs_origin = self._path is not None, False
         self._queued_changes.clear()
         self._queued_bytes = 0
         self._has_queued.set()
@@ -174,7 +177,7 @@ class EtcdCopy:
             await wait_for_event(self._has_queued, CHECK_INTERVAL)
             await wait_for_event(self._is_full, COPY_DELAY)
             self._has_queued.clear()
-            if self._needs_rebuild:
+            if self.needs_rebuild:
                 await self._is_loaded.wait()
                 await self._try_rebuild(self._path, read_records)
             elif await self._flush_queue():
@@ -284,13 +287,13 @@ class EtcdCopy:
             await asyncio.sleep(COPY_RETRY_INTERVAL)
 
     async def _fill_file(self, pages: AsyncGenerator[list[KeyChange], None]) -> bool:
-        self._needs_rebuild = False
+        self.needs_rebuild = False
         async for page in pages:
             self.queue_changes(page)
-            if self._needs_rebuild or (self._is_full.is_set() and not await self._flush_queue()):
+            if self.needs_rebuild or (self._is_full.is_set() and not await self._flush_queue()):
                 return False
         self.queue_changes([KeyChange(ORIGIN_KEY, self._origin)])
-        return await self._flush_queue() and not self._needs_rebuild
+        return await self._flush_queue() and not self.needs_rebuild
 
     async def _replace_copy_file(self, path: Path, *, is_damaged: bool) -> None:
         file, self._file = self._file, None

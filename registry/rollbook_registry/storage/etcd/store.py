@@ -162,6 +162,10 @@ class EtcdStore(RecordStore):
         return self._copy.failure
 
     @property
+    def has_outdated_copy(self) -> bool:
+        return self._copy.needs_rebuild
+
+    @property
     def is_etcd(self) -> bool:
         return True
 

@@ -459,6 +459,9 @@ def reencrypt(place: str, **values: Any) -> None:
         for name in (name for name in leftovers if name != Path(rewritten).name):
             text = "was not rewritten and may contain plaintext; delete it if you no longer need it"
             click.echo(f"warning: {directory / name} {text}", err=True)
+        if rewritten == ETCD_PLACE:
+            text = "the local copies of etcd keep their old values until each replica has replaced its own"
+            click.echo(f"note: {text}; run `rollbook doctor` to confirm that all of them have", err=True)
         return summary
 
     click.echo(_run_records_command(work, values), err=True)

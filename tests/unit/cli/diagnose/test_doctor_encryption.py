@@ -112,6 +112,7 @@ async def test_a_key_is_removable_only_if_every_replica_responds(tmp_path, monke
     ):
         first, second = await cluster.ready()
         await until(lambda: all(r.server.encrypted_store.write_key == NEW for r in (first, second)))
+        await until(lambda: not any(r.server.record_store.has_outdated_copy for r in (first, second)))
         await cluster.wait_for_convergence()
         # These replicas have different ports, so doctor cannot find the second one by itself.
         level, detail = (await doctor(first))[UNUSED]
@@ -154,6 +155,7 @@ def make_view(ordinal, *, has_keys=True, store_failure="", store_copy_failure=""
         ({"records": {NEW: 2, OLD: 1}}, "1 record must still be rewritten"),
         ({"history": "pending"}, "may still contain old values"),
         ({"history": "a value of a newer version"}, "may still contain old values"),
+        ({"has_outdated_copy": True}, "the local copy of etcd may still contain old values"),
         ({"store_failure": "unreachable"}, f"do not remove {OLD} yet"),
         ({"store_copy_failure": "disk_full"}, f"do not remove {OLD} yet"),
     ],

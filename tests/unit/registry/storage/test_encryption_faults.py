@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 
 import pytest
@@ -9,10 +10,18 @@ from tests.support.network.ports import free_port
 from tests.support.registry.servers import until
 from tests.support.storage.encryption_keys import NEW, NEW_ID, OLD, OLD_ID
 from tests.unit.registry.storage import test_encryption
-from tests.unit.registry.storage.test_encryption import MARKER, describe, publish, read, read_rows
+from tests.unit.registry.storage.test_encryption import (
+    MARKER,
+    describe,
+    find_marker,
+    publish,
+    read,
+    read_rows,
+)
 
 from rollbook.errors import Problem
 from rollbook_registry.storage.core.encryption import STATE_KEY
+from rollbook_registry.storage.etcd.local_copy import EtcdCopy
 from rollbook_registry.storage.move_state import summarize_database
 
 pytestmark = pytest.mark.slow
@@ -27,7 +36,7 @@ async def copy(run_registry, data, etcd):
     async with run_registry(OLD, etcd_endpoints=(etcd.url,)) as registry:
         await publish(registry, "a", MARKER)
         local_copy = registry.server.record_store._copy
-        await until(lambda: not local_copy._needs_rebuild and not local_copy._queued_changes)
+        await until(lambda: not local_copy.needs_rebuild and not local_copy._queued_changes)
     assert summarize_database(data / "etcd-copy.db").has_lasting_records
     return data / "etcd-copy.db"
 
@@ -40,6 +49,30 @@ async def test_a_replica_that_missed_a_rotation_starts_without_the_old_key(run_r
     async with run_registry(NEW, etcd_endpoints=(etcd.url,)) as registry:
         assert await read(registry, "a") == MARKER.encode()
         assert (await describe(registry))["records"] == {NEW_ID: 2}
+
+
+async def test_a_replica_reports_its_local_copy_until_the_plaintext_is_gone(
+    run_registry, records, data, etcd, monkeypatch
+):
+    async with run_registry(etcd_endpoints=(etcd.url,)) as registry:
+        await publish(registry, "a", MARKER)
+    may_rebuild, try_rebuild = asyncio.Event(), EtcdCopy._try_rebuild
+
+    async def rebuild_later(*arguments):
+        await may_rebuild.wait()
+        await try_rebuild(*arguments)
+
+    monkeypatch.setattr(EtcdCopy, "_try_rebuild", rebuild_later)
+    async with run_registry(OLD, etcd_endpoints=(etcd.url,)) as registry:
+        _, message = await records("reencrypt", f"--etcd-endpoints={etcd.url}", using=[OLD])
+        assert "run `rollbook doctor` to confirm" in message
+        await until(lambda: registry.server.encrypted_store.encryption.history == "manual")
+        assert find_marker(data)
+        assert (await describe(registry))["has_outdated_copy"]
+        may_rebuild.set()
+        await until(lambda: not registry.server.record_store.has_outdated_copy)
+        assert not (await describe(registry))["has_outdated_copy"]
+        assert find_marker(data) == []
 
 
 @pytest.mark.parametrize("is_etcd_up", [True, False])
