@@ -19,7 +19,7 @@ from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_k
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered
-from rollbook_registry.naming.packed_log import PackedLog
+from rollbook_registry.naming.packed_log import BATCH_SIZE, PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -115,10 +115,19 @@ class EventHistory:
 
     def __init__(self, capacity: int) -> None:
         self.recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
-        self._events: PackedLog[ServiceKey, PastEvent] = PackedLog(
+        self._packed: PackedLog[ServiceKey, PastEvent] = PackedLog(
             ServiceKey, PastEvent, capacity=capacity, per_key=MAX_EVENTS_PER_SERVICE
         )
+        self._unpacked: list[PastEvent] = []
+        """The latest events. They are packed in batches, or before the log is read."""
         self._early_notices: dict[tuple[ServiceKey, str, str], tuple[ChangeNotice, float]] = {}
+
+    def _pack_events(self) -> PackedLog[ServiceKey, PastEvent]:
+        """Add the latest events to the log, and return the log."""
+        for event in self._unpacked:
+            self._packed.append(event.service, event)
+        self._unpacked.clear()
+        return self._packed
 
     def add_event(
         self, event: EntryEvent | InstanceRegistered, *, at: float, version: int, is_unhealthy: bool = False
@@ -139,13 +148,13 @@ class EventHistory:
         if reason in {EventReason.SETTINGS_CHANGED, EventReason.SETTINGS_DELETED}:
             self._append(PastEvent(at, service, key, EventReason(reason), version, notice.by))
             return
-        own = (e for e in self._events.find_values(service, containing=key) if e.key == key)
+        own = (e for e in self._pack_events().find_values(service, containing=key) if e.key == key)
         recent = takewhile(lambda e: at - e.at < NOTICE_INTERVAL and e.reason not in _ARRIVALS, own)
         # An instance with several publishers has one removal event for each of them.
         found = [e for e in takewhile(lambda e: e.reason != reason or not e.by, recent) if e.reason == reason]
         for event in found if reason in REMOVAL_REASONS else found[:1]:
             attributed = _add_author(event, notice)
-            self._events.replace_value(service, event, attributed)
+            self._packed.replace_value(service, event, attributed)
             with contextlib.suppress(ValueError):
                 self.recent[-1 - indexOf(reversed(self.recent), event)] = attributed
         if not found:
@@ -158,12 +167,14 @@ class EventHistory:
             del notices[oldest]
 
     def _append(self, past: PastEvent) -> None:
-        self._events.append(past.service, past)
         self.recent.append(past)
+        self._unpacked.append(past)
+        if len(self._unpacked) >= BATCH_SIZE:
+            self._pack_events()
 
     def service_events(self, service: ServiceKey, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield a service's events, newest first."""
-        return _show_events(self._events.find_values(service), with_authors=with_authors)
+        return _show_events(self._pack_events().find_values(service), with_authors=with_authors)
 
     def recent_events(self, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield the latest events across all services, newest first."""
@@ -174,8 +185,8 @@ class EventHistory:
     ) -> Steps[list[PastEvent]]:
         """Return the removal of each matching instance that is no longer registered, newest first."""
         found = []
-        for key in self._events.iterate_keys():
-            service, events = services.get(key), reversed([*self._events.find_values(key)])
+        for key in self._pack_events().iterate_keys():
+            service, events = services.get(key), reversed([*self._pack_events().find_values(key)])
             removals = {event.key: event for event in events if event.reason in REMOVAL_REASONS}
             listed = service.instances if service is not None else {}
             found += [event for event in removals.values() if event.key not in listed and matches(event)]
@@ -183,10 +194,10 @@ class EventHistory:
         return (yield from sort_in_steps(found, lambda event: -event.at))
 
     def __contains__(self, service: ServiceKey) -> bool:
-        return service in self._events
+        return service in self._pack_events()
 
     def __len__(self) -> int:
-        return len(self._events)
+        return len(self._pack_events())
 
 
 def _add_author(event: PastEvent, notice: ChangeNotice) -> PastEvent:

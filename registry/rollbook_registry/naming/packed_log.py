@@ -24,6 +24,12 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 RECORDS_PER_BUFFER: Final = 64
+BATCH_SIZE: Final = 128
+"""How many records a busy caller should collect before it appends them.
+
+Appending them in one loop is faster than appending one per request, which makes poor use of the CPU's caches.
+"""
+
 _INDEX_BYTES: Final = 3
 
 _encode: Final = msgspec.json.Encoder().encode

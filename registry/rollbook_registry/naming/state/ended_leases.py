@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.packed_log import PackedLog
+from rollbook_registry.naming.packed_log import BATCH_SIZE, PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,10 +44,14 @@ class EndedLeases:
             str | int, EndedLease, capacity=MAX_ENDED_LEASES
         )
         self._ended_key: Callable[[LeaseId], LeaseId | int] = (lambda id_: id_) if has_replicas else hash
+        self._unpacked: dict[LeaseId, EndedLease] = {}
+        """The latest records. They are packed in batches, or before one of them is read."""
         self.removed_instances: dict[LeaseId, RemovedInstance] = {}
         """Removed instances of plain HTTP clients whose leases have not ended yet, by lease ID."""
 
     def find_ended_lease(self, id_: LeaseId) -> EndedLease | None:
+        if id_ in self._unpacked:
+            self._pack_leases()
         return self._ended.find_latest(self._ended_key(id_))
 
     def ended_term(self, id_: LeaseId) -> int | None:
@@ -55,10 +59,11 @@ class EndedLeases:
         return None if ended is None else ended.term
 
     def ended_terms(self) -> dict[LeaseId, int]:
+        self._pack_leases()
         return {id_: ended.term for id_, ended in self._ended.iterate_items() if not isinstance(id_, int)}
 
     def has_http_instance_ended(self, id_: LeaseId) -> bool:
-        return self._ended_key(id_) in self._ended or id_ in self.removed_instances
+        return id_ in self._unpacked or self._ended_key(id_) in self._ended or id_ in self.removed_instances
 
     def was_deregistered(self, id_: LeaseId, *, since: float) -> bool:
         """Return whether the instance was removed at or after ``since`` for a reason other than expiry."""
@@ -68,12 +73,20 @@ class EndedLeases:
         )
 
     def remember_ended_lease(self, id_: LeaseId, ended: EndedLease) -> None:
-        key = self._ended_key(id_)
-        former = self._ended.pop_latest(key)
-        if former is not None and former.term > ended.term:
-            # This is a late write for an older term, so keep the higher term.
-            ended = EndedLease(ended.at, ended.reason, former.term, ended.owner)
-        self._ended.append(key, ended)
+        if id_ in self._unpacked or len(self._unpacked) >= BATCH_SIZE:
+            self._pack_leases()
+        self._unpacked[id_] = ended
+
+    def _pack_leases(self) -> None:
+        for id_, ended in self._unpacked.items():
+            key = self._ended_key(id_)
+            former = self._ended.pop_latest(key)
+            if former is not None and former.term > ended.term:
+                # This is a late write for an older term, so keep the higher term.
+                self._ended.append(key, msgspec.structs.replace(ended, term=former.term))
+            else:
+                self._ended.append(key, ended)
+        self._unpacked.clear()
 
     def remember_removed_instance(self, id_: LeaseId, reason: EventReason, now: float) -> None:
         self.removed_instances[id_] = RemovedInstance(now, reason)
@@ -84,10 +97,13 @@ class EndedLeases:
 
     def forget_lease(self, id_: LeaseId) -> int:
         """Forget that a lease has ended, and return its last term, or 0 if it is unknown."""
+        if id_ in self._unpacked:
+            self._pack_leases()
         ended = self._ended.pop_latest(self._ended_key(id_)) if self._ended else None
         return ended.term if ended else 0
 
     def remove_old_records(self, now: float) -> Steps[None]:
+        self._pack_leases()
         oldest = now - ENDED_LEASE_TTL
         yield from self._ended.remove_oldest_while(lambda ended: ended.at <= oldest)
         for one in list(

@@ -397,9 +397,10 @@ def test_ended_lease_history_is_limited_by_age_and_count(monkeypatch):
     for ref in refs:
         state.register_http(an_entry(port=ref.port))
         state.delete(ref)
+    state.wait(TICK)  # The latest records count toward the limit only after they have been packed.
     remembered = [state.catalog.ended_leases.has_http_instance_ended(http_lease_id(ref)) for ref in refs]
     assert remembered == [False] * 101 + [True] * 200
-    state.wait(600.0 - TICK)
+    state.wait(600.0 - 2 * TICK)
     assert state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))
     state.wait(TICK)
     assert not state.catalog.ended_leases.has_http_instance_ended(http_lease_id(refs[-1]))

@@ -41,6 +41,7 @@ async def test_no_object_refers_to_a_removed_service(start):
     await registry.exchange("DELETE", instance)
     core.apply(lambda catalog, now: catalog.clean_up(now + 100))
 
+    assert key in core.history  # Reading the history packs its latest events.
     core.history.recent.clear()  # These are only a few hundred events.
     list(clear_name_caches())
     unshared = object()
