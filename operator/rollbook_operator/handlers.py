@@ -46,6 +46,9 @@ async def configure(settings: kopf.OperatorSettings, **_: Any) -> None:
     watching.inactivity_timeout = kubernetes_api.WATCH_READ_TIMEOUT
     settings.networking.request_timeout = kubernetes_api.REQUEST_TIMEOUT
     settings.networking.error_backoffs = EndlessDelays()
+    # An idle worker retains its object's latest event. With the default of 5 seconds, all pods would be in
+    # memory at once after a restart, even though they are listed in pages.
+    settings.queueing.idle_timeout = 0.05
     settings.posting.enabled = False
     settings.persistence.diffbase_storage = NoDiffStorage()
     # Otherwise, kopf would remove its default finalizer from objects, even if another operator had added it.

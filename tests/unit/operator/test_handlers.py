@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import re
 import time
 
 import pytest
@@ -120,6 +121,21 @@ async def test_events_arrive_through_kopf_and_only_statuses_are_written(rig):
         f"{GROUP_PATH}/namespaces/shop/{EXTERNAL}/db-1/status"
     }
     assert rig.custom.crd_selectors == {"app.kubernetes.io/part-of=rollbook"}
+
+
+async def test_kopf_does_not_retain_a_pod_after_its_event(rig):
+    """Each worker holds a whole pod. By default, kopf keeps its idle workers for 5 seconds."""
+
+    def has_worker():
+        return any(re.match(r"worker for .*pods", task.get_name()) for task in asyncio.all_tasks())
+
+    async with rig.operator():
+        rig.server.put(make_pod())
+        async with asyncio.timeout(30):
+            while not has_worker():
+                await asyncio.sleep(0)
+        await until(lambda: not has_worker(), 4)
+        await rig.wait_for_ports(8080, name="orders")
 
 
 async def test_kopf_notices_a_new_crd_without_polling(rig, no_polling):
