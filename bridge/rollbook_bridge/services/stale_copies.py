@@ -59,7 +59,7 @@ class Corrections:
         self._origin, self._shows_disabled = origin, shows_disabled
         self._disputed: dict[InstanceKey, float] = {}
         self._learned: dict[InstanceKey, Instance | None] = {}
-        self._selected: Copies = {}
+        self._selected: tuple[InstanceKey, ...] = ()  # Keeping the copies too would double their memory.
         self._tombstones: Copies = {}
 
     def is_due(self, now: float) -> bool:
@@ -80,11 +80,11 @@ class Corrections:
                     stopped.add(copy_key(i))
                 elif i.enabled:
                     versions.setdefault(copy_key(i), []).append(i)
-        previous, self._selected = self._selected, selected
+        previous, self._selected = self._selected, tuple(selected)
         if is_stale:
             self._tombstones = {}
             # An instance that has moved to the target must not return as a copy when it stops there.
-            self._learned |= dict.fromkeys(previous.keys() - selected.keys())
+            self._learned |= dict.fromkeys(key for key in previous if key not in selected)
             self._learned |= dict.fromkeys(stopped.intersection(selected))
             copies = self._correct(selected)
             doubled = [key for key in copies if len(versions.get(key, ())) > 1]
