@@ -149,6 +149,8 @@ def _compare(row: dict[str, Any], peer: str) -> str:
         row["unit"]
     ]
     factor, word = (ratio, higher) if ratio >= 1 else (1 / ratio, lower)
+    if round(factor, 1) == 1:
+        return "About the same"
     return f"{factor:.{0 if factor >= 10 else 1}f} times {word}"
 
 

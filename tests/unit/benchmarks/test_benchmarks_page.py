@@ -26,6 +26,7 @@ def render_comparison(directory, *, unit="/s", ours=1.0, theirs=1.0, others=0.0)
         ("/s", 300, 20, "15 times faster"),
         ("/s", 20, 50, "2.5 times slower"),
         ("ms", 20, 50, "2.5 times faster"),
+        ("/s", 102, 100, "About the same"),
         ("ms", 50, 20, "2.5 times slower"),
         ("MiB", 20, 50, "2.5 times less"),
         ("MiB", 50, 20, "2.5 times more"),
