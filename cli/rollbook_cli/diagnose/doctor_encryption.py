@@ -30,8 +30,8 @@ def check_encryption(first: ClusterView, views: Mapping[int, ClusterView]) -> It
     unfinished = _check_write_key(views) or _check_rewrite(views) or _check_copies(views)
     if unfinished is not None:
         yield unfinished
-    elif unused := _check_unused_keys(first, views):
-        yield unused
+    elif finding := _check_unused_keys(first, views) or _check_missing_replicas(first, views):
+        yield finding
     if status.history == HISTORY_MANUAL:
         advice = (
             "Unless you have already done so, follow the steps that `rollbook-records reencrypt` prints. The "
@@ -90,12 +90,21 @@ def _check_rewrite(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
 
 
 def _check_copies(views: Mapping[int, ClusterView]) -> ClusterFinding | None:
-    replicas = ", ".join(str(n) for n, status in _list_statuses(views) if status.has_outdated_copy)
+    failures = {n: views[n].store_copy_failure for n, s in _list_statuses(views) if s.has_outdated_copy}
+    if not failures:
+        return None
+    replicas = ", ".join(f"{n} ({failure})" if failure else str(n) for n, failure in failures.items())
+    detail = f"the local copy of etcd may still contain old values on these replicas: {replicas}"
+    advice = "Each replica replaces its copy by itself. Fix any reported failure, and check again shortly."
+    return "warning", "re-encryption", detail, advice
+
+
+def _check_missing_replicas(first: ClusterView, views: Mapping[int, ClusterView]) -> ClusterFinding | None:
+    replicas = ", ".join(str(peer.ordinal) for peer in first.members if peer.ordinal not in views)
     if not replicas:
         return None
-    detail = f"the local copy of etcd may still contain old values on these replicas: {replicas}"
-    advice = "Each replica replaces its copy as soon as it can reach etcd. Run this command again shortly."
-    return "warning", "re-encryption", detail, advice
+    detail = f"the data directories of these unreachable replicas were not checked for old values: {replicas}"
+    return "warning", "re-encryption", detail, "Run the command where it can reach every replica."
 
 
 def _check_unused_keys(first: ClusterView, views: Mapping[int, ClusterView]) -> ClusterFinding | None:

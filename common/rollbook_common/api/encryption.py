@@ -27,8 +27,8 @@ class EncryptionStatus(msgspec.Struct, kw_only=True):
             administrator of etcd has to erase them.
         leftover_files: The names of old databases and exports in the data directory. They are never
             rewritten, so they can contain plaintext.
-        has_outdated_copy: Whether this replica has yet to replace its local copy of etcd, as it does after
-            each step of a key change. Until then, the copy can contain plaintext or need an old key.
+        has_outdated_copy: Whether this replica's local copy of etcd is waiting to be rebuilt, for example
+            after a key change. Until then, the copy can contain plaintext or need an old key.
     """
 
     keys: list[str]

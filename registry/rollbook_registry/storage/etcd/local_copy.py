@@ -70,7 +70,7 @@ class EtcdCopy:
     discarded.
 
     Attributes:
-        needs_rebuild: Whether the file is no longer updated, because it is going to be replaced.
+        needs_rebuild: Whether updates are suspended until the file is replaced.
     """
 
     def __init__(self, directory: Path | None, *, origin: str) -> None:

@@ -460,8 +460,8 @@ def reencrypt(place: str, **values: Any) -> None:
             text = "was not rewritten and may contain plaintext; delete it if you no longer need it"
             click.echo(f"warning: {directory / name} {text}", err=True)
         if rewritten == ETCD_PLACE:
-            text = "the local copies of etcd keep their old values until each replica has replaced its own"
-            click.echo(f"note: {text}; run `rollbook doctor` to confirm that all of them have", err=True)
+            text = "each replica keeps old values until it replaces its local copy of etcd"
+            click.echo(f"note: {text}; run `rollbook doctor` to confirm that this has happened", err=True)
         return summary
 
     click.echo(_run_records_command(work, values), err=True)

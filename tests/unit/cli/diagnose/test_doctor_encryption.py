@@ -156,6 +156,7 @@ def make_view(ordinal, *, has_keys=True, store_failure="", store_copy_failure=""
         ({"history": "pending"}, "may still contain old values"),
         ({"history": "a value of a newer version"}, "may still contain old values"),
         ({"has_outdated_copy": True}, "the local copy of etcd may still contain old values"),
+        ({"has_outdated_copy": True, "store_copy_failure": "disk_full"}, "(disk_full)"),
         ({"store_failure": "unreachable"}, f"do not remove {OLD} yet"),
         ({"store_copy_failure": "disk_full"}, f"do not remove {OLD} yet"),
     ],
@@ -172,6 +173,13 @@ def test_a_replica_without_keys_or_with_an_older_version_is_named():
     views = {0: make_view(0), 1: make_view(1, has_keys=False)}
     _, (level, _, detail, _) = check_encryption(views[0], views)
     assert (level, detail.partition(": ")[2]) == ("warning", f"{NEW} on replica 0, none on replica 1")
+
+
+def test_an_unreachable_replica_is_reported_after_the_first_encryption():
+    views = {n: make_view(n, keys=[NEW]) for n in range(2)}
+    assert [level for level, *_ in check_encryption(views[0], views)] == ["ok"]
+    _, (level, _, detail, _) = check_encryption(views[0], {0: views[0]})
+    assert (level, detail.partition(" were ")[2]) == ("warning", "not checked for old values: 1")
 
 
 def test_a_failing_store_reports_no_counts():
