@@ -117,7 +117,7 @@ def render_results(figures: Path) -> str:
     idle, shared = (" or ".join(sorted(processors[busy])) for busy in (False, True))
     caption = f"Measured on one {idle or shared} core."
     if shared:
-        caption += f" An asterisk marks a run on a shared {shared} machine, which is only a rough guide."
+        caption += f" Results with an asterisk come from a shared {shared} machine and are only approximate."
     return _format_table(lines, caption)
 
 

@@ -118,15 +118,15 @@ class EventHistory:
         self._packed: PackedLog[ServiceKey, PastEvent] = PackedLog(
             ServiceKey, PastEvent, capacity=capacity, per_key=MAX_EVENTS_PER_SERVICE
         )
-        self._unpacked: list[PastEvent] = []
+        self._pending: list[PastEvent] = []
         """The latest events. They are packed in batches, or before the log is read."""
         self._early_notices: dict[tuple[ServiceKey, str, str], tuple[ChangeNotice, float]] = {}
 
     def _pack_events(self) -> PackedLog[ServiceKey, PastEvent]:
         """Add the latest events to the log, and return the log."""
-        for event in self._unpacked:
+        for event in self._pending:
             self._packed.append(event.service, event)
-        self._unpacked.clear()
+        self._pending.clear()
         return self._packed
 
     def add_event(
@@ -168,8 +168,8 @@ class EventHistory:
 
     def _append(self, past: PastEvent) -> None:
         self.recent.append(past)
-        self._unpacked.append(past)
-        if len(self._unpacked) >= BATCH_SIZE:
+        self._pending.append(past)
+        if len(self._pending) >= BATCH_SIZE:
             self._pack_events()
 
     def service_events(self, service: ServiceKey, *, with_authors: bool = False) -> Iterator[PastEvent]:

@@ -27,7 +27,7 @@ RECORDS_PER_BUFFER: Final = 64
 BATCH_SIZE: Final = 128
 """How many records a busy caller should collect before it appends them.
 
-Appending them in one loop is faster than appending one per request, which makes poor use of the CPU's caches.
+Appending in batches uses the CPU's caches better than appending one record per request.
 """
 
 _INDEX_BYTES: Final = 3

@@ -44,13 +44,13 @@ class EndedLeases:
             str | int, EndedLease, capacity=MAX_ENDED_LEASES
         )
         self._ended_key: Callable[[LeaseId], LeaseId | int] = (lambda id_: id_) if has_replicas else hash
-        self._unpacked: dict[LeaseId, EndedLease] = {}
+        self._pending: dict[LeaseId, EndedLease] = {}
         """The latest records. They are packed in batches, or before one of them is read."""
         self.removed_instances: dict[LeaseId, RemovedInstance] = {}
         """Removed instances of plain HTTP clients whose leases have not ended yet, by lease ID."""
 
     def find_ended_lease(self, id_: LeaseId) -> EndedLease | None:
-        if id_ in self._unpacked:
+        if id_ in self._pending:
             self._pack_leases()
         return self._ended.find_latest(self._ended_key(id_))
 
@@ -63,7 +63,7 @@ class EndedLeases:
         return {id_: ended.term for id_, ended in self._ended.iterate_items() if not isinstance(id_, int)}
 
     def has_http_instance_ended(self, id_: LeaseId) -> bool:
-        return id_ in self._unpacked or self._ended_key(id_) in self._ended or id_ in self.removed_instances
+        return id_ in self._pending or self._ended_key(id_) in self._ended or id_ in self.removed_instances
 
     def was_deregistered(self, id_: LeaseId, *, since: float) -> bool:
         """Return whether the instance was removed at or after ``since`` for a reason other than expiry."""
@@ -73,12 +73,12 @@ class EndedLeases:
         )
 
     def remember_ended_lease(self, id_: LeaseId, ended: EndedLease) -> None:
-        if id_ in self._unpacked or len(self._unpacked) >= BATCH_SIZE:
+        if id_ in self._pending or len(self._pending) >= BATCH_SIZE:
             self._pack_leases()
-        self._unpacked[id_] = ended
+        self._pending[id_] = ended
 
     def _pack_leases(self) -> None:
-        for id_, ended in self._unpacked.items():
+        for id_, ended in self._pending.items():
             key = self._ended_key(id_)
             former = self._ended.pop_latest(key)
             if former is not None and former.term > ended.term:
@@ -86,7 +86,7 @@ class EndedLeases:
                 self._ended.append(key, msgspec.structs.replace(ended, term=former.term))
             else:
                 self._ended.append(key, ended)
-        self._unpacked.clear()
+        self._pending.clear()
 
     def remember_removed_instance(self, id_: LeaseId, reason: EventReason, now: float) -> None:
         self.removed_instances[id_] = RemovedInstance(now, reason)
@@ -97,7 +97,7 @@ class EndedLeases:
 
     def forget_lease(self, id_: LeaseId) -> int:
         """Forget that a lease has ended, and return its last term, or 0 if it is unknown."""
-        if id_ in self._unpacked:
+        if id_ in self._pending:
             self._pack_leases()
         ended = self._ended.pop_latest(self._ended_key(id_)) if self._ended else None
         return ended.term if ended else 0
