@@ -59,7 +59,7 @@ class Corrections:
         self._origin, self._shows_disabled = origin, shows_disabled
         self._disputed: dict[InstanceKey, float] = {}
         self._learned: dict[InstanceKey, Instance | None] = {}
-        self._selected: tuple[InstanceKey, ...] = ()  # Keeping the copies too would double their memory.
+        self._selected: tuple[InstanceKey, ...] = ()  # Only the keys are stored, which saves memory.
         self._tombstones: Copies = {}
 
     def is_due(self, now: float) -> bool:

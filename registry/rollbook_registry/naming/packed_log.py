@@ -25,7 +25,7 @@ V = TypeVar("V")
 
 RECORDS_PER_BUFFER: Final = 64
 BATCH_SIZE: Final = 128
-"""How many records a busy caller should collect before it appends them.
+"""The number of records that callers on a hot path should buffer before appending them.
 
 Appending in batches uses the CPU's caches better than appending one record per request.
 """

@@ -124,7 +124,7 @@ async def test_events_arrive_through_kopf_and_only_statuses_are_written(rig):
 
 
 async def test_kopf_does_not_retain_a_pod_after_its_event(rig):
-    """Each worker holds a whole pod. By default, kopf keeps its idle workers for 5 seconds."""
+    """An idle kopf worker keeps its pod in memory, so it must exit before the default 5 seconds."""
 
     def has_worker():
         return any(re.match(r"worker for .*pods", task.get_name()) for task in asyncio.all_tasks())
