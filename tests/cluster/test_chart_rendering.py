@@ -1155,6 +1155,12 @@ def test_namespace_rule_that_would_hide_running_pods_is_rejected(upgrade, before
         ("# none\nKEY\nnone\n", "", True),
         ("\n# disabled\n None # for the rollback\r\nKEY\n", "", False),
         ("KEY\n", "renamed", False),
+        ("# production\rKEY\r", "", True),
+        ("\ufeff# none\r\nKEY\r\n", "", True),
+        ("KEY\r\n".encode("utf-16"), "", True),
+        ("\ufeff# disabled\r\nNONE\r\nKEY\r\n", "", False),
+        ('"none" \r\nKEY\r\n', "", False),
+        ("none\r\n".encode("utf-16") + b"KEY\n", "", False),
     ],
 )
 def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys, name, refused):
@@ -1165,7 +1171,7 @@ def test_keys_cannot_be_taken_from_a_registry_that_still_encrypts(upgrade, keys,
     secret = {
         "apiVersion": "v1",
         "kind": "Secret",
-        "data": {"ring": base64.b64encode(keys.encode()).decode()},
+        "data": {"ring": base64.b64encode(keys.encode() if isinstance(keys, str) else keys).decode()},
     }
     answers = {"/api/v1/namespaces/rollbook/secrets/ours": secret}
     error = upgrade(values("ours"), values(name), more_answers=answers)

@@ -42,6 +42,8 @@ Argument: (dict "root" $ "registry" <the installed registry StatefulSet>)
 {{- if and (eq .name "encryption-keys") .secret (not (include "rollbook.encryptionSecret" $.root)) -}}
 {{- $data := (lookup "v1" "Secret" $.root.Release.Namespace .secret.secretName).data | default dict -}}
 {{- $lines := get $data (first (.secret.items | default (list (dict "key" "keys")))).key | b64dec -}}
+{{- /* Like the registry, ignore quotes, byte order marks, and the zero bytes of UTF-16. */ -}}
+{{- $lines = regexReplaceAll "[^\\t\\r\\n -~]|[\"']" $lines "" | replace "\r" "\n" -}}
 {{- $first := regexFind "(?m)^[ \\t]*[^#\\s]+" $lines | trim | lower -}}
 {{- if and $first (ne $first "none") -}}
 {{- fail (printf "\n\nThe registry encrypts its records with the keys in the Secret %q, but store.encryption.existingSecret is not set, so the registry would not start again. Set this value, or first disable encryption as described in docs/guides/encryption.md." .secret.secretName) -}}

@@ -19,7 +19,6 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_ERASED, HISTORY_PENDING, NO_KEY, EncryptionStatus
-from rollbook_common.files.text_encoding import decode_text
 from rollbook_registry.storage.core.codec import EncodedRecord
 from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 from rollbook_registry.storage.core.encryption import (
@@ -28,7 +27,7 @@ from rollbook_registry.storage.core.encryption import (
     RESERVED_KEYS,
     STATE_KEY,
     EncryptionState,
-    parse_keys,
+    parse_keys_file,
     read_key_id,
 )
 from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreState
@@ -61,7 +60,7 @@ def read_keys_file(path: Path | None) -> KeyRing:
         with path.open("rb") as file:
             data = file.read(MAX_KEYS_FILE_BYTES + 1)
         if len(data) <= MAX_KEYS_FILE_BYTES:
-            return parse_keys(decode_text(data))
+            return parse_keys_file(data)
         reason = f"the file is larger than {MAX_KEYS_FILE_BYTES} bytes"
     except OSError as error:
         reason = error.strerror or str(error)

@@ -15,12 +15,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from rollbook.errors import Problem
 from rollbook_common.api.encryption import HISTORY_PENDING, NO_KEY
+from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, decode_text
 from rollbook_registry.storage.core.downgrade_guard import GUARD_RECORDS
 
 if TYPE_CHECKING:
@@ -31,6 +33,19 @@ if TYPE_CHECKING:
 KEYS_FLAG: Final = "--encryption-keys-file"
 KEY_BYTES: Final = 32
 MAX_KEYS: Final = 32
+
+_KEY_PATTERN: Final = r"[A-Za-z0-9+/]{43}="
+_QUOTES_PATTERN: Final = "[\"'\u2018\u2019\u201c\u201d]"
+_COMMON_MISTAKES: Final = (
+    (r".*(\$[{(A-Za-z_]|%\w+%|\{\{).*", "contains a variable or placeholder that was not expanded"),
+    (r"(0x)?[0-9A-Fa-f]{32,}", "is hexadecimal instead of Base64"),
+    (rf"(?i:{NO_KEY}){_KEY_PATTERN}", f"has no line break between {NO_KEY} and a key"),
+    (rf"[\w .-]{{1,40}}[=:]\s*{_KEY_PATTERN}", "has a name in front of the key"),
+    (r"[A-Za-z0-9+/]{43}", "lacks the = at the end of the key"),
+    (r"(?=.*[_-])[A-Za-z0-9_-]{43}=?", "is URL-safe Base64, so replace - with + and _ with /"),
+    (r"[A-Za-z0-9+/]{57}[DTjz]0(=|K|NCg==)", "is Base64-encoded twice"),
+)
+"""Patterns for the invalid lines whose cause is known. They are compiled only if a line is invalid."""
 
 MAGIC: Final = b"\0RB1"
 """The start of every encrypted value. A plaintext value is JSON, which cannot start with a zero byte."""
@@ -129,31 +144,63 @@ class KeyRing:
 NO_KEYS: Final = KeyRing()
 
 
+def parse_keys_file(data: bytes) -> KeyRing:
+    """Decode and parse a keys file. Raises `ValueError` with a message that never contains a key.
+
+    PowerShell saves files as UTF-16, so adding a key with ``cat`` or ``>>`` can mix two encodings.
+    """
+    try:
+        return parse_keys(decode_text(data))
+    except ValueError:
+        if len(data) == KEY_BYTES and not data.isascii():
+            raise ValueError("the file contains a binary key instead of Base64") from None
+        if b"\0" not in data:
+            raise
+    # Keys are ASCII, so they read the same in every encoding once the zero bytes and the marks are removed.
+    unmarked = re.sub(rb"\0|\xef\xbb\xbf|\xff\xfe|\xfe\xff", b"", data)
+    try:
+        return parse_keys(unmarked.decode("ascii", "replace"))
+    except ValueError as error:
+        raise ValueError(f"{error}; the file is not entirely UTF-8, so also save it as UTF-8") from None
+
+
 def parse_keys(text: str) -> KeyRing:
-    """Parse a keys file. Raises `ValueError` with a message that never contains a key."""
+    """Parse the text of a keys file. Raises `ValueError` with a message that never contains a key.
+
+    The chart's ``rollbook.preflightEncryption`` must agree with this function on which entry is the first.
+    """
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415  # uses 9 MiB
 
     ciphers: dict[str, _Cipher | None] = {}
-    for number, full_line in enumerate(text.splitlines(), 1):
-        line = full_line.partition("#")[0].strip()
+    # Concatenating files moves their byte order marks into the middle of the text.
+    for number, full_line in enumerate(text.replace(BYTE_ORDER_MARK, "").splitlines(), 1):
+        line = re.sub(_QUOTES_PATTERN, "", full_line.partition("#")[0]).strip()
         if line.lower() == NO_KEY:
             ciphers[NO_KEY] = None
         elif line:
-            secret = _decode_key(line, number)
-            aes_key, nonce_key = (hmac.digest(secret, use, "sha256") for use in (b"cipher", b"nonce"))
-            ciphers[hashlib.sha256(secret).hexdigest()[:8]] = _Cipher(AESGCM(aes_key), nonce_key)
+            for secret in _decode_keys(line, number):
+                aes_key, nonce_key = (hmac.digest(secret, use, "sha256") for use in (b"cipher", b"nonce"))
+                ciphers[hashlib.sha256(secret).hexdigest()[:8]] = _Cipher(AESGCM(aes_key), nonce_key)
         if len(ciphers) > MAX_KEYS:
             raise ValueError(f"the file contains more than {MAX_KEYS} keys")
     if not ciphers:
+        if re.search(_KEY_PATTERN, text):
+            raise ValueError("the file contains no keys outside comments; start each key on a new line")
         raise ValueError("the file contains no keys")
     return KeyRing(ciphers)
 
 
-def _decode_key(line: str, number: int) -> bytes:
+def _decode_keys(line: str, number: int) -> list[bytes]:
+    """Decode a line, which has several keys if one was appended to a file without a final newline."""
+    if re.fullmatch(rf"(?:{_KEY_PATTERN}\s*)+", line):
+        return [base64.b64decode(key) for key in re.findall(_KEY_PATTERN, line)]
+    for pattern, cause in _COMMON_MISTAKES:
+        if re.fullmatch(pattern, line):
+            raise ValueError(f"line {number} {cause}")
     try:
         secret = base64.b64decode(line, validate=True)
     except ValueError:
         raise ValueError(f"line {number} is not Base64") from None
     if len(secret) != KEY_BYTES:
         raise ValueError(f"line {number} encodes {len(secret)} bytes instead of {KEY_BYTES}")
-    return secret
+    return [secret]

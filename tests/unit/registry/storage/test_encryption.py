@@ -131,7 +131,7 @@ def test_a_keys_file_can_be_saved_by_any_editor(tmp_path, content):
         (f"{OLD}\n{NEW[:-4]}!\n".encode(), "line 2 is not Base64"),
         ("schlüssel".encode(), "line 1 is not Base64"),
         (OLD[:24].encode(), "line 1 encodes 18 bytes instead of 32"),
-        (b"\xff" * 32, "not valid UTF-8"),
+        (b"\xff" * 40, "not valid UTF-8"),
         (b"#" * 100_000, "larger than"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
