@@ -16,7 +16,7 @@ from rollbook_common.program import logs
 from rollbook_operator.kube_clients.leader_election import OperatorSuperseded
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
     from pathlib import Path
 
 EXIT_FAILED: Final = 1
@@ -65,19 +65,32 @@ def run_program(name: str, settings: ProgramSettings, run: Callable[[KubeApi], A
         sys.exit(EXIT_FAILED)
 
 
+def check_kubeconfig(settings: ProgramSettings) -> None:
+    """Raise the ``Problem`` that ``--kubeconfig`` would cause at startup, without connecting."""
+    if settings.kubeconfig is not None:
+        with _explain_kubeconfig_errors(settings.kubeconfig):
+            asyncio.run(KubeApi.check_kubeconfig(settings.kubeconfig))
+
+
 @contextlib.asynccontextmanager
 async def _open_kube_api(kubeconfig: Path | None, user_agent: str) -> AsyncIterator[KubeApi]:
     async with contextlib.AsyncExitStack() as stack:
-        try:
+        with _explain_kubeconfig_errors(kubeconfig):
             kube = await stack.enter_async_context(
                 KubeApi.from_kubeconfig(kubeconfig, user_agent=user_agent)
                 if kubeconfig
                 else KubeApi.in_cluster(user_agent=user_agent)
             )
-        except (LookupError, OSError, ValueError) as error:
-            raise bad_value(
-                "--kubeconfig",
-                str(kubeconfig or ""),
-                f"the path of a valid kubeconfig file when running outside a pod ({error})",
-            ) from None
         yield kube
+
+
+@contextlib.contextmanager
+def _explain_kubeconfig_errors(kubeconfig: Path | None) -> Iterator[None]:
+    try:
+        yield
+    except (LookupError, OSError, ValueError) as error:
+        raise bad_value(
+            "--kubeconfig",
+            str(kubeconfig or ""),
+            f"the path of a valid kubeconfig file when running outside a pod ({error})",
+        ) from None

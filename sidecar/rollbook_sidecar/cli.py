@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook import __version__
+from rollbook_common.files.text_encoding import check_token_file
 from rollbook_common.program import logs
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_common.settings.declarations import OptionGroup, settings_command
@@ -68,6 +69,7 @@ OPTION_GROUPS: Final = (
     summary="Register an application, send heartbeats for it, and serve service lookups on localhost.",
     version=__version__,
     groups=OPTION_GROUPS,
+    check_files=lambda settings: check_token_file(settings.token_file),
 )
 def main(settings: SidecarSettings) -> None:
     logs.configure_logging(settings.log_level, settings.log_format)

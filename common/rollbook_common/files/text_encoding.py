@@ -6,6 +6,7 @@ import codecs
 import errno
 from typing import TYPE_CHECKING, Final
 
+from rollbook.errors import Problem
 from rollbook.net.registry_address import ACCEPTED_CREDENTIALS, are_valid_credentials
 
 if TYPE_CHECKING:
@@ -132,6 +133,17 @@ def read_token_file(path: Path) -> str:
             path, f"the file does not contain valid credentials: expected {ACCEPTED_CREDENTIALS}"
         )
     return token
+
+
+def check_token_file(path: Path | None) -> None:
+    """Raise a ``Problem`` if ``--token-file`` is set and `read_token_file` would reject the file."""
+    if path is None:
+        return
+    try:
+        read_token_file(path)
+    except OSError as error:
+        detail = f"cannot use --token-file {path}: {error.strerror}"
+        raise Problem("bad_value", detail, field="--token-file", accepted=ACCEPTED_CREDENTIALS) from None
 
 
 def _unusable_file_error(path: Path, reason: str) -> OSError:

@@ -7,13 +7,20 @@ When several files set the same value, kubectl uses the first. The ``kubernetes`
 from __future__ import annotations
 
 import base64
+import contextlib
+import itertools
 import json
 import os
+import re
+import shutil
 import subprocess
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import yaml
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 SECTIONS: Final = {"clusters": "cluster", "users": "user", "contexts": "context"}
 PATH_FIELDS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
@@ -29,13 +36,49 @@ def read_kubeconfig(paths: str) -> dict[str, Any]:
     Raises:
         LookupError: the files contain no usable context.
     """
+    kubeconfig = _read_current_context(paths)
+    (entry,) = kubeconfig["users"]
+    entry["user"] = _run_credential_plugin(entry["user"])
+    return kubeconfig
+
+
+@contextlib.contextmanager
+def preview_kubeconfig(paths: str) -> Iterator[dict[str, Any]]:
+    """Provide the result of `read_kubeconfig` in a form that can be loaded without side effects.
+
+    A credential plugin is looked up but not run, because it may connect to a server or ask for a login.
+
+    The ``kubernetes`` package writes embedded certificates and keys to temporary files, so they are replaced
+    with files in memory. That is possible only on Linux. Elsewhere, the package deletes its files on exit.
+    """
+    kubeconfig = _read_current_context(paths)
+    cluster, user = kubeconfig["clusters"][0]["cluster"], kubeconfig["users"][0]["user"]
+    plugin = user.pop("exec", None)
+    if plugin is not None and shutil.which(plugin["command"]) is None:
+        raise LookupError(f"kubeconfig credential plugin {plugin['command']} is not an executable file")
+    with contextlib.ExitStack() as stack:
+        for section, field in itertools.product((cluster, user), PATH_FIELDS):
+            if f"{field}-data" in section and hasattr(os, "memfd_create"):
+                file = stack.enter_context(os.fdopen(os.memfd_create(field), "wb", buffering=0))
+                file.write(base64.b64decode(section.pop(f"{field}-data")))
+                section[field] = f"/proc/self/fd/{file.fileno()}"
+        yield kubeconfig
+
+
+def _read_current_context(paths: str) -> dict[str, Any]:
     files = [Path(path).expanduser() for path in paths.split(os.pathsep) if path]
     existing = [file for file in files if file.exists()]
     if not existing:
         raise LookupError(f"{paths}: no such file")
     merged: dict[str, Any] = {"current-context": "", **{section: {} for section in SECTIONS}}
     for file in existing:
-        _merge_kubeconfig(merged, _load_kubeconfig(file), file.absolute().parent)
+        config = _load_kubeconfig(file)
+        try:
+            _merge_kubeconfig(merged, config, file.absolute().parent)
+        except (AttributeError, KeyError, TypeError):
+            raise LookupError(
+                f"{file} is not a kubeconfig: clusters, users and contexts must be lists of named entries"
+            ) from None
     name = merged["current-context"]
     if not name:
         raise LookupError(f"{paths}: current-context is not set; run `kubectl config use-context NAME`")
@@ -51,12 +94,13 @@ def read_kubeconfig(paths: str) -> dict[str, Any]:
         )
     proxy = str(cluster.get("proxy-url") or "")
     if proxy and not proxy.startswith(("http://", "https://")):
-        raise LookupError(f"{paths}: invalid proxy-url {proxy!r}: must be a URL such as http://HOST:PORT")
+        shown = re.sub(r"[^/]*@", "***@", proxy)
+        raise LookupError(f"{paths}: invalid proxy-url {shown!r}: must be a URL such as http://HOST:PORT")
     return {
         "current-context": name,
         "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
         "clusters": [{"name": name, "cluster": cluster}],
-        "users": [{"name": name, "user": _run_credential_plugin(user)}],
+        "users": [{"name": name, "user": user}],
     }
 
 
@@ -64,7 +108,10 @@ def _load_kubeconfig(file: Path) -> dict[str, Any]:
     try:
         loaded = yaml.safe_load(file.read_bytes()) or {}  # pass bytes so that PyYAML can detect UTF-16
     except yaml.YAMLError as error:
-        raise LookupError(f"{file} is not valid YAML: {error}") from None
+        # PyYAML's message quotes the offending line, which may contain a token.
+        mark = getattr(error, "problem_mark", None)
+        place = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "the file's encoding"
+        raise LookupError(f"{file} is not valid YAML: check {place}") from None
     if not isinstance(loaded, dict):
         raise LookupError(  # noqa: TRY004  # this is an invalid file, not an argument of the wrong type
             f"{file} is not a kubeconfig: expected a YAML mapping with clusters, users and contexts"

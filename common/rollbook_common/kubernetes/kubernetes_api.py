@@ -19,7 +19,7 @@ from kubernetes.aio.config import ConfigException, load_incluster_config, load_k
 from yarl import URL
 
 from rollbook import __version__
-from rollbook_common.kubernetes.kubeconfig import read_kubeconfig
+from rollbook_common.kubernetes.kubeconfig import preview_kubeconfig, read_kubeconfig
 from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR, TokenFile
 
 if TYPE_CHECKING:
@@ -127,6 +127,13 @@ class KubeApi:
         # Many cluster CA certificates lack extensions that Python 3.13 requires in strict mode.
         configuration.disable_strict_ssl_verification = True
         return cls(configuration, kubeconfig=read_kubeconfig(str(path)), user_agent=user_agent)
+
+    @classmethod
+    async def check_kubeconfig(cls, path: Path) -> None:
+        """Load a kubeconfig and the files that it refers to, and raise the same errors as a real client."""
+        with preview_kubeconfig(str(path)) as kubeconfig:
+            async with cls(Configuration(), kubeconfig=kubeconfig):
+                pass  # The client does not connect until its first request.
 
     @property
     def base_url(self) -> str:

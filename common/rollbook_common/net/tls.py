@@ -42,6 +42,9 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
         except OSError as error:
             raise _unusable_ca_problem(field, "the inline PEM data", str(error)) from None
         return lambda: context
+    if "-----BEGIN" in ca:
+        # An error about a missing file would repeat the value, which may be a private key.
+        raise _unusable_ca_problem(field, "the inline PEM data", "it contains no certificates")
     path = Path(ca)
     return load_certificate_file(
         path, field, load=lambda: ssl.create_default_context(cadata=read_certificates(path))

@@ -270,7 +270,6 @@ def _report_settings(
 ) -> None:
     from rollbook_common.settings import report  # noqa: PLC0415  # not needed by a running server
 
-    report.check_files(settings, definitions)
     if prints:
         sources = {item.field: _find_value_source(context, item) for item in definitions}
         listed = [item for item in definitions if sources[item.field] or not item.meta.hidden]
@@ -305,7 +304,13 @@ def _show_all_help(context: click.Context, _: click.Parameter, value: bool) -> N
 
 
 def settings_command(
-    name: str, settings: type[S], *, summary: str, version: str, groups: Sequence[OptionGroup] = ()
+    name: str,
+    settings: type[S],
+    *,
+    summary: str,
+    version: str,
+    groups: Sequence[OptionGroup] = (),
+    check_files: Callable[[S], None] | None = None,
 ) -> Callable[[Callable[[S], None]], SettingsCommand]:
     """Return a decorator that turns a function taking a settings object into a command.
 
@@ -313,6 +318,10 @@ def settings_command(
     error names the flag, variable or key, and describes the accepted values.
 
     With ``groups``, ``--help`` lists only the common options and ``--help-all`` lists every option.
+
+    ``--check-config`` and ``--print-config`` call ``check_files`` instead of running the program. It must
+    read the files that ``__post_init__`` does not, with the code that the program uses, and raise a
+    ``Problem`` that names the flag. It must not listen, connect, or write.
     """
     items = list_settings(settings)
 
@@ -332,6 +341,8 @@ def settings_command(
             try:
                 chosen = settings(**values)
                 if only_checks or only_prints:
+                    if check_files is not None:
+                        check_files(chosen)
                     _report_settings(context, chosen, items, prints=only_prints)
                     return
             except Problem as problem:

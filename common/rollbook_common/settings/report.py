@@ -1,4 +1,4 @@
-"""The implementation of ``--print-config`` and ``--check-config``.
+"""Formats the output of ``--print-config``.
 
 This module is imported on demand, because a running server does not need it.
 """
@@ -8,8 +8,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-
-from rollbook.errors import bad_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -53,18 +51,3 @@ def _format_toml_value(value: Any) -> str:
         value = str(value)
     # JSON strings, numbers and booleans are valid TOML, except that TOML requires DEL to be escaped.
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-
-
-def check_files(settings: object, definitions: Sequence[SettingDefinition]) -> None:
-    """Check that every file named by a ``*_file`` setting is readable.
-
-    Raises:
-        Problem: A file cannot be opened.
-    """
-    for item in definitions:
-        path = getattr(settings, item.field)
-        if isinstance(path, Path) and item.field.endswith("_file"):
-            try:
-                path.open("rb").close()
-            except OSError as error:
-                raise bad_value(item.flag, str(path), f"a readable file ({error.strerror})") from None

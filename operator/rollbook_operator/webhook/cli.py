@@ -6,7 +6,7 @@ from typing import Final
 
 from rollbook import __version__
 from rollbook_common.settings.declarations import OptionGroup, settings_command
-from rollbook_operator.program import run_program
+from rollbook_operator.program import check_kubeconfig, run_program
 from rollbook_operator.webhook.app import WebhookApp
 from rollbook_operator.webhook.settings import WebhookSettings
 
@@ -31,6 +31,7 @@ OPTION_GROUPS: Final = (
     summary="Run the admission webhook that injects the sidecar into annotated pods.",
     version=__version__,
     groups=OPTION_GROUPS,
+    check_files=check_kubeconfig,
 )
 def main(settings: WebhookSettings) -> None:
     run_program("rollbook-webhook", settings, lambda kube: WebhookApp(settings, kube).run_until_stopped())

@@ -153,12 +153,21 @@ OPTION_GROUPS: Final = (
 )
 
 
+def _check_files(settings: RegistrySettings) -> None:
+    from rollbook_registry.app import file_checks  # noqa: PLC0415  # not needed by a running registry
+
+    # By default, the readers would log to standard output, where --print-config writes its TOML.
+    logs.configure_logging("error", settings.log_format)
+    file_checks.check_files(settings)
+
+
 @settings_command(
     "rollbook-registry",
     RegistrySettings,
     summary="Run the Rollbook registry, a Nacos-compatible service discovery and configuration server.",
     version=__version__,
     groups=OPTION_GROUPS,
+    check_files=_check_files,
 )
 def main(settings: RegistrySettings) -> None:
     logs.configure_logging(settings.log_level, settings.log_format)

@@ -160,6 +160,17 @@ class FirstAdministrator:
         return password
 
 
+def check_password_file(path: Path) -> None:
+    """Raise a `Problem` if a registry without users could not create its administrator from this file."""
+    flag = "--nacos-admin-password-file"
+    try:
+        password_rules.check_new_password(_read_password_file(path))
+    except (OSError, ValueError, Problem) as error:
+        reason = getattr(error, "strerror", None) or str(error)
+        detail = f"cannot use {flag} {path}: {reason}; if the registry already has users, omit the flag"
+        raise Problem("bad_value", detail, field=flag) from None
+
+
 def _read_password_file(path: Path) -> str:
     """Read a password file, dropping the final line ending and any blank lines after it."""
     with path.open("rb") as file:

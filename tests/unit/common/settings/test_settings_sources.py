@@ -349,7 +349,7 @@ def test_print_config_shows_sources_and_is_a_valid_settings_file(run, tmp_path):
 
 
 @pytest.mark.parametrize("settings", PROGRAMS)
-def test_check_config_validates_without_starting_the_program(settings, tmp_path):
+def test_check_config_validates_without_starting_the_program(settings):
     def run(*arguments):
         program = settings_command("program", settings, summary="", version="0")(pytest.fail)
         result = CliRunner().invoke(program, [*required, *arguments], env={})
@@ -358,7 +358,3 @@ def test_check_config_validates_without_starting_the_program(settings, tmp_path)
     required = [f"{item.flag}={item.key}" for item in list_settings(settings) if item.default is ...]
     assert run("--check-config") == (0, "the settings are valid\n")
     assert run("--print-config")[0] == 0
-    missing = [item.flag for item in list_settings(settings) if item.field == "token_file"]
-    for flag in missing:
-        status, text = run("--check-config", f"{flag}={tmp_path}/missing")
-        assert (status, flag in text, "No such file" in text) == (2, True, True)

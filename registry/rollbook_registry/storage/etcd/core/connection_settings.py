@@ -74,7 +74,8 @@ class EtcdTlsContext:
             cafile=str(access.ca_file) if access.ca_file is not None else None
         )
         if access.certificate_file is not None:
-            context.load_cert_chain(access.certificate_file, access.key_file)
+            # The empty password keeps OpenSSL from prompting for one on the terminal.
+            context.load_cert_chain(access.certificate_file, access.key_file, password="")
         return context
 
     def check_certificate_files(self) -> None:
