@@ -18,6 +18,7 @@ from rollbook_registry.naming.record_kinds import (
     SERVICE_SETTINGS,
 )
 from rollbook_registry.storage.core.codec import RecordCodec
+from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS
 
 RECORD_CODEC: Final = RecordCodec(
     PERSISTENT_INSTANCES,
@@ -31,4 +32,5 @@ RECORD_CODEC: Final = RecordCodec(
     CONFIGS,
     CONFIG_TEXTS,
     CONFIG_HISTORY,
+    IMPORT_MARKERS,
 )

@@ -40,6 +40,7 @@ from rollbook_cli.connection.api_client import (
 from rollbook_cli.connection.connection_errors import explain_session_errors
 from rollbook_cli.connection.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
+from rollbook_cli.diagnose.doctor_backups import check_backup_keys, check_backups, check_records
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
 from rollbook_cli.diagnose.doctor_encryption import check_encryption
 from rollbook_cli.diagnose.doctor_findings import Level
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
     import aiohttp
 
     from rollbook.client import Client
+    from rollbook_common.api.installation import BackupStatus
 
 CONNECT_TIMEOUT: Final = 5.0
 
@@ -303,7 +305,8 @@ class _Server:
         version = (await self._api.fetch_json("/openapi.json", _OpenApi, scoped=False)).info.version
         versions[f"the registry {self._url}"] = version
         yield await self._check_readiness(version)
-        async for finding in self._check_store():
+        installation, installation_findings = await self._check_installation()
+        async for finding in self._check_store(installation):
             yield finding
         if date := answer.headers.get("Date"):
             yield _check_clock(parsedate_to_datetime(date).timestamp(), started, time.time())
@@ -315,7 +318,7 @@ class _Server:
                 yield finding
         yield await self._check_sessions()
         yield await self._check_grpc()
-        async for finding in self._check_installation():
+        for finding in installation_findings:
             yield finding
         if registers:
             yield await self._check_udp()
@@ -349,7 +352,7 @@ class _Server:
             )
         return Finding("ok", self._url, f"registry {version} is ready")
 
-    async def _check_store(self) -> AsyncIterator[Finding]:
+    async def _check_store(self, installation: InstallationReport) -> AsyncIterator[Finding]:
         try:
             health = await self._api.fetch_json("/cluster", _StoreHealth, scoped=False)
         except click.ClickException as error:
@@ -357,42 +360,50 @@ class _Server:
             return
         if health.members:
             yield Finding(*check_replicas(health.members))
-        space = health.etcd_space
+        space, faults = health.etcd_space, list(check_records(installation))
         if reason := health.store_failure:
             detail = f"failing ({reason}); changes to configurations and other records may be rejected"
             yield Finding("error", "store", detail, get_store_advice(reason, space))
-        elif reason is not None:
+        elif reason is not None and not faults:
             yield Finding("ok", "store", "healthy")
+        for fields in faults:
+            yield Finding(*fields)
         if space is not None:
             yield _check_etcd_space(space)
         if reason := health.store_copy_failure:
             detail = f"cannot be updated ({reason}); a restart while etcd is down would serve stale records"
             yield Finding("warning", "local copy of etcd", detail, get_store_advice(reason))
-        if health.encryption is not None:
-            async for finding in self._check_encryption():
-                yield finding
+        async for finding in self._check_encryption(health.encryption, installation.backups or None):
+            yield finding
 
-    async def _check_encryption(self) -> AsyncIterator[Finding]:
+    async def _check_encryption(
+        self, encryption: EncryptionStatus | None, backups: BackupStatus | None
+    ) -> AsyncIterator[Finding]:
+        for fields in check_backup_keys(backups, encryption) if backups else ():
+            yield Finding(*fields)
+        if encryption is None:
+            return
         try:
             first = await self._api.fetch_json("/cluster", ClusterView, scoped=False)
         except click.ClickException as error:
             yield Finding("unchecked", "encryption", f"could not be checked: {error.message}")
             return
-        for fields in check_encryption(first, await fetch_replica_views(self._api, first)):
+        for fields in check_encryption(first, await fetch_replica_views(self._api, first), backups):
             yield Finding(*fields)
 
-    async def _check_installation(self) -> AsyncIterator[Finding]:
+    async def _check_installation(self) -> tuple[InstallationReport, list[Finding]]:
+        """Return the report, which the checks of the store also need, and the findings that come last."""
         try:
             report = await self._api.fetch_json("/installation", InstallationReport, scoped=False)
         except click.ClickException as error:
             is_old = isinstance(error, RefusedError) and error.code == "not_found"
             advice = "Upgrade the registry." if is_old else "Run the command as an administrator."
-            yield Finding("unchecked", "security", f"could not be checked: {error.message}", advice)
-            return
-        if report.etcd is not None:
-            yield Finding(*check_etcd_quorum(report.etcd))
-        for fields in check_security(report.security):
-            yield Finding(*fields)
+            finding = Finding("unchecked", "security", f"could not be checked: {error.message}", advice)
+            return InstallationReport(security=[]), [finding]
+        found = [] if report.etcd is None else [check_etcd_quorum(report.etcd)]
+        if report.backups is not msgspec.UNSET:
+            found.append(check_backups(report.backups, time.time()))
+        return report, [Finding(*fields) for fields in (*found, *check_security(report.security))]
 
     async def _check_certificate(self) -> Finding:
         async with asyncio.timeout(CONNECT_TIMEOUT):

@@ -17,11 +17,14 @@ if TYPE_CHECKING:
     from rollbook_cli.diagnose.doctor_findings import ClusterFinding
     from rollbook_common.api.cluster_view import ClusterView
     from rollbook_common.api.encryption import EncryptionStatus
+    from rollbook_common.api.installation import BackupStatus
 
 _REENCRYPT_ADVICE: Final = "Run `rollbook-records reencrypt` in a registry pod, or on the registry's host."
 
 
-def check_encryption(first: ClusterView, views: Mapping[int, ClusterView]) -> Iterator[ClusterFinding]:
+def check_encryption(
+    first: ClusterView, views: Mapping[int, ClusterView], backups: BackupStatus | None = None
+) -> Iterator[ClusterFinding]:
     """Check the encryption of the replica ``first``. ``views`` contains every replica that responded."""
     status = first.encryption
     if status is None:
@@ -30,7 +33,7 @@ def check_encryption(first: ClusterView, views: Mapping[int, ClusterView]) -> It
     unfinished = _check_write_key(views) or _check_rewrite(views) or _check_copies(views)
     if unfinished is not None:
         yield unfinished
-    elif finding := _check_unused_keys(first, views) or _check_missing_replicas(first, views):
+    elif finding := _check_unused_keys(first, views, backups) or _check_missing_replicas(first, views):
         yield finding
     if status.history == HISTORY_MANUAL:
         advice = (
@@ -107,11 +110,14 @@ def _check_missing_replicas(first: ClusterView, views: Mapping[int, ClusterView]
     return "warning", "re-encryption", detail, "Run the command where it can reach every replica."
 
 
-def _check_unused_keys(first: ClusterView, views: Mapping[int, ClusterView]) -> ClusterFinding | None:
+def _check_unused_keys(
+    first: ClusterView, views: Mapping[int, ClusterView], backups: BackupStatus | None
+) -> ClusterFinding | None:
     """Report the keys that can be removed, given that the replicas in ``views`` use only their first key."""
     subject = "unused encryption keys"
     others = (key for _, status in _list_statuses(views) for key in status.keys[1:] if key != NO_KEY)
-    keys = ", ".join(dict.fromkeys(others))
+    unused = list(dict.fromkeys(others))
+    keys = ", ".join(unused)
     if not keys:
         return None
     # A replica reads its local copy of etcd at startup, so a stale copy can still need an old key.
@@ -121,5 +127,19 @@ def _check_unused_keys(first: ClusterView, views: Mapping[int, ClusterView]) -> 
         detail = f"do not remove {keys} yet: these replicas are unreachable or not up to date: {replicas}"
         advice = "Fix any store failures, and run the command where it can reach every replica."
         return "warning", subject, detail, advice
+    if backups is not None:
+        needed = [key for key in unused if key in backups.keys]
+        if needed:
+            uses = ", ".join(f"{key} by {format_count(backups.keys[key], 'kept backup')}" for key in needed)
+            advice = "Wait until newer backups have replaced them, or keep a copy of these keys elsewhere."
+            return (
+                "warning",
+                subject,
+                f"no record needs {keys}, but these keys are still needed: {uses}",
+                advice,
+            )
+        if backups.failure and not backups.last_success:
+            detail = f"do not remove {keys} yet: the kept backups could not be checked"
+            return "warning", subject, detail, "Fix the failure of the backups first."
     advice = "Keep a copy elsewhere for as long as you keep backups from before the last key change."
     return "ok", subject, f"{keys} can be removed from the keys file", advice

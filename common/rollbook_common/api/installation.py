@@ -1,4 +1,4 @@
-"""The response of ``GET /installation``, which reports security gaps and the state of etcd's quorum."""
+"""The response of ``GET /installation``, which reports security gaps and the state of the stored data."""
 
 from __future__ import annotations
 
@@ -34,12 +34,38 @@ class EtcdQuorum(msgspec.Struct, kw_only=True, frozen=True):
     unknown: int = 0
 
 
+class BackupStatus(msgspec.Struct, kw_only=True, frozen=True):
+    """The state of the scheduled backups.
+
+    Attributes:
+        interval: The number of seconds between backups.
+        last_success: The Unix time of the newest validated backup, or 0 if there is none.
+        keys: The number of kept backups that each encryption key protects. The ID `none` stands for
+            plaintext.
+        failure: Why the last attempt failed. Empty if it succeeded.
+    """
+
+    interval: float
+    last_success: float = 0.0
+    keys: dict[str, int] = {}
+    failure: str = ""
+
+
 class InstallationReport(msgspec.Struct, kw_only=True):
     """The state of an installation, as seen by one replica.
 
     Attributes:
         etcd: The state of etcd's quorum, or null if the registry does not use etcd.
+        damaged_count: The number of configurations whose content is missing or does not match.
+        damaged_configs: The names of up to ten of those configurations.
+        unfinished_imports: The Unix start time of each import that is in progress or was interrupted.
+        backups: The state of the scheduled backups, or null if there is no schedule. Older registries omit
+            this field.
     """
 
     security: list[SecurityCheck]
     etcd: EtcdQuorum | None = None
+    damaged_count: int = 0
+    damaged_configs: list[str] = []
+    unfinished_imports: list[float] = []
+    backups: BackupStatus | msgspec.UnsetType | None = msgspec.UNSET

@@ -110,6 +110,7 @@ OPTION_GROUPS: Final = (
         common="--data-dir --etcd-endpoints --encryption-keys-file",
         advanced="--snapshot-interval --store-timeout --etcd-*",
     ),
+    OptionGroup("Backups", common="--backup-dir", advanced="--backup-*"),
     OptionGroup(
         "Access control",
         common="--auth",

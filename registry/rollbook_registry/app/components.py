@@ -42,6 +42,7 @@ from rollbook_registry.storage.encrypted_store import EncryptedStore, read_keys_
 from rollbook_registry.storage.metrics import add_store_gauges, make_outcome_counter
 from rollbook_registry.storage.record_service import RecordService
 from rollbook_registry.storage.store_factory import make_store
+from rollbook_registry.storage.unfinished_imports import UnfinishedImports
 from rollbook_registry.storage.volume_detection import is_on_empty_dir
 from rollbook_registry.transport.connection_monitor import ConnectionMonitor
 from rollbook_registry.transport.metrics import TransportMetrics
@@ -49,6 +50,7 @@ from rollbook_registry.transport.tls import ServerCertificateFiles
 
 if TYPE_CHECKING:
     from rollbook_registry.app.settings import RegistrySettings
+    from rollbook_registry.backups.monitor import BackupMonitor
 
 
 class RegistryComponents:
@@ -88,6 +90,9 @@ class RegistryComponents:
         )
         self.record_service = RecordService(self.encrypted_store, RECORD_CODEC)
         self.record_sync = RecordSync(self.registry, self.record_service)
+        self.unfinished_imports = UnfinishedImports()
+        self.record_service.listeners.append(self.unfinished_imports.apply_changes)
+        self.backups = _make_backup_monitor(settings)
         self.auth_records = AuthRecords()
         self.record_service.listeners.append(self.auth_records.apply_changes)
         self.service_access = ServiceAccess(
@@ -199,6 +204,13 @@ class RegistryComponents:
     def _add_metrics(self) -> None:
         metrics, monitor = self.metrics, self.connection_monitor
         add_store_gauges(metrics, self.record_store)
+        metrics.add_gauge(
+            "rollbook_unfinished_imports",
+            "Number of runs of `rollbook-records import` that are in progress or were interrupted",
+            lambda: len(self.unfinished_imports.start_times),
+        )
+        if self.backups is not None:
+            self.backups.add_gauges(metrics)
         metrics.add_labelled_gauge(
             "rollbook_connections",
             "Number of open connections, by kind",
@@ -228,3 +240,17 @@ class RegistryComponents:
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None
+
+
+def _make_backup_monitor(settings: RegistrySettings) -> BackupMonitor | None:
+    if settings.backup_dir is not None:
+        from rollbook_registry.backups.schedule import BackupSchedule  # noqa: PLC0415  # optional feature
+
+        return BackupSchedule(
+            settings.backup_dir, settings, interval=settings.backup_interval, keep=settings.backup_keep
+        )
+    if settings.backup_status_url:
+        from rollbook_registry.backups.monitor import RemoteBackupMonitor  # noqa: PLC0415  # optional feature
+
+        return RemoteBackupMonitor(settings.backup_status_url, settings.backup_interval)
+    return None

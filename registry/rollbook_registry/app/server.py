@@ -29,7 +29,7 @@ from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChan
 from rollbook_registry.naming.record_creators import warn_of_unowned_records
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.storage.directory_lock import keep_out_older_versions, lock_directory
-from rollbook_registry.storage.sqlite.local_socket import serve_store_socket
+from rollbook_registry.storage.sqlite.local_socket import serve_store_socket, serve_summary_socket
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
 
@@ -174,6 +174,8 @@ class RegistryServer(RegistryComponents):
         if not self.configs.access.is_open:
             self._start_task(self.revocations.run_checks(), "revocations")
         self._start_task(self.configs.writer.run_cleanup(), "configuration clean-up")
+        if self.backups is not None:
+            self._start_task(self.backups.run(), "backups")
 
     def _log_start(self, authenticator: Authenticator | None) -> None:
         settings = self.settings
@@ -255,6 +257,13 @@ class RegistryServer(RegistryComponents):
         self._stack.push_async_callback(self.record_sync.close)
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self.record_store))
+        await self._stack.enter_async_context(serve_summary_socket(self.record_store, settings.data_dir))
+        if self.unfinished_imports.start_times:
+            log.warning(
+                "import_unfinished",
+                effect="the store mixes old and new records, and backups fail",
+                remedy="unless the import is still running, repeat it",
+            )
         await self.logins.users.prepare_first_administrator(settings.nacos_admin_password_file)
         if settings.has_anonymous_clients:
             await self.record_service.run_when_store_current(

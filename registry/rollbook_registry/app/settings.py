@@ -15,6 +15,7 @@ from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list
 from rollbook_registry.api.settings import ApiSettings
 from rollbook_registry.app.notification_settings import NotificationSettings
+from rollbook_registry.backups.settings import BackupSettings
 from rollbook_registry.console.services.dashboard_links import parse_dashboard_links
 from rollbook_registry.discovery.settings import DiscoverySettings
 from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits
@@ -23,7 +24,7 @@ from rollbook_registry.storage.settings import StorageSettings
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, NotificationSettings):
+class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, BackupSettings, NotificationSettings):
     dashboard_links: tuple[str, ...] = setting(
         (),
         "Comma-separated links to show on each service's page in the console, as NAME=URL. The URL can "

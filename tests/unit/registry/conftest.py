@@ -10,12 +10,14 @@ from tests.support.registry.fixtures import (
     start,
     tls,
 )
+from tests.support.storage.backup_sites import site
 
 __all__ = [
     "connect",
     "pytest_asyncio_loop_factories",
     "pytest_generate_tests",
     "registry",
+    "site",
     "start",
     "tls",
 ]

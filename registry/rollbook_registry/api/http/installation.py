@@ -1,8 +1,8 @@
-"""The route from which ``rollbook doctor`` learns about security gaps and etcd's quorum."""
+"""The route from which ``rollbook doctor`` learns about security gaps, etcd's quorum, damage, and backups."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -11,15 +11,19 @@ from rollbook.patterns import WILDCARD
 from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.api.installation import InstallationReport, SecurityCheck
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
+from rollbook_common.program.pacing import select_paced
 from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route
 from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
+from rollbook_registry.configs.core.records import CONFIG_TEXTS, find_unreadable_configs
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from aiohttp import web
 
+    from rollbook.model.configs import ConfigKey
+    from rollbook_common.api.installation import BackupStatus
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
@@ -27,6 +31,9 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.storage.encrypted_store import EncryptedStore
     from rollbook_registry.storage.record_service import RecordService
+    from rollbook_registry.storage.unfinished_imports import UnfinishedImports
+
+MAX_DAMAGED_NAMES: Final = 10
 
 
 class InstallationApi:
@@ -37,7 +44,13 @@ class InstallationApi:
         logins: LoginService,
         records: RecordService,
         store: EncryptedStore,
+        *,
+        imports: UnfinishedImports,
+        fetch_backups: Callable[[], Awaitable[BackupStatus]] | None,
     ) -> None:
+        self._imports = imports
+        self._fetch_backups = fetch_backups
+        self._catalog = configs.catalog
         self._context = context
         self._access = configs.access
         self._logins = logins
@@ -50,18 +63,37 @@ class InstallationApi:
         return [Route("GET", "/installation", handler=self.describe_installation, responses=(response,))]
 
     async def describe_installation(self, request: ApiRequest, _: ParameterValues) -> web.Response:
-        """Report the security gaps that are still open, and the state of etcd's quorum.
+        """Report the security gaps that are still open, and the state of etcd, the records, and the backups.
 
-        Only administrators and the operator receive the results of the security checks, unless the registry
-        has no authentication at all.
+        Only administrators and the operator receive the results of the security checks and the names of
+        damaged configurations, unless the registry has no authentication at all.
         """
         viewer, checks = await request.authenticate(), self._check_security()
-        if not self._access.is_open and viewer.role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
+        is_privileged = self._access.is_open or viewer.role in {Role.ADMINISTRATOR, Role.OPERATOR}
+        if not is_privileged:
             # A client that was admitted as unrestricted can already see that authentication is off.
             visible = "authentication" if viewer.role is Role.UNRESTRICTED else ""
             checks = [c if c.name == visible else msgspec.structs.replace(c, is_open=None) for c in checks]
-        etcd = await self._store.check_etcd_quorum()
-        return make_json_response(InstallationReport(security=checks, etcd=etcd))
+        damaged = await self._find_damaged_configs()
+        report = InstallationReport(
+            security=checks,
+            etcd=await self._store.check_etcd_quorum(),
+            damaged_count=len(damaged),
+            damaged_configs=[str(key) for key in damaged[:MAX_DAMAGED_NAMES]] if is_privileged else [],
+            unfinished_imports=sorted(self._imports.start_times.values()),
+            backups=await self._fetch_backups() if self._fetch_backups is not None else None,
+        )
+        return make_json_response(report)
+
+    async def _find_damaged_configs(self) -> list[ConfigKey]:
+        catalog = self._catalog
+        # The catalog keeps the previous content if it receives content that it cannot decode.
+        corrupted = find_unreadable_configs(self._records.unreadable_keys, CONFIG_TEXTS.name)
+        return await select_paced(
+            catalog.unreadable.union(catalog.list_keys()),
+            lambda key: key in corrupted or catalog.is_damaged(key),
+            sort_key=tuple,
+        )
 
     def _read_records(self, is_open: Callable[[], bool]) -> bool | None:
         """Evaluate a check that depends on durable records, unless they have not been loaded."""

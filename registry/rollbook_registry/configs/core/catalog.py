@@ -317,6 +317,23 @@ class ConfigCatalog:
                 "record_unreadable in the registry's log",
             )
 
+    def is_damaged(self, key: ConfigKey) -> bool:
+        """Return whether a configuration has unreadable metadata, or content that does not match it.
+
+        Such a configuration may still be served from memory, but it would not be after a restart.
+        """
+        if key in self._reloading:
+            return False
+        versions = self._configs.get(key, {})
+        return key in self.unreadable or not all(
+            self.has_stored_content(VersionKey(key, v)) for v in versions
+        )
+
+    def has_stored_content(self, key: VersionKey) -> bool:
+        """Return whether the store has the content that a version's metadata describes, if it needs any."""
+        version = self._configs.get(key.config, {}).get(key.gray, _NO_VERSION)
+        return version.record is None or version.record.md5 in {"", version.content_md5}
+
     def has_config(self, key: ConfigKey) -> bool:
         """Return whether a configuration has a regular version or a gray release."""
         self._check_loaded(key)

@@ -383,12 +383,12 @@ CONFIG_HISTORY: Final = RecordKind(
 )
 
 
-def find_unreadable_configs(unreadable_keys: Iterable[str]) -> frozenset[ConfigKey]:
-    """Return the configurations whose metadata record is corrupted or was written by a newer version."""
+def find_unreadable_configs(unreadable_keys: Iterable[str], kind: str = CONFIGS.name) -> frozenset[ConfigKey]:
+    """Return the configurations whose record of a kind is corrupted or was written by a newer version."""
     found = set()
     for key in unreadable_keys:
         name, *parts = key.split("/")
-        if name == CONFIGS.name and parts[3:] != [PROPOSAL]:
+        if name == kind and parts[3:] != [PROPOSAL]:
             with contextlib.suppress(Problem, ValueError):
                 found.add(_parse_version_key(parts).config)
     return frozenset(found)

@@ -243,7 +243,8 @@ class ConfigPlanner:
         self._check_may_replace(current, author, condition)
         before = current.record if current is not None else self._catalog.find_record(key)
         record = self._make_record(key, before, text, details, rule, author)
-        if current is not None and current.content and _is_same(current.record, record):
+        # Publishing the same content again changes nothing, unless it repairs the stored copy.
+        if current is not None and _is_same(current.record, record) and self._catalog.has_stored_content(key):
             return [], current
         self._check_limits(key, current, record.size)
         return self._plan_replacement(key, current, record, text), StoredConfig(key, record, text.content)

@@ -68,6 +68,19 @@ class StoreState(StrEnum):
     UNKNOWN = "unknown"  # the store has never been available, and there is no local copy
 
 
+class KnownRecords(NamedTuple):
+    """What a registry has loaded from etcd. The defaults describe a registry that has loaded nothing.
+
+    Attributes:
+        prefix: The prefix of the registry's keys in etcd.
+        is_unused: Whether all of the records were generated automatically.
+    """
+
+    prefix: str = ""
+    records: int = 0
+    is_unused: bool = True
+
+
 class StoreOpenError(OSError):
     """The store cannot be opened. This is fatal, because the registry would start without its records."""
 
@@ -125,6 +138,10 @@ class RecordStore(ABC):
     @property
     def is_etcd(self) -> bool:
         return False
+
+    def summarize_known_records(self) -> KnownRecords:
+        """Describe the records that the sink has received from etcd, which etcd itself may have lost."""
+        return KnownRecords()
 
     async def check_etcd_quorum(self) -> EtcdQuorum | None:
         """Return the health of etcd's members, or ``None`` if the store is not etcd."""
@@ -257,6 +274,11 @@ def measure_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | Non
     return size
 
 
+def fits_in_batch(count: int, size: int) -> bool:
+    """Return whether this many changes, of the size that `measure_batch` returns, fit into one batch."""
+    return count <= MAX_CHANGES and size <= MAX_BATCH_BYTES
+
+
 def check_batch(changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> int:
     """Raise `Problem` unless the batch is within the limits, and return its size."""
     for name, count in (("changes", len(changes)), ("expect", len(expect))):
@@ -292,7 +314,7 @@ def split_into_batches(
         bytes_ = len(change.key.encode()) + _measure_value(change.value)
         if expect is not None:
             bytes_ += len(change.key.encode()) + _measure_value(expect.get(change.key))
-        if batch and (len(batch) == MAX_CHANGES or size + bytes_ > MAX_BATCH_BYTES):
+        if batch and not fits_in_batch(len(batch) + 1, size + bytes_):
             yield batch
             batch, size = [], 0
         batch.append(change)

@@ -27,6 +27,7 @@ from rollbook_registry.runtime.essential_tasks import start_essential_task, stop
 from rollbook_registry.storage.core.encryption import STATE_KEY
 from rollbook_registry.storage.core.interface import (
     KeyChange,
+    KnownRecords,
     RecordStore,
     StoreOpenError,
     StoreOutcome,
@@ -44,6 +45,7 @@ from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
 from rollbook_registry.storage.etcd.space_monitor import NoSpaceError, SpaceMonitor
 from rollbook_registry.storage.etcd.watcher import COPY_WAIT, EtcdWatcher
 from rollbook_registry.storage.failure_recovery import StoreHealth
+from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.sqlite.store import check_records_moved
 
 if TYPE_CHECKING:
@@ -168,6 +170,13 @@ class EtcdStore(RecordStore):
     @property
     def is_etcd(self) -> bool:
         return True
+
+    def summarize_known_records(self) -> KnownRecords:
+        if self.state is StoreState.UNKNOWN:
+            return KnownRecords()
+        keys = self._watcher.synced_records.copy_keys()
+        is_unused = are_all_generated(key.decode(errors="replace") for key in keys)
+        return KnownRecords(self._prefix.decode(), len(keys), is_unused)
 
     async def check_etcd_quorum(self) -> EtcdQuorum | None:
         return None if self._space_monitor is None else await self._space_monitor.check_quorum()

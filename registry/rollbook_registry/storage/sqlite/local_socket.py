@@ -5,12 +5,16 @@ backups and imports. The socket has the same restrictive permissions as the data
 
 Messages are length-prefixed MessagePack. The registry first sends the protocol version, and then one response
 for each request. The client requests records one page at a time, so neither process has to hold all of them.
+
+The command reads etcd directly, but it cannot tell a new etcd from one that has lost its data. A registry
+that uses etcd therefore serves another socket, on which it sends one summary of the records that it knows.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import socket
 import subprocess
@@ -24,6 +28,7 @@ from rollbook.errors import Problem
 from rollbook_common.files.durable_files import PRIVATE_FILE_MODE
 from rollbook_registry.storage.core.interface import (
     KeyChange,
+    KnownRecords,
     RecordStore,
     StoreOpenError,
     StoreOutcome,
@@ -32,12 +37,14 @@ from rollbook_registry.storage.core.interface import (
 from rollbook_registry.storage.sqlite.store import SqliteStore
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
 log = structlog.get_logger("rollbook.registry")
 
 SOCKET_SUFFIX: Final = ".sock"
+SUMMARY_SOCKET: Final = "etcd-summary.sock"
+SUMMARY_TIMEOUT: Final = 10.0
 
 PROTOCOL_VERSION: Final = 2
 """Version 1 had no greeting. It began with a single message that contained all records."""
@@ -104,19 +111,49 @@ async def _receive_message(reader: asyncio.StreamReader, type_: Any) -> Any:
     return msgspec.msgpack.decode(await reader.readexactly(size), type=type_)
 
 
-@contextlib.asynccontextmanager
-async def serve_store_socket(store: RecordStore) -> AsyncIterator[None]:
-    """Serve the socket for the duration of the block. This does nothing unless the store is SQLite."""
+def serve_store_socket(store: RecordStore) -> contextlib.AbstractAsyncContextManager[None]:
+    """Serve the socket for the duration of a block. This does nothing unless the store is SQLite."""
     if not isinstance(store, SqliteStore):
-        yield
-        return
-    path = store_socket_path(store.path)
+        return contextlib.nullcontext()
+    effect = "exports and imports work only while the registry is stopped"
+    return _serve_socket(store_socket_path(store.path), functools.partial(_serve_store_client, store), effect)
+
+
+def serve_summary_socket(store: RecordStore, directory: Path) -> contextlib.AbstractAsyncContextManager[None]:
+    """Serve the summary for the duration of a block. This does nothing unless the store is etcd."""
+    if not store.is_etcd:
+        return contextlib.nullcontext()
+    return _serve_socket(
+        directory / SUMMARY_SOCKET,
+        lambda _, writer: _send_message(writer, store.summarize_known_records()),
+        "an export of an empty etcd needs --force",
+    )
+
+
+async def fetch_summary(directory: Path) -> KnownRecords | None:
+    """Return the summary of the registry that is running in a data directory, if there is one."""
+    with contextlib.suppress(OSError, EOFError, msgspec.MsgspecError):
+        unix_socket = await asyncio.to_thread(_open_unix_socket, "connect", directory / SUMMARY_SOCKET)
+        reader, writer = await asyncio.open_unix_connection(sock=unix_socket)
+        with contextlib.closing(writer):
+            async with asyncio.timeout(SUMMARY_TIMEOUT):
+                summary: KnownRecords = await _receive_message(reader, KnownRecords)
+                return summary
+    return None
+
+
+@contextlib.asynccontextmanager
+async def _serve_socket(
+    path: Path,
+    serve_client: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
+    effect_of_failure: str,
+) -> AsyncIterator[None]:
     clients: set[asyncio.Task[None]] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Connection errors are reported on the client side.
         with contextlib.suppress(OSError, EOFError, msgspec.MsgspecError), contextlib.closing(writer):
-            await _serve_store_client(store, reader, writer)
+            await serve_client(reader, writer)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(serve(reader, writer), name="records")
@@ -127,12 +164,7 @@ async def serve_store_socket(store: RecordStore) -> AsyncIterator[None]:
         listener = await asyncio.to_thread(_make_private_listener, path)
         server = await asyncio.start_unix_server(accept, sock=listener)
     except OSError as error:
-        log.warning(
-            "store_socket_failed",
-            file=str(path),
-            error=str(error),
-            effect="exports and imports work only while the registry is stopped",
-        )
+        log.warning("store_socket_failed", file=str(path), error=str(error), effect=effect_of_failure)
         yield
         return
     try:
@@ -142,7 +174,7 @@ async def serve_store_socket(store: RecordStore) -> AsyncIterator[None]:
         for task in clients:
             task.cancel()
         await asyncio.gather(*clients, return_exceptions=True)
-        path.unlink(missing_ok=True)
+        path.unlink(missing_ok=True)  # noqa: ASYNC240  # the registry is stopping
 
 
 def _make_private_listener(path: Path) -> socket.socket:

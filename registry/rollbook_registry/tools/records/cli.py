@@ -1,16 +1,12 @@
-"""The ``rollbook-records`` command, which exports, imports, moves, and encrypts durable records.
+"""The ``rollbook-records`` command, which backs up, restores, moves, and encrypts durable records.
 
 The command accesses the store directly instead of using the HTTP API, so it works whether or not a registry
-is running. A running registry locks its SQLite database; in that case, the command goes through the
-registry's Unix socket (see `storage.sqlite.local_socket`).
+is running.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import sys
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,54 +14,44 @@ import click
 
 from rollbook import __version__
 from rollbook.errors import Problem
-from rollbook_common.api.encryption import NO_KEY
+from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.program import logs
-from rollbook_common.program.progress import Progress
-from rollbook_common.program.terminal_output import STATUS_LINE
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
-from rollbook_common.settings.declarations import list_settings
+from rollbook_common.settings.declarations import list_settings, option_type
 from rollbook_common.settings.password_input import read_password
 from rollbook_registry.auth.core.password_rules import check_new_password
 from rollbook_registry.auth.core.user_records import check_username
-from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.core.codec import UnreadableRecord
-from rollbook_registry.storage.core.encryption import KEYS_FLAG, NO_KEYS
-from rollbook_registry.storage.core.interface import (
-    KeyChange,
-    StoreOpenError,
-    StoreOutcome,
-    StoreState,
-)
-from rollbook_registry.storage.encrypted_store import EncryptedStore, find_leftover_files, read_keys_file
-from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
-from rollbook_registry.storage.move_state import (
-    describe_etcd,
-    digest_value,
-    read_marker,
-    remove_marker,
-)
+from rollbook_registry.backups.settings import BackupSettings
+from rollbook_registry.storage.core.encryption import KEYS_FLAG
+from rollbook_registry.storage.encrypted_store import find_leftover_files, read_keys_file
 from rollbook_registry.storage.settings import StorageSettings
-from rollbook_registry.storage.sqlite.local_socket import SocketStore, store_socket_path
-from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE, SqliteStore
-from rollbook_registry.storage.store_factory import make_etcd_store_without_copy
+from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX
 from rollbook_registry.storage.wrong_store_guard import find_other_place
-from rollbook_registry.tools.records.digests import IndexedStore, find_equivalent_keys, list_differing_keys
-from rollbook_registry.tools.records.export_format import ExportEncoder
-from rollbook_registry.tools.records.import_input import ImportInput
-from rollbook_registry.tools.records.import_plan import plan_import
+from rollbook_registry.tools.records.backup import create_backup
+from rollbook_registry.tools.records.exporter import Exporter
+from rollbook_registry.tools.records.importer import Importer, open_input
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 from rollbook_registry.tools.records.password_reset import replace_password
+from rollbook_registry.tools.records.places import (
+    ETCD_PLACE,
+    check_place_exists,
+    describe_place,
+    find_data_directory,
+    find_missing_file,
+    open_existing_records,
+    open_place,
+    open_records,
+    resolve_place,
+)
 from rollbook_registry.tools.records.reencrypt import reencrypt_records
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+    from collections.abc import Callable, Coroutine, Mapping
 
-    from rollbook_registry.storage.core.interface import RecordStore
-    from rollbook_registry.tools.records.import_plan import ImportPlan
+    from rollbook_common.settings.declarations import SettingDefinition
     from rollbook_registry.tools.records.move_plan import Side
 
-ETCD_PLACE: Final = "etcd"
 NO_PLACE: Final = "none"
 
 _PREFER_OPTION: Final = click.option(
@@ -82,97 +68,26 @@ _PLACE_HELP: Final = (
 )
 
 
-@contextlib.asynccontextmanager
-async def open_place(
-    place: str,
-    settings: StorageSettings,
-    *,
-    sink: Callable[[Sequence[KeyChange]], None] | None = None,
-    use_socket: bool = True,
-    is_moving: bool = False,
-) -> AsyncIterator[EncryptedStore]:
-    """Open a store, using the socket of a running registry if there is one.
-
-    Registries decide which key is used for writing. The command decides only if no registry can be using
-    the store: it has locked the file, or it is moving the records that the registries will start with. A move
-    keeps the key of an etcd that is already encrypted, because other replicas may still be running.
-    """
-    keys = read_keys_file(settings.encryption_keys_file)
-    inner = _make_store_for_place(_resolve_place(place, settings), settings)
-    store = EncryptedStore(inner, keys)
-    if use_socket and isinstance(inner, SqliteStore) and store_socket_path(inner.path).exists():
-        running = EncryptedStore(SocketStore(inner.path), keys)
-        # A registry that was killed leaves a stale socket behind. Fall back to opening the file.
-        with contextlib.suppress(StoreOpenError):
-            await running.open_store(sink)
-            store = running
-    if store.inner is not inner:
-        store.use_peers(lambda: [running.write_key])
-    elif inner.is_etcd:
-        store.use_peers(lambda: [] if is_moving and store.write_key == NO_KEY else [None])
-    try:
-        if store.inner is inner:
-            await store.open_store(sink)
-        if store.state is not StoreState.CURRENT:
-            raise StoreOpenError(StoreOutcome.NOT_LOADED, "etcd did not respond; check --etcd-endpoints")
-        yield store
-    finally:
-        await store.close()
+_BACKUP_SETTINGS: Final = {item.field: item for item in list_settings(BackupSettings)}
 
 
-@contextlib.asynccontextmanager
-async def open_records(
-    place: str, settings: StorageSettings, *, use_socket: bool = True, is_moving: bool = False
-) -> AsyncIterator[IndexedStore]:
-    """Open a store and compute the digests of its records."""
-    digests: dict[str, bytes] = {}
-    is_loading = True
-
-    def sink(changes: Sequence[KeyChange]) -> None:
-        for key, value in changes if is_loading else ():
-            if value is None:
-                digests.pop(key, None)
-            elif key != ORIGIN_KEY:
-                digests[sys.intern(key)] = digest_value(value)
-
-    async with open_place(place, settings, sink=sink, use_socket=use_socket, is_moving=is_moving) as store:
-        is_loading = False
-        yield IndexedStore(store, digests)
-
-
-def _resolve_place(place: str, settings: StorageSettings) -> str:
-    return place or (ETCD_PLACE if settings.etcd_endpoints else str(settings.data_dir / RECORDS_FILE))
-
-
-def _make_store_for_place(place: str, settings: StorageSettings) -> RecordStore:
-    if place != ETCD_PLACE:
-        return SqliteStore(Path(place), setting="PLACE", timeout=settings.store_timeout)
-    if not settings.etcd_endpoints:
-        raise click.UsageError("--etcd-endpoints is required when PLACE is etcd")
-    return make_etcd_store_without_copy(settings)
-
-
-def _find_missing_file(place: str, settings: StorageSettings) -> Path | None:
-    """Return the path of the database if it does not exist. Opening the store would create it."""
-    if place == ETCD_PLACE or (not place and settings.etcd_endpoints):
-        return None
-    file = Path(place or settings.data_dir / RECORDS_FILE)
-    return None if file.exists() else file
+def _make_option(item: SettingDefinition, **overrides: Any) -> Callable[..., Any]:
+    """Return an option that accepts the same flag and variable as one of the registry's settings."""
+    attributes = {"default": item.default, "help": item.meta.help} | overrides
+    return click.option(
+        item.flag, item.field, type=item.click_type, envvar=item.variable, show_envvar=True, **attributes
+    )
 
 
 def _add_store_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for item in reversed(list_settings(StorageSettings)):
         if item.field != "records_moved_notice":
-            function = click.option(
-                item.flag,
-                item.field,
-                type=item.click_type,
-                envvar=item.variable,
-                show_envvar=True,
-                default=item.default,
-                help=item.meta.help,
-            )(function)
+            function = _make_option(item)(function)
     return function
+
+
+def _report(text: str) -> None:
+    click.echo(text, err=True)
 
 
 def _run_records_command(
@@ -200,48 +115,104 @@ def main() -> None:
 
 @main.command(epilog=_PLACE_HELP)
 @click.argument("place", default="")
+@click.option(
+    "--output",
+    "-o",
+    type=option_type(Path),
+    help="Write to this file instead of standard output. The file is replaced only after the new export has "
+    "been read back, and only if the store still has most of the records in the old file.",
+)
 @click.option("--plaintext", is_flag=True, help="Do not encrypt the output, for example to edit it.")
+@click.option(
+    "--force", is_flag=True, help="Export the records even if they appear to be incomplete or damaged."
+)
 @_add_store_options
-def export(place: str, *, plaintext: bool, **values: Any) -> None:
-    """Write all records in PLACE to standard output, one per line.
+def export(place: str, *, output: Path | None, plaintext: bool, force: bool, **values: Any) -> None:
+    """Write all records in PLACE to standard output or a file, one per line.
+
+    The command fails if the export would not restore a working registry, for example because etcd has lost
+    its data, an import has not finished, or the content of a configuration is missing.
 
     With --encryption-keys-file, the values are encrypted with the first key, and importing them requires that
     key. Otherwise, keep the output secret: it contains password hashes and the key that signs tokens.
     """
 
     async def work(settings: StorageSettings) -> str:
-        _check_place_exists(place, settings)
-        async with open_place(place, settings) as store, contextlib.aclosing(store.read_pages()) as pages:
-            # While encryption is being disabled, the first key is `none`, so the export is plaintext too.
-            encoder = ExportEncoder(NO_KEYS if plaintext else store.keys)
-            with Progress("Exporting records") as progress:
-                async for page in pages:
-                    # A slow reader must not block the event loop, or requests to etcd would time out.
-                    await asyncio.to_thread(_export_page, page, encoder)
-                    if not sys.stdout.isatty():
-                        progress.advance(len(page))
-        sys.stdout.buffer.write(encoder.encode_closing_line())
-        sys.stdout.buffer.flush()
-        return f"{format_count(encoder.count, 'record')} exported"
+        exporter = Exporter(
+            place, settings, report=_report, plaintext=plaintext, accepts_loss=force, accepts_damage=force
+        )
+        if output is None or str(output) == "-":
+            return f"{format_count(await exporter.export_to_stdout(), 'record')} exported"
+        return f"{format_count(await exporter.replace_file(output), 'record')} exported to {output}"
 
-    click.echo(_run_records_command(work, values), err=True)
+    _report(_run_records_command(work, values))
 
 
-def _export_page(page: Sequence[KeyChange], encoder: ExportEncoder) -> None:
-    for record in page:
-        if record.key == ORIGIN_KEY:
-            continue
-        sys.stdout.buffer.write(encoder.encode_record(record.key, record.value or b""))
-        # Decode one record at a time, because a page of compressed content can expand a hundredfold.
-        if isinstance(found := RECORD_CODEC.decode_record(record), UnreadableRecord):
-            STATUS_LINE.show("")
-            click.echo(
-                f"{found.key} was exported, but this version cannot parse it: {found.detail}", err=True
-            )
+@main.command(epilog=_PLACE_HELP)
+@click.argument("place", default="")
+@_make_option(_BACKUP_SETTINGS["backup_dir"], help="Directory that contains the backups. Required.")
+@_make_option(
+    _BACKUP_SETTINGS["backup_keep"],
+    default=None,
+    help="Number of backups to keep. By default, the command deletes none.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Back up the store even if it is empty or lacks most of the records in the previous backup.",
+)
+@_add_store_options
+def backup(
+    place: str, *, backup_dir: Path | None, backup_keep: int | None, force: bool, **values: Any
+) -> None:
+    """Add a backup of PLACE to the directory of scheduled backups now.
+
+    The backup is read back and validated before it counts, and before any older backup is deleted.
+    """
+    if backup_dir is None:
+        raise click.UsageError(
+            "--backup-dir is required (with Helm, set backups.enabled=true, and run the command in the pod "
+            "that has the backup volume)"
+        )
+
+    async def work(settings: StorageSettings) -> str:
+        exporter = Exporter(place, settings, report=_report, accepts_loss=force)
+        return await create_backup(exporter, backup_dir, keep=backup_keep)
+
+    _report(_run_records_command(work, values))
+
+
+@main.command("schedule-backups", hidden=True)
+@_make_option(_BACKUP_SETTINGS["backup_dir"])
+@_make_option(_BACKUP_SETTINGS["backup_interval"])
+@_make_option(_BACKUP_SETTINGS["backup_keep"])
+@click.option("--host", default="127.0.0.1", help="Address on which to serve the status.")
+@click.option("--port", type=option_type(int, minimum=1, maximum=MAX_PORT), required=True)
+@click.option("--log-format", type=click.Choice(logs.LOG_FORMATS), default=logs.AUTO)
+@_add_store_options
+def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) -> None:
+    """Run the registry's backup schedule without a registry. The Helm chart uses this for replicas."""
+    from rollbook_registry.backups.standalone import serve_schedule  # noqa: PLC0415  # imports aiohttp
+
+    logs.configure_logging("info", log_format)
+    schedule = {name: values.pop(name) for name in _BACKUP_SETTINGS if name in values}
+
+    async def work(storage: StorageSettings) -> str:
+        await serve_schedule(BackupSettings(**schedule), storage, host=host or None, port=port)
+        return ""
+
+    _run_records_command(work, values)
 
 
 @main.command("import", epilog=_PLACE_HELP)
 @click.argument("place", default="")
+@click.option(
+    "--input",
+    "-i",
+    "source",
+    type=option_type(Path),
+    help="Read this file instead of standard input. For a directory of scheduled backups, read the newest.",
+)
 @click.option("--overwrite", is_flag=True, help="Overwrite existing records that have the same key.")
 @click.option(
     "--replace",
@@ -256,93 +227,34 @@ def _export_page(page: Sequence[KeyChange], encoder: ExportEncoder) -> None:
     is_flag=True,
     help=(
         "Also import records that this version cannot parse or would reject, such as those from a newer "
-        "version."
+        "version, and configurations whose content is missing or does not match."
     ),
 )
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Import even if the input appears to be an empty or incomplete backup, or if --etcd-prefix appears "
+    "to be wrong.",
+)
 @_add_store_options
-def import_(
-    place: str, *, overwrite: bool, replace: bool, dry_run: bool, keep_unreadable: bool, **values: Any
-) -> None:
-    """Import records from standard input into PLACE.
+def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) -> None:
+    """Import records from standard input or a file into PLACE.
 
     The whole input is validated before anything is written. By default, the import fails without making
-    changes if any record already exists with a different value. An import is not atomic, but it is safe
-    to repeat, so run it again if it is interrupted.
+    changes if any record already exists with a different value.
+
+    If an import is interrupted, each configuration is either the old one or the new one. Until you repeat the
+    import, `rollbook doctor` reports an error and exports fail.
 
     If the input is a pipe, new and changed records are buffered in the data directory until they are written.
     """
+    options = {name: values.pop(name) for name in ("overwrite", "replace", "keep_unreadable", "force")}
 
     async def work(settings: StorageSettings) -> str:
-        directory = _choose_spool_directory(place, settings)
-        keys_in_file = read_keys_file(settings.encryption_keys_file)
-        wanted = ImportInput(
-            sys.stdin.buffer, spool_directory=directory, keep_unreadable=keep_unreadable, keys=keys_in_file
-        )
-        with contextlib.closing(wanted):
-            await wanted.validate(lambda: _peek_at_digests(place, settings))
-            for note in wanted.notes:
-                click.echo(note, err=True)
-            if (file := _find_missing_file(place, settings)) is not None:
-                if dry_run:
-                    return _print_import_plan(plan_import(wanted.digests, {}), {})
-                # An explicit import puts this database back in use, even if its records were moved earlier.
-                remove_marker(file)
-            async with open_records(place, settings) as target:
-                plan = await _plan_import(wanted, target, overwrite=overwrite, replace=replace)
-                if dry_run:
-                    return _print_import_plan(plan, target.digests)
-                keys = [change.key for change in plan.changes]
-                for key in keys:
-                    wanted.check_available(key)
-                await target.write_records(keys, wanted.take_value)
-                return _summarize_import(plan)
+        with open_input(source, _report) as stream:
+            return await Importer(place, settings, report=_report, **options).run(stream, dry_run=dry_run)
 
-    click.echo(_run_records_command(work, values), err=True)
-
-
-def _find_data_directory(place: str, settings: StorageSettings) -> Path:
-    place = _resolve_place(place, settings)
-    return settings.data_dir if place == ETCD_PLACE else Path(place).parent
-
-
-def _choose_spool_directory(place: str, settings: StorageSettings) -> Path:
-    """Prefer the data directory, which is the only writable directory in the registry's pod."""
-    directory = _find_data_directory(place, settings)
-    if not directory.is_dir():
-        with contextlib.suppress(OSError):
-            return Path(tempfile.gettempdir())
-    return directory
-
-
-async def _peek_at_digests(place: str, settings: StorageSettings) -> Mapping[str, bytes]:
-    """Return the store's digests, or an empty mapping if its database is missing or locked.
-
-    The lock may be held by the command whose output is piped into this import.
-    """
-    if _find_missing_file(place, settings) is None:
-        try:
-            async with open_records(place, settings) as opened:
-                return opened.digests
-        except StoreOpenError as error:
-            if error.outcome is not StoreOutcome.LOCKED:
-                raise
-    return {}
-
-
-async def _plan_import(
-    wanted: ImportInput, target: IndexedStore, *, overwrite: bool, replace: bool
-) -> ImportPlan:
-    differing = [] if overwrite or replace else list_differing_keys(wanted.digests, target.digests)
-    equivalent = await find_equivalent_keys(
-        differing, read_one=target.read_value, read_other=wanted.read_value
-    )
-    return plan_import(
-        wanted.digests,
-        target.digests,
-        overwrite=overwrite,
-        replace=replace,
-        is_same=lambda key, *_: key in equivalent,
-    )
+    _report(_run_records_command(work, values))
 
 
 @main.command(epilog=_PLACE_HELP)
@@ -369,9 +281,9 @@ def move(file: Path, place: str, *, prefer: Side | None, if_empty: bool, **value
         plan = await mover.move_out(open_records(place, settings, is_moving=True), if_empty=if_empty)
         if plan is None:
             return f"{mover.place} already contains records; nothing to move"
-        return f"{_summarize_import(plan)}; renamed {file} to {file.name}{MOVED_SUFFIX}"
+        return f"{plan.summarize()}; renamed {file} to {file.name}{MOVED_SUFFIX}"
 
-    click.echo(_run_records_command(work, values), err=True)
+    _report(_run_records_command(work, values))
 
 
 @main.command("move-back")
@@ -392,15 +304,15 @@ def move_back(file: Path, place: str, *, prefer: Side | None, **values: Any) -> 
 
     async def work(settings: StorageSettings) -> str:
         mover = _make_mover(file, place, settings, prefer=prefer)
-        if place != NO_PLACE and _find_missing_file(place, settings) and not find_other_place(file):
+        if place != NO_PLACE and find_missing_file(place, settings) and not find_other_place(file):
             return f"{place} does not exist, and the records have not left {file}; nothing to move"
         check_copy_complete(Path(place))
-        count = await mover.move_back(None if place == NO_PLACE else _open_existing_records(place, settings))
+        count = await mover.move_back(None if place == NO_PLACE else open_existing_records(place, settings))
         if count is None:
             return f"the records are already in {file}; nothing to move"
         return f"{file} now contains {format_count(count, 'record')}"
 
-    click.echo(_run_records_command(work, values), err=True)
+    _report(_run_records_command(work, values))
 
 
 @main.command("reset-password", epilog=_PLACE_HELP)
@@ -424,11 +336,11 @@ def reset_password(place: str, *, username: str, password_file: Path | None, **v
     async def work(settings: StorageSettings) -> str:
         check_username(username, "--username")
         checked = check_new_password(password)
-        async with _open_existing_records(place, settings) as records:
+        async with open_existing_records(place, settings) as records:
             await replace_password(records, username=username, password=checked)
         return f"The password of user {username} has been reset"
 
-    click.echo(_run_records_command(work, values), err=True)
+    _report(_run_records_command(work, values))
 
 
 @main.command(epilog=_PLACE_HELP)
@@ -449,12 +361,10 @@ def reencrypt(place: str, **values: Any) -> None:
             raise click.UsageError(
                 f"{KEYS_FLAG} is required (with Helm, set store.encryption.existingSecret)"
             )
-        _check_place_exists(place, settings)
-        summary = await reencrypt_records(
-            lambda: open_place(place, settings, sink=lambda _: None), lambda text: click.echo(text, err=True)
-        )
-        directory = _find_data_directory(place, settings)
-        rewritten = _resolve_place(place, settings)
+        check_place_exists(place, settings)
+        summary = await reencrypt_records(lambda: open_place(place, settings, sink=lambda _: None), _report)
+        directory = find_data_directory(place, settings)
+        rewritten = resolve_place(place, settings)
         leftovers = find_leftover_files(directory, is_etcd=rewritten == ETCD_PLACE)
         for name in (name for name in leftovers if name != Path(rewritten).name):
             text = "was not rewritten and may contain plaintext; delete it if you no longer need it"
@@ -464,49 +374,18 @@ def reencrypt(place: str, **values: Any) -> None:
             click.echo(f"note: {text}; run `rollbook doctor` to confirm that this has happened", err=True)
         return summary
 
-    click.echo(_run_records_command(work, values), err=True)
+    _report(_run_records_command(work, values))
 
 
 def _make_mover(file: Path, place: str, settings: StorageSettings, *, prefer: Side | None) -> Mover:
-    place = _resolve_place(place, settings)
-    if place == ETCD_PLACE:
-        place = describe_etcd(settings.etcd_endpoints, settings.etcd_prefix)
-    elif Path(place).resolve() == file.resolve():
+    place = resolve_place(place, settings)
+    if place != ETCD_PLACE and Path(place).resolve() == file.resolve():
         raise click.UsageError(f"FILE and PLACE are both {file}; set --etcd-endpoints or name another PLACE")
     return Mover(
         file=file,
-        place=place,
+        place=describe_place(place, settings),
         prefer=prefer,
         open_file=lambda path: open_records(str(path.absolute()), settings, use_socket=False),
-        report=lambda text: click.echo(text, err=True),
+        report=_report,
         keys=read_keys_file(settings.encryption_keys_file),
     )
-
-
-def _check_place_exists(place: str, settings: StorageSettings) -> None:
-    if (file := _find_missing_file(place, settings)) is not None:
-        moved_to = read_marker(file)
-        raise click.UsageError(
-            f"{file} does not exist" + (f"; its records were moved to {moved_to}" if moved_to else "")
-        )
-
-
-@contextlib.asynccontextmanager
-async def _open_existing_records(place: str, settings: StorageSettings) -> AsyncIterator[IndexedStore]:
-    _check_place_exists(place, settings)
-    async with open_records(place, settings) as opened:
-        yield opened
-
-
-def _print_import_plan(plan: ImportPlan, existing: Mapping[str, bytes]) -> str:
-    for change in plan.changes:
-        done = "delete" if change.value is None else "overwrite" if change.key in existing else "add"
-        click.echo(f"{done} {change.key}")
-    text = f"dry run: {format_count(len(plan.changes), 'change')} planned"
-    return f"{text}, {format_count(plan.unchanged, 'record')} unchanged"
-
-
-def _summarize_import(plan: ImportPlan) -> str:
-    gone = sum(change.value is None for change in plan.changes)
-    text = f"{format_count(len(plan.changes) - gone, 'record')} written, {plan.unchanged} unchanged"
-    return f"{text}, {gone} deleted" if gone else text

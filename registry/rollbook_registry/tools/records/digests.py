@@ -13,22 +13,32 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook_common.program.progress import Progress
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.core.interface import (
-    MAX_BATCH_BYTES,
-    KeyChange,
-    measure_batch,
-    split_into_batches,
-)
+from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.move_state import digest_value
+from rollbook_registry.tools.records.write_order import (
+    Batcher,
+    Boundary,
+    Step,
+    group_into_units,
+    group_into_versions,
+    order_history,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping, Sequence
 
     from rollbook_registry.storage.core.interface import RecordStore
+    from rollbook_registry.tools.records.write_order import VersionRecords
 
     ReadValue = Callable[[str], Awaitable[bytes | None]]
 
 CONCURRENT_READS: Final = 4
+
+
+class _PlannedStep(NamedTuple):
+    keys: list[str]
+    expect: Mapping[str, bytes | None]
+    deletes: bool = False
 
 
 class IndexedStore(NamedTuple):
@@ -54,50 +64,86 @@ class IndexedStore(NamedTuple):
             for key in some:
                 yield KeyChange(key, values.get(key))
 
-    async def write_records(self, keys: Sequence[str], read_new: ReadValue) -> None:
-        """Set or delete records in order, failing if any of them has changed since the store was opened.
+    async def write_records(
+        self,
+        keys: Sequence[str],
+        read_new: ReadValue,
+        *,
+        deleted: Container[str] = (),
+        first: Sequence[Step] = (),
+        last: Sequence[Step] = (),
+    ) -> None:
+        """Set or delete records, failing if any of them has changed since the store was opened.
 
-        Batches that were committed before an error are not rolled back, but it is safe to repeat the writes.
+        Batches that were committed before an error are not rolled back, but they leave every configuration
+        readable (see `write_order`), and it is safe to repeat the writes.
+
+        Args:
+            read_new: Returns the new value of a key. It is called at most once for each key.
+            deleted: The keys that have no new value.
+            first: Steps to commit no later than the first record.
+            last: Steps to commit no earlier than the last record.
         """
-        changes: list[KeyChange] = []
-        expect: dict[str, bytes | None] = {}
-        size = 0
+        batcher = Batcher()
+
+        async def add(step: Step) -> None:
+            for batch in batcher.add_step(step):
+                await self._commit(batch)
+
         with Progress("Writing records", len(keys)) as progress:
-            async for key, old in self.read_values(keys):
-                progress.advance()
-                change = KeyChange(key, await read_new(key))
-                added = measure_batch([change], {key: old})
-                if size + added > MAX_BATCH_BYTES:
-                    await self._write_changes(changes, expect)
-                    changes, expect, size = [], {}, 0
-                if added > MAX_BATCH_BYTES:
-                    await self._replace_large_record(change, old)
-                    continue
-                changes.append(change)
-                expect[key] = old
-                size += added
-            await self._write_changes(changes, expect)
+            for step in first:
+                await add(step)
+            for unit in group_into_units(keys, deleted):
+                versions, others = group_into_versions(unit)
+                for key in others:
+                    await add(Step([KeyChange(key, await read_new(key))], {key: await self.read_value(key)}))
+                async for step in self._read_configuration_steps(versions, read_new, deleted):
+                    await add(step)
+                progress.advance(len(unit))
+            for step in last:
+                await add(step)
+            await self._commit(batcher.finish())
 
-    async def _write_changes(self, changes: Sequence[KeyChange], expect: Mapping[str, bytes | None]) -> None:
-        for batch in split_into_batches(changes, expect):
-            await self.store.write_batch(batch, expect={key: expect[key] for key, _ in batch})
+    async def _read_configuration_steps(
+        self, versions: Sequence[VersionRecords], read_new: ReadValue, deleted: Container[str]
+    ) -> AsyncIterator[Step]:
+        """Yield the steps that replace a configuration, reading the large values only when they are needed.
 
-    async def _replace_large_record(self, change: KeyChange, old: bytes | None) -> None:
-        """Delete a record and create it again, because its old and new values do not fit in one write.
-
-        Both writes are conditional, so a concurrent change is still detected, and running registries serve
-        the old content until the new content arrives.
+        The registry changes a version's metadata whenever it changes the content or adds to the history. The
+        metadata is therefore the only precondition, which leaves room in a commit for the largest content.
         """
-        key = change.key
-        # A full etcd would accept the deletion and reject the creation. It checks its quota before any
-        # precondition, so a creation that is bound to conflict reveals this while the old value still exists.
-        try:
-            await self.store.write_batch([change], expect={key: None})
-        except Problem as problem:
-            if problem.code != "conflict":
-                raise
-            await self.store.write_batch([KeyChange(key, None)], expect={key: old})
-            await self.store.write_batch([change], expect={key: None})
+        before: list[_PlannedStep] = []
+        switches: list[_PlannedStep] = []
+        after: list[_PlannedStep] = []
+        new_metadata: dict[str, bytes | None] = {}
+        for version in versions:
+            key = version.metadata
+            old = await self.read_value(key)
+            new = new_metadata[key] = await read_new(key) if key in version.current else old
+            order = order_history(
+                version, old_metadata=old, new_metadata=new, stored=self.digests, deleted=deleted
+            )
+            before += [_PlannedStep([entry], {key: old}, deletes=True) for entry in order.delete_before]
+            before += [_PlannedStep([entry], {key: old}) for entry in order.write_before]
+            if version.current:
+                switches.append(_PlannedStep(version.current, {key: old}))
+            after += [_PlannedStep([entry], {key: new}) for entry in order.write_after]
+            after += [_PlannedStep([entry], {key: new}, deletes=True) for entry in order.delete_after]
+
+        async def read_change(key: str) -> KeyChange:
+            return KeyChange(key, new_metadata[key] if key in new_metadata else await read_new(key))
+
+        boundary = Boundary.UNIT
+        for phase in (before, switches, after):
+            for keys, expect, deletes in phase:
+                changes = [KeyChange(key, None) if deletes else await read_change(key) for key in keys]
+                yield Step(changes, expect, boundary)
+                boundary = Boundary.RECORD
+            boundary = max(boundary, Boundary.PHASE)
+
+    async def _commit(self, batch: Step) -> None:
+        if batch.changes:
+            await self.store.write_batch(batch.changes, expect=batch.expect)
 
 
 def list_differing_keys(one: Mapping[str, bytes], other: Mapping[str, bytes]) -> list[str]:

@@ -75,10 +75,14 @@ class ExportReader:
         stream: The input.
         keep_unreadable: Accept records that this version cannot parse or would reject.
         keys: The keys for encrypted values.
+        requires_keys: Fail if a value's key is missing, instead of returning that value encrypted.
     """
 
-    def __init__(self, stream: IO[bytes], *, keep_unreadable: bool, keys: KeyRing = NO_KEYS) -> None:
+    def __init__(
+        self, stream: IO[bytes], *, keep_unreadable: bool, keys: KeyRing = NO_KEYS, requires_keys: bool = True
+    ) -> None:
         self._key_ring = keys
+        self._requires_keys = requires_keys
         self._stream = stream
         self._keep_unreadable = keep_unreadable
         self._encoding = ""
@@ -192,6 +196,8 @@ class ExportReader:
 
     def _read_line_value(self, line: _ExportLine) -> bytes:
         value = _decode_line_value(line)
+        if not self._requires_keys and read_key_id(value) not in self._key_ring.ids:
+            return value
         self._key_ring.check_has_key(read_key_id(value), "the input")
         value = self._key_ring.decrypt(line.key or "", value)
         if read_key_id(value) != NO_KEY and not self._keep_unreadable:

@@ -20,8 +20,10 @@ from typing import IO, TYPE_CHECKING, Final
 from rollbook.errors import Problem
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 from rollbook_registry.storage.move_state import digest_value
+from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.digests import make_changed_problem
 from rollbook_registry.tools.records.export_format import ExportReader
+from rollbook_registry.tools.records.inventory import Inventory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -38,7 +40,8 @@ class ImportInput:
     """The records of one input.
 
     Attributes:
-        digests: The digest of each record, once `validate` has returned.
+        digests: The digest of each record, once `validate` has returned. Markers of unfinished imports are
+            not among them, because they describe another store.
     """
 
     def __init__(
@@ -48,6 +51,7 @@ class ImportInput:
         self._spool = None if stream.seekable() else _Spool(spool_directory, keys)
         self._lines: dict[str, tuple[int, int]] = {}
         self.digests: dict[str, bytes] = {}
+        self.inventory = Inventory()
 
     @property
     def notes(self) -> list[str]:
@@ -57,6 +61,9 @@ class ImportInput:
         """Read the whole input. ``read_stored_digests`` is called only if the spool needs the disk."""
         stored: Mapping[str, bytes] | None = None
         for key, value, position in self._reader.read_records():
+            self.inventory.add_record(key, value)
+            if is_import_marker(key):
+                continue
             digest = self.digests[key] = digest_value(value)
             if self._spool is None:
                 self._lines[key] = position

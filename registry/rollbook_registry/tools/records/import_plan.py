@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.errors import Problem
+from rollbook_common.program.wording import format_count
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 
@@ -15,6 +16,15 @@ if TYPE_CHECKING:
 class ImportPlan(NamedTuple):
     changes: list[KeyChange]
     unchanged: int
+
+    @property
+    def deleted_keys(self) -> set[str]:
+        return {key for key, value in self.changes if value is None}
+
+    def summarize(self) -> str:
+        gone = len(self.deleted_keys)
+        text = f"{format_count(len(self.changes) - gone, 'record')} written, {self.unchanged} unchanged"
+        return f"{text}, {gone} deleted" if gone else text
 
 
 def plan_import(

@@ -95,8 +95,9 @@ class Mover(NamedTuple):
                 written = sum(change.value is not None for change in plan.changes)
                 done = ImportPlan(plan.changes, len(records) - written)
                 if plan.changes:
+                    keys = [key for key, _ in plan.changes]
                     async with self.open_file(file) as own:
-                        await other.write_records([key for key, _ in plan.changes], own.read_value)
+                        await other.write_records(keys, own.read_value, deleted=done.deleted_keys)
             write_baseline(file, Baseline(make_digests(records), is_in_use=False))
             if log_path(file).exists():
                 raise StoreOpenError(

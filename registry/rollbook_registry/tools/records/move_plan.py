@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
-from rollbook_registry.configs.core.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
+from rollbook_registry.configs.core.records import CONFIG_TEXTS
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.generated_records import are_all_generated, is_generated
 from rollbook_registry.storage.move_state import digest_value
+from rollbook_registry.tools.records.write_order import CONFIG_KINDS, name_unit
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
@@ -29,7 +30,6 @@ MAX_NAMED_CONFLICTS: Final = 10
 
 _NO_DIGEST: Final = digest_value(None)
 _ABSENT: Final = frozenset({_NO_DIGEST})
-_CONFIG_KINDS: Final = frozenset({CONFIGS.name, CONFIG_TEXTS.name, CONFIG_HISTORY.name})
 _TEXT_PREFIX: Final = f"{CONFIG_TEXTS.name}/"
 
 
@@ -134,8 +134,8 @@ def make_pending_digests(
 ) -> dict[str, frozenset[bytes]]:
     """Return the baseline that applies while a plan is being written, in case the move is interrupted.
 
-    Each changed record may still have its old value in etcd, or its new value, or none at all, because large
-    records are replaced in two writes. None of these is a change by someone else.
+    Each changed record may still have its old value in etcd, or its new value, or none at all, because a
+    history entry can be replaced in two writes. None of these is a change by someone else.
     """
     return make_digests(file) | {
         key: _ABSENT | {etcd.get(key, _NO_DIGEST), digest or _NO_DIGEST} for key, digest in plan.changes
@@ -153,14 +153,8 @@ def _group_differences(
     differences: dict[str, list[str]] = defaultdict(list)
     for key in sorted(file.keys() | etcd.keys()):
         if file.get(key) != etcd.get(key) and key not in equivalent:
-            differences[_name_unit(key)].append(key)
+            differences[name_unit(key)].append(key)
     return differences
-
-
-def _name_unit(key: str) -> str:
-    """Return the name of a record's merge unit. All records of a configuration are merged as one unit."""
-    kind, *parts = key.split("/")
-    return "/".join([CONFIGS.name, *parts[:3]]) if kind in _CONFIG_KINDS else key
 
 
 def _find_changed_side(
@@ -185,7 +179,7 @@ def _lacks_most_records(etcd: Mapping[str, bytes], baseline: Mapping[str, frozen
 
 def _was_recreated(keys: list[str]) -> bool:
     """Return whether a record was generated again, or a configuration republished with the same content."""
-    if keys[0].partition("/")[0] in _CONFIG_KINDS:
+    if keys[0].partition("/")[0] in CONFIG_KINDS:
         return not any(key.startswith(_TEXT_PREFIX) for key in keys)
     return is_generated(keys[0])
 

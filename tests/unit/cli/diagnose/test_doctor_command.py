@@ -54,6 +54,7 @@ async def test_healthy_registry_passes_all_checks(start):
         while not registry.server.grpc_port:
             await asyncio.sleep(0.05)
     status, found = await doctor("--at", registry.url, "--register", *ports)
+    assert found.pop("backups")["detail"] == "no backups are scheduled"
     found = {subject: f for subject, f in found.items() if f["level"] != "open"}
     assert {f["level"] for f in found.values()} == {"ok"}, found
     assert status == 0

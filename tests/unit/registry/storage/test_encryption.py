@@ -280,7 +280,7 @@ async def test_the_history_of_an_emptied_store_is_erased_too(run_registry, recor
     monkeypatch.setattr(database, "_PRAGMAS", (*database._PRAGMAS, "secure_delete = OFF"))
     async with run_registry() as registry:
         await publish(registry, "a", MARKER * 1000)
-    await records("import", "--replace", given=b'{"records":0}')
+    await records("import", "--replace", "--force", given=b'{"records":0}')
     assert find_marker(data)
     await records("reencrypt", using=[OLD])
     assert find_marker(data) == []

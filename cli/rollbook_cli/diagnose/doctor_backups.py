@@ -1,0 +1,80 @@
+"""The checks of ``rollbook doctor`` for damaged records, unfinished imports, and scheduled backups."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook_cli.output.formats import format_time
+from rollbook_common.api.encryption import NO_KEY
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+    from rollbook_common.api.encryption import EncryptionStatus
+    from rollbook_common.api.installation import BackupStatus, InstallationReport
+
+GRACE_PERIOD: Final = 3600.0
+"""Seconds by which a backup can be late. The alert RollbookBackupOverdue waits equally long."""
+
+_GUIDE: Final = "docs/guides/backup-and-restore.md"
+
+
+def check_records(report: InstallationReport) -> Iterator[ClusterFinding]:
+    for started_at in report.unfinished_imports:
+        detail = (
+            f"the import that began at {format_time(started_at)} UTC has not finished, so the store mixes "
+            "old and new records, and backups fail"
+        )
+        yield "error", "import", detail, f"Unless it is still running, repeat the import. See {_GUIDE}."
+    if report.damaged_count:
+        names = ", ".join(report.damaged_configs) or "their names are visible to administrators"
+        if 0 < len(report.damaged_configs) < report.damaged_count:
+            names += f", and {report.damaged_count - len(report.damaged_configs)} more"
+        count = format_count(report.damaged_count, "configuration")
+        detail = f"the stored content of {count} is missing or does not match, so backups fail: {names}"
+        yield (
+            "error",
+            "damaged configurations",
+            detail,
+            "Publish them again, delete them, or restore a backup.",
+        )
+
+
+def check_backups(status: BackupStatus | None, now: float) -> ClusterFinding:
+    """Check the schedule. A missing one is only a warning, so that it does not fail ``--strict``."""
+    if status is None:
+        advice = f"Set backups.enabled=true (--backup-dir), unless you make your own backups. See {_GUIDE}."
+        return "warning", "backups", "no backups are scheduled", advice
+    state = "no backup is known"
+    if status.last_success:
+        kept = format_count(sum(status.keys.values()), "backup")
+        state = f"the newest of {kept} is from {format_time(status.last_success)} UTC"
+    is_overdue = now - status.last_success > status.interval + GRACE_PERIOD
+    if status.failure:
+        advice = "The existing backups are kept. After fixing the cause, run `rollbook-records backup`."
+        return "error" if is_overdue else "warning", "backups", f"{state}; failing: {status.failure}", advice
+    if not status.last_success:
+        return "warning", "backups", "the first backup has not finished yet", "Check again shortly."
+    if is_overdue:
+        return "error", "backups", f"overdue; {state}", "Check that the backup volume responds."
+    return "ok", "backups", state, ""
+
+
+def check_backup_keys(status: BackupStatus, encryption: EncryptionStatus | None) -> Iterator[ClusterFinding]:
+    """Report the kept backups that the registry cannot decrypt, and those that predate its encryption."""
+    available = encryption.keys if encryption is not None else []
+    for key, count in status.keys.items():
+        backups = format_count(count, "kept backup")
+        if key == NO_KEY and encryption is not None and encryption.write_key != NO_KEY:
+            advice = "Run `rollbook-records backup`, and delete the files whose names contain no key."
+            yield (
+                "warning",
+                "backup keys",
+                f"{backups} from before the encryption can be read without a key",
+                advice,
+            )
+        elif key != NO_KEY and key not in available:
+            advice = "Keep a copy of that key. To restore such a backup, add the key to the keys file again."
+            yield "warning", "backup keys", f"the keys file lacks {key}, which is needed by {backups}", advice

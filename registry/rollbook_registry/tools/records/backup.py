@@ -1,0 +1,57 @@
+"""Adds a backup to a directory of scheduled backups, and deletes the oldest ones."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import time
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook_common.program.wording import format_count
+from rollbook_registry.backups.files import list_backups, name_backup, remove_partial_backups
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from rollbook_registry.tools.records.exporter import Exporter
+
+LOCK_FILE: Final = ".lock"
+
+
+async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None) -> str:
+    """Create a backup and return a summary. Nothing is deleted unless the new backup is valid."""
+    with _lock_directory(directory):
+        remove_partial_backups(directory)
+        backups = list_backups(directory)
+
+        # Compare the store with the newest backup that is still readable.
+        earlier, earlier_name = None, ""
+        for backup in [] if exporter.accepts_loss else reversed(backups):
+            earlier, earlier_name = exporter.read_earlier_export(backup.path), backup.path.name
+            if earlier is not None:
+                break
+
+        number = backups[-1].number + 1 if backups else 1
+        path = directory / name_backup(number, created_at=time.time(), key_id=exporter.key_id)
+        count = await exporter.write_file(path, earlier=earlier, earlier_name=earlier_name)
+
+        expired = [] if keep is None else backups[: max(0, len(backups) + 1 - keep)]
+        for backup in expired:
+            backup.path.unlink(missing_ok=True)
+    summary = f"{format_count(count, 'record')} backed up to {path}"
+    return f"{summary}; {format_count(len(expired), 'older backup')} deleted" if expired else summary
+
+
+@contextlib.contextmanager
+def _lock_directory(directory: Path) -> Iterator[None]:
+    """Wait for any backup that is in progress, so that two backups never choose the same number."""
+    with contextlib.ExitStack() as stack:
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            fcntl.flock(stack.enter_context((directory / LOCK_FILE).open("a")), fcntl.LOCK_EX)
+        except OSError as error:
+            text = f"cannot use --backup-dir {directory} ({error.strerror}): must be a writable directory"
+            raise Problem("bad_value", text, field="--backup-dir") from None
+        yield

@@ -1,0 +1,273 @@
+"""Exports a store, and succeeds only if the result would restore a working registry.
+
+The records are checked as they stream past. If a check fails, the closing line is never written, so the
+output cannot be imported by mistake.
+
+The first line of an error never names a record, because a backup schedule shows that line to any client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import errno
+import os
+import sys
+from typing import TYPE_CHECKING
+
+import xxhash
+
+from rollbook.errors import Problem, bad_value
+from rollbook_common.files.durable_files import AtomicFile
+from rollbook_common.program.progress import Progress
+from rollbook_common.program.wording import format_count
+from rollbook_registry.storage.core.encryption import NO_KEYS
+from rollbook_registry.storage.core.interface import KnownRecords
+from rollbook_registry.storage.core.record_kind import UnreadableReason
+from rollbook_registry.storage.encrypted_store import read_keys_file
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE, ORIGIN_KEY
+from rollbook_registry.storage.move_state import summarize_database
+from rollbook_registry.storage.sqlite.local_socket import fetch_summary
+from rollbook_registry.storage.unfinished_imports import is_import_marker
+from rollbook_registry.tools.records.export_format import ExportEncoder, ExportReader
+from rollbook_registry.tools.records.inventory import (
+    MAX_LISTED,
+    Inventory,
+    find_prefix_extension,
+    format_list,
+)
+from rollbook_registry.tools.records.places import (
+    ETCD_PLACE,
+    check_place_exists,
+    describe_place,
+    open_place,
+    resolve_place,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+    from rollbook_registry.storage.core.interface import KeyChange
+    from rollbook_registry.storage.settings import StorageSettings
+
+
+class _Checksum:
+    """A hash of a sequence of records in plaintext."""
+
+    def __init__(self) -> None:
+        self.hash = xxhash.xxh3_128()
+
+    def add_record(self, key: str, value: bytes) -> None:
+        self.hash.update(b"%d:%b%d:" % (len(key), key.encode(), len(value)))
+        self.hash.update(value)
+
+
+@dataclasses.dataclass
+class Exporter:
+    """Performs one export.
+
+    Attributes:
+        report: Receives warnings.
+        accepts_loss: Whether to export a store that appears to have lost records.
+        accepts_damage: Whether to export damaged records, and the records of an unfinished import.
+    """
+
+    place: str
+    settings: StorageSettings
+    _: dataclasses.KW_ONLY
+    report: Callable[[str], None]
+    plaintext: bool = False
+    accepts_loss: bool = False
+    accepts_damage: bool = False
+
+    def __post_init__(self) -> None:
+        self._keys = read_keys_file(self.settings.encryption_keys_file)
+        # While encryption is being disabled, the first key is `none`, so the export is plaintext too.
+        output_keys = NO_KEYS if self.plaintext else self._keys
+        self.key_id = output_keys.first_id
+        self._encoder = ExportEncoder(output_keys)
+        self._inventory = Inventory()
+        self._checksum = _Checksum()
+
+    async def export_to_stdout(self) -> int:
+        """Write the export to standard output, and return the number of records."""
+        await self._write_records(sys.stdout.buffer.write, shows_progress=not sys.stdout.isatty())
+        sys.stdout.buffer.write(self._encoder.encode_closing_line())
+        sys.stdout.buffer.flush()
+        return self._encoder.count
+
+    async def replace_file(self, path: Path) -> int:
+        """Create a file, or replace an earlier export. Return the number of records."""
+        path = await asyncio.to_thread(path.resolve)  # Replace the target of a symbolic link, not the link.
+        if path.exists() and not path.is_file():
+            raise bad_value("--output", str(path), "the path of a regular file")
+        earlier = None
+        if not self.accepts_loss and path.exists() and path.stat().st_size:
+            earlier = self.read_earlier_export(path)
+            if earlier is None:
+                raise Problem("conflict", f"{path} exists and is not an export; use --force to replace it")
+        return await self.write_file(path, earlier=earlier, earlier_name=str(path))
+
+    async def write_file(self, path: Path, *, earlier: Inventory | None, earlier_name: str) -> int:
+        """Write a file that appears only if it is valid, and has lost no records since ``earlier``."""
+        try:
+            with AtomicFile(path) as file:
+                await self._write_records(file.write_chunk, shows_progress=True)
+                self._check_nothing_corrupted()
+                if earlier is not None:
+                    self._check_nothing_lost(earlier, earlier_name)
+                file.write_chunk(self._encoder.encode_closing_line())
+                self._read_back(file)
+        except OSError as error:
+            if error.errno is None:
+                raise  # This is an error of the store, which explains itself.
+            is_full = error.errno in {errno.ENOSPC, errno.EDQUOT}
+            advice = "; expand the volume, or keep fewer backups" if is_full else ""
+            raise Problem(
+                "store_unavailable", f"cannot write to {path.parent}: {error.strerror}{advice}"
+            ) from None
+        return self._encoder.count
+
+    def read_earlier_export(self, path: Path) -> Inventory | None:
+        """Summarize as much of an export as is readable, even without its key. Return ``None`` if none is."""
+        inventory, is_export = Inventory(), False
+        with path.open("rb") as file, contextlib.suppress(Problem):
+            reader = ExportReader(file, keep_unreadable=True, keys=self._keys, requires_keys=False)
+            for key, value, _ in reader.read_records():
+                inventory.add_record(key, value)
+                is_export = True
+            is_export = True
+        return inventory if is_export else None
+
+    async def _write_records(self, write: Callable[[bytes], object], *, shows_progress: bool) -> None:
+        check_place_exists(self.place, self.settings)
+        async with (
+            open_place(self.place, self.settings) as store,
+            contextlib.aclosing(store.read_pages()) as pages,
+        ):
+            with Progress("Exporting records") as progress:
+                async for page in pages:
+                    # A slow reader must not block the event loop, or requests to etcd would time out.
+                    await asyncio.to_thread(self._write_page, page, write)
+                    if shows_progress:
+                        progress.advance(len(page))
+        if not self.accepts_loss and resolve_place(self.place, self.settings) == ETCD_PLACE:
+            await self._check_etcd_has_the_records()
+        self._check_usable()
+        unreadable = self._inventory.unreadable
+        for record in unreadable[:MAX_LISTED]:
+            self.report(f"{record.key} was exported, but this version cannot parse it: {record.detail}")
+        if unreadable:
+            count = format_count(len(unreadable), "unreadable record")
+            self.report(f"warning: the export contains {count}, so importing it needs --keep-unreadable")
+
+    def _write_page(self, page: Sequence[KeyChange], write: Callable[[bytes], object]) -> None:
+        lines = []
+        for key, value in page:
+            if key == ORIGIN_KEY or value is None:
+                continue
+            self._inventory.add_record(key, value)
+            if not is_import_marker(key):
+                self._checksum.add_record(key, value)
+                lines.append(self._encoder.encode_record(key, value))
+        write(b"".join(lines))
+
+    # --- the checks ------------------------------------------------------------------------------------
+
+    async def _check_etcd_has_the_records(self) -> None:
+        """Reject an etcd that appears to be empty, unless a registry confirms that it has no records."""
+        inventory, prefix = self._inventory, self.settings.etcd_prefix
+        extensions = (find_prefix_extension(record.key) for record in inventory.unreadable)
+        if not inventory.has_readable and (extension := next(filter(None, extensions), "")):
+            cause = f"it has records under {prefix}{extension}, so set --etcd-prefix to that"
+        elif not inventory.is_unused:
+            return
+        elif not (known := await _find_known_records(self.settings.data_dir)).is_unused:
+            cause = f"the registry in {self.settings.data_dir} has {format_count(known.records, 'record')}"
+            if known.prefix == prefix:
+                cause += (
+                    ". Either --etcd-endpoints is wrong, or etcd has lost its data and must be restored as "
+                    "described in docs/guides/repair-storage.md"
+                )
+            else:
+                cause += f" under {known.prefix}, so set --etcd-prefix to that"
+        elif self._encoder.count or known.prefix == prefix:
+            return
+        else:
+            cause = (
+                "no registry in --data-dir confirms that this is expected. Either --etcd-prefix or "
+                "--etcd-endpoints is wrong, or etcd has lost its data"
+            )
+        raise Problem(
+            "conflict",
+            f"{describe_place(self.place, self.settings)} has no records to export, but {cause}. To export "
+            "it anyway, use --force",
+        )
+
+    def _check_usable(self) -> None:
+        faults = []
+        if self._inventory.has_unfinished_import:
+            faults.append(
+                "an import is running or was interrupted, so the store mixes old and new records; wait for "
+                "the import or repeat it"
+            )
+        if damaged := self._inventory.describe_damaged_configs():
+            faults.append(
+                f"a registry could not serve {format_count(len(damaged), 'configuration')}; publish, delete, "
+                "or restore the configurations that `rollbook doctor` lists"
+            )
+        if faults and not self.accepts_damage:
+            advice = "To save the records as they are, run `rollbook-records export --force`"
+            raise Problem("conflict", f"{', and '.join(faults)}. {advice}{format_list(damaged)}")
+        if faults:
+            self.report(f"warning: {', and '.join(faults)}{format_list(damaged)}")
+
+    def _check_nothing_corrupted(self) -> None:
+        """Keep corrupted records from replacing good copies. Records from a newer version are accepted."""
+        corrupted = [r.key for r in self._inventory.unreadable if r.reason is UnreadableReason.BAD_VALUE]
+        if corrupted and not self.accepts_damage:
+            raise Problem(
+                "conflict",
+                f"the store contains {format_count(len(corrupted), 'corrupted record')}; write or restore "
+                "the records that `rollbook-records export` lists. To save them as they are, run "
+                f"`rollbook-records export --force`{format_list(corrupted)}",
+            )
+
+    def _check_nothing_lost(self, earlier: Inventory, name: str) -> None:
+        if lost := self._inventory.find_suspicious_loss(earlier):
+            raise Problem(
+                "conflict",
+                f"the store appears to have lost its data: of the {earlier.lasting_count} configurations and "
+                f"other records in {name}, it no longer has {len(lost)}. Restore that backup or, if the "
+                f"change is intended, run the command once with --force{format_list(lost)}",
+            )
+
+    def _read_back(self, file: AtomicFile) -> None:
+        """Parse and decrypt the file as an import does, and compare the result with the store's records."""
+        descriptor, checksum = file.stream.fileno(), _Checksum()
+        os.fsync(descriptor)
+        if hasattr(os, "posix_fadvise"):
+            # Drop the cached pages, so that the content really comes from the volume.
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        with file.temporary_path.open("rb") as stream, contextlib.suppress(Problem):
+            for key, value, _ in ExportReader(stream, keep_unreadable=True, keys=self._keys).read_records():
+                checksum.add_record(key, value)
+            if checksum.hash.digest() == self._checksum.hash.digest():
+                return
+        raise Problem(
+            "store_unavailable",
+            f"{file.temporary_path} differed from the export when it was read back; check the volume, and "
+            "make sure that no other export writes to the same file",
+        )
+
+
+async def _find_known_records(data_dir: Path) -> KnownRecords:
+    """Ask the registry in a data directory about its records or, if it is stopped, read its local copy."""
+    if (known := await fetch_summary(data_dir)) is not None:
+        return known
+    copy = summarize_database(data_dir / ETCD_COPY_FILE)
+    if not copy.origin:
+        return KnownRecords()  # The copy is missing or incomplete.
+    return KnownRecords(copy.origin.removeprefix("etcd "), copy.records, copy.is_unused)

@@ -1,0 +1,243 @@
+"""Imports records, and makes sure that an import that does not finish is noticed.
+
+Nothing is written until the whole input has been checked. The writes leave every configuration readable at
+all times (see `write_order`), and a marker stays in the store until the last of them has been committed (see
+`storage.unfinished_imports`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+
+import click
+import xxhash
+
+from rollbook.errors import Problem, bad_value
+from rollbook_common.program.wording import format_count
+from rollbook_registry.backups.files import list_backups
+from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
+from rollbook_registry.storage.encrypted_store import read_keys_file
+from rollbook_registry.storage.generated_records import are_all_generated
+from rollbook_registry.storage.move_state import remove_marker
+from rollbook_registry.storage.unfinished_imports import ImportMarker, ImportMarkerChange, is_import_marker
+from rollbook_registry.tools.records.digests import find_equivalent_keys, list_differing_keys
+from rollbook_registry.tools.records.import_input import ImportInput
+from rollbook_registry.tools.records.import_plan import plan_import
+from rollbook_registry.tools.records.inventory import find_prefix_extension, format_list
+from rollbook_registry.tools.records.places import (
+    ETCD_PLACE,
+    describe_place,
+    find_data_directory,
+    find_missing_file,
+    open_records,
+    resolve_place,
+)
+from rollbook_registry.tools.records.write_order import Step
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from rollbook_registry.storage.settings import StorageSettings
+    from rollbook_registry.tools.records.digests import IndexedStore
+    from rollbook_registry.tools.records.import_plan import ImportPlan
+
+
+def open_input(
+    source: Path | None, report: Callable[[str], None]
+) -> contextlib.AbstractContextManager[IO[bytes]]:
+    """Open standard input, a file, or the newest backup in a directory."""
+    if source is None or str(source) == "-":
+        return contextlib.nullcontext(sys.stdin.buffer)
+    accepted = "an export, or a directory that contains scheduled backups"
+    try:
+        if source.is_dir():
+            backups = list_backups(source)
+            if not backups:
+                raise bad_value("--input", str(source), accepted)
+            source = backups[-1].path
+            report(f"reading {source}")
+        return source.open("rb")
+    except OSError as error:
+        raise Problem(
+            "bad_value", f"cannot read --input {source} ({error.strerror}): must be {accepted}"
+        ) from None
+
+
+@dataclasses.dataclass
+class Importer:
+    """Performs one import. The attributes correspond to the command's options."""
+
+    place: str
+    settings: StorageSettings
+    _: dataclasses.KW_ONLY
+    report: Callable[[str], None]
+    overwrite: bool
+    replace: bool
+    keep_unreadable: bool
+    force: bool
+
+    async def run(self, stream: IO[bytes], *, dry_run: bool) -> str:
+        """Import the records in a stream, and return a summary."""
+        wanted = ImportInput(
+            stream,
+            spool_directory=self._choose_spool_directory(),
+            keep_unreadable=self.keep_unreadable,
+            keys=read_keys_file(self.settings.encryption_keys_file),
+        )
+        with contextlib.closing(wanted):
+            await wanted.validate(self._peek_at_digests)
+            for note in wanted.notes:
+                self.report(note)
+            if (file := find_missing_file(self.place, self.settings)) is not None:
+                # Check the input first, because opening the store creates the database.
+                self._check_input(wanted)
+                if dry_run:
+                    return _print_plan(plan_import(wanted.digests, {}), {})
+                # An explicit import puts this database back in use, even if its records were moved earlier.
+                remove_marker(file)
+            async with open_records(self.place, self.settings) as target:
+                existing = {key: value for key, value in target.digests.items() if not is_import_marker(key)}
+                if file is None:
+                    await self._add_stored_counterparts(wanted, target)
+                    self._check_input(wanted)
+                self._check_target(wanted, existing)
+                plan = await self._plan(wanted, target, existing)
+                if dry_run:
+                    return _print_plan(plan, existing)
+                await self._write(wanted, target, plan)
+                return plan.summarize()
+
+    def _choose_spool_directory(self) -> Path:
+        """Prefer the data directory, which is the only writable directory in the registry's pod."""
+        directory = find_data_directory(self.place, self.settings)
+        if not directory.is_dir():
+            with contextlib.suppress(OSError):
+                return Path(tempfile.gettempdir())
+        return directory
+
+    async def _peek_at_digests(self) -> Mapping[str, bytes]:
+        """Return the store's digests, or an empty mapping if its database is missing or locked.
+
+        The lock may be held by the command whose output is piped into this import.
+        """
+        if find_missing_file(self.place, self.settings) is None:
+            try:
+                async with open_records(self.place, self.settings) as opened:
+                    return opened.digests
+            except StoreOpenError as error:
+                if error.outcome is not StoreOutcome.LOCKED:
+                    raise
+        return {}
+
+    async def _add_stored_counterparts(self, wanted: ImportInput, target: IndexedStore) -> None:
+        """Where the input has only metadata or only content, check it against the record that will remain."""
+        for key in [] if self.replace else wanted.inventory.list_missing_counterparts():
+            if key not in wanted.digests and (value := await target.read_value(key)) is not None:
+                wanted.inventory.add_record(key, value)
+
+    def _check_input(self, wanted: ImportInput) -> None:
+        if wanted.inventory.has_unfinished_import and not self.force:
+            raise Problem(
+                "bad_value",
+                "nothing was imported, because the input was exported during an unfinished import and mixes "
+                "old and new records; use another backup, or --force to import it anyway",
+            )
+        if damaged := wanted.inventory.describe_damaged_configs():
+            fault = f"a registry could not serve {format_count(len(damaged), 'configuration')} in the input"
+            if not self.keep_unreadable:
+                raise Problem(
+                    "bad_value",
+                    f"nothing was imported, because {fault}; use another backup, or --keep-unreadable to "
+                    f"import the records as they are{format_list(damaged)}",
+                )
+            self.report(f"warning: {fault}{format_list(damaged)}")
+
+    def _check_target(self, wanted: ImportInput, existing: Mapping[str, bytes]) -> None:
+        """Reject the mistakes that would delete good records, or write where no registry reads."""
+        place = describe_place(self.place, self.settings)
+        if not existing:
+            self.report(f"note: {place} has no records yet; make sure that the registry uses this location")
+        if self.force:
+            return
+        if resolve_place(self.place, self.settings) == ETCD_PLACE:
+            extensions = [find_prefix_extension(key) for key in existing if key not in wanted.digests]
+            foreign = list(filter(None, extensions))
+            if foreign and (self.replace or len(foreign) == len(existing)):
+                raise Problem(
+                    "conflict",
+                    f"nothing was imported, because {place} contains the records of an installation whose "
+                    f"prefix is {self.settings.etcd_prefix}{foreign[0]}; set --etcd-prefix, or use --force "
+                    "to import anyway",
+                )
+        if self.replace and wanted.inventory.is_unused and not are_all_generated(existing):
+            raise Problem(
+                "conflict",
+                "nothing was imported, because the input contains no configurations or other user data, so "
+                f"--replace would empty {place}, which has {format_count(len(existing), 'record')}. The "
+                "input was probably exported from an empty store or the wrong --etcd-prefix; use another "
+                "backup, or --force to delete the records",
+            )
+
+    async def _plan(
+        self, wanted: ImportInput, target: IndexedStore, existing: Mapping[str, bytes]
+    ) -> ImportPlan:
+        differing = [] if self.overwrite or self.replace else list_differing_keys(wanted.digests, existing)
+        equivalent = await find_equivalent_keys(
+            differing, read_one=target.read_value, read_other=wanted.read_value
+        )
+        return plan_import(
+            wanted.digests,
+            existing,
+            overwrite=self.overwrite,
+            replace=self.replace,
+            is_same=lambda key, *_: key in equivalent,
+        )
+
+    async def _write(self, wanted: ImportInput, target: IndexedStore, plan: ImportPlan) -> None:
+        keys = [change.key for change in plan.changes]
+        for key in keys:
+            wanted.check_available(key)
+        marker = RECORD_CODEC.encode_record(
+            ImportMarkerChange(self._identify_import(wanted), ImportMarker(time.time()))
+        )
+        others = [key for key in target.digests if is_import_marker(key) and key != marker.key]
+        # --replace also supersedes every other unfinished import, because it determines all records.
+        finished = [marker.key, *others] if self.replace else [marker.key]
+        try:
+            await target.write_records(
+                keys,
+                wanted.take_value,
+                deleted=plan.deleted_keys,
+                first=[Step([marker], {marker.key: await target.read_value(marker.key)})],
+                last=[Step([KeyChange(key, None)], {}) for key in finished],
+            )
+        except BaseException:
+            self.report(
+                "The import did not finish, so the store may mix old and new records. Each configuration is "
+                "intact. Run the same command again to finish the import."
+            )
+            raise
+        if others and not self.replace:
+            self.report("warning: an earlier import of other records has not finished; repeat that import")
+
+    def _identify_import(self, wanted: ImportInput) -> str:
+        """Return an ID that is the same for every import that would finish the work of this one."""
+        digest = xxhash.xxh3_64(b"replace" if self.replace else b"merge")
+        for key in sorted(wanted.digests):
+            digest.update(key.encode() + wanted.digests[key])
+        return digest.hexdigest()
+
+
+def _print_plan(plan: ImportPlan, existing: Mapping[str, bytes]) -> str:
+    for change in plan.changes:
+        done = "delete" if change.value is None else "overwrite" if change.key in existing else "add"
+        click.echo(f"{done} {change.key}")
+    text = f"dry run: {format_count(len(plan.changes), 'change')} planned"
+    return f"{text}, {format_count(plan.unchanged, 'record')} unchanged"

@@ -1,0 +1,252 @@
+"""Tests for `rollbook-records backup`, the schedule that runs it, and what is reported about them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+import time
+from unittest import mock
+
+import pytest
+import structlog.testing
+from tests.support.network.ports import free_port
+from tests.support.programs.processes import LoggedProcess
+from tests.support.registry.servers import until
+from tests.support.storage.backup_sites import BackupSite, publish, run_doctor
+from tests.support.storage.encryption_keys import NEW, NEW_ID, OLD, OLD_ID, write_keys
+from tests.support.storage.record_exports import parse_export
+
+from rollbook_cli.diagnose.doctor_backups import GRACE_PERIOD, check_backups
+from rollbook_common.api.installation import BackupStatus
+from rollbook_registry.backups.files import list_backups, name_backup
+
+pytestmark = pytest.mark.slow
+
+WAIT = 120
+SIGNING_KEY = "key/nacos-token"
+
+
+@pytest.fixture(autouse=True)
+def logged():
+    with (
+        structlog.testing.capture_logs() as logged,
+        mock.patch("rollbook_common.program.logs.configure_logging"),
+    ):
+        yield logged
+
+
+def count_events(logged, event):
+    return sum(entry["event"] == event for entry in logged)
+
+
+def numbers(site):
+    return [backup.number for backup in list_backups(site.backups)]
+
+
+async def fill(site, names="abc"):
+    async with site.registry() as registry:
+        for name in names:
+            await publish(registry, name, f"content of {name}")
+
+
+async def empty(site):
+    await site.write(dict.fromkeys(parse_export(await site.export("--plaintext")).records))
+    # Without its local copy of etcd, a registry cannot know that it once had records.
+    (site.settings["data_dir"] / "etcd-copy.db").unlink(missing_ok=True)
+
+
+# --- the command -----------------------------------------------------------------------------------------
+
+
+async def test_only_the_oldest_backups_are_deleted_and_the_newest_is_restored(site):
+    site.backups.mkdir()
+    others = [site.backups / name for name in ("notes.tmp", "records", "lost+found")]
+    partial = site.backups / f"{name_backup(9, created_at=0, key_id='none')}.tmp"
+    for path in (*others, partial):
+        path.touch()
+    for name in "abc":
+        await fill(site, name)
+        await site.back_up()
+    assert numbers(site) == [1, 2, 3]
+    await fill(site, "d")
+    assert "2 older backups deleted" in await site.back_up("--backup-keep=2")
+    assert (numbers(site), partial.exists(), all(path.exists() for path in others)) == ([3, 4], False, True)
+
+    expected = await site.export()
+    await empty(site)
+    await site.run("import", "--replace", "--input", site.backups)
+    assert await site.export() == expected
+
+
+async def test_a_backup_with_a_wrong_date_is_still_ordered_by_its_number(tmp_path):
+    site = BackupSite(tmp_path)
+    await fill(site)
+    await site.back_up()
+    list_backups(site.backups)[0].path.rename(site.backups / name_backup(1, created_at=4e9, key_id="none"))
+    async with site.registry(backup_dir=site.backups, backup_keep=1):
+        await until(lambda: numbers(site) == [2], WAIT)
+
+
+@pytest.mark.parametrize("republished", ["", "abc"], ids=["empty", "republished by the operator"])
+async def test_a_store_that_was_lost_does_not_rotate_the_backups_away(site, republished):
+    await fill(site)
+    await site.back_up()
+    kept = site.list_backups()
+    await empty(site)
+    async with site.registry() as registry:
+        for name in republished:
+            await publish(registry, name, f"content of {name}")
+        assert "appears to have lost its data" in await site.back_up("--backup-keep=1", status=1)
+        assert site.list_backups() == kept
+        await site.back_up("--backup-keep=1", "--force")
+        await site.back_up("--backup-keep=1")
+    assert numbers(site) == [3]
+
+
+async def test_a_new_signing_key_reveals_a_small_loss(tmp_path):
+    site = BackupSite(tmp_path)
+    recreated = {f"namespace/{name}": b"{}" for name in "abcdef"}
+    await site.write(recreated | {"role/ops": b"{}", SIGNING_KEY: b'{"secret":"%s"}' % (b"A" * 44)})
+    await site.back_up()
+    await site.write({"role/ops": None, SIGNING_KEY: b'{"secret":"%s"}' % (b"B" * 44)})
+    assert "\n  role/ops" in await site.back_up(status=1)
+
+
+async def test_ordinary_changes_do_not_stop_backups(tmp_path):
+    site, override = BackupSite(tmp_path), "override/public/DEFAULT_GROUP/db/10.0.0.7:5432:DEFAULT"
+    await site.write({override: b'{"enabled":false}'})
+    await site.back_up()
+    await site.write({override: None})
+    async with site.registry() as registry:
+        for step in ("+a +b +c +d", "-a -b -c +a +b +c", "-a -b", "+c +d"):
+            for action, name in step.split():
+                await registry.exchange("PUT" if action == "+" else "DELETE", f"/configs/{name}", data=step)
+            await site.back_up()
+    assert len(numbers(site)) == 5
+
+
+async def test_a_loss_is_noticed_without_the_key_and_past_a_corrupted_backup(tmp_path):
+    lost, new = BackupSite(tmp_path / "lost"), BackupSite(tmp_path / "new")
+    lost.settings["encryption_keys_file"] = write_keys(tmp_path, OLD)
+    new.settings["encryption_keys_file"] = write_keys(tmp_path, NEW)
+    new.backups = lost.backups
+    await fill(lost)
+    await lost.back_up()
+    await lost.back_up()
+    list_backups(lost.backups)[-1].path.write_bytes(bytes(100))
+    await fill(new, "x")
+    assert "lost its data" in await new.back_up("--backup-keep=1", status=1)
+
+
+async def test_unusable_directories_are_reported(tmp_path):
+    site = BackupSite(tmp_path)
+    await fill(site)
+    assert "--backup-dir is required" in (await site.run("backup", status=2)).stderr
+    assert "contains scheduled backups" in (await site.run("import", "-i", tmp_path, status=1)).stderr
+    site.backups.touch()
+    assert "must be a writable directory" in await site.back_up(status=1)
+
+
+# --- the schedule ----------------------------------------------------------------------------------------
+
+
+async def test_the_schedule_rotates_encrypted_backups_and_reports_them(site, tmp_path, logged, monkeypatch):
+    monkeypatch.setenv("ROLLBOOK_ETCD_PREFIX", "/overridden-by-a-flag/")
+    site.settings |= {"encryption_keys_file": write_keys(tmp_path, OLD), "etcd_prefix": "/rollbook/"}
+    await fill(site)
+    async with site.registry(backup_dir=site.backups, backup_interval=1.0, backup_keep=2) as registry:
+        await until(lambda: count_events(logged, "backup_created") >= 3, WAIT)
+        assert (await run_doctor(registry))[1]["backups"][0] == "ok"
+        metrics = await registry.text("/metrics")
+    assert time.time() - float(re.search(r"\nrollbook_backup_last_success\w+ (\S+)", metrics)[1]) < WAIT
+    assert "\nrollbook_backup_interval_seconds 1.0" in metrics
+    assert min(numbers(site)) > 1
+    for backup in list_backups(site.backups):
+        assert (backup.key_id, b"content of" in backup.path.read_bytes()) == (OLD_ID, False)
+        assert "0 changes planned" in (await site.run("import", "--dry-run", "-i", backup.path)).stderr
+
+
+async def test_a_restart_does_not_repeat_a_backup_that_is_not_due(tmp_path):
+    site = BackupSite(tmp_path)
+    await fill(site)
+    await site.back_up()
+    async with site.registry(backup_dir=site.backups) as registry:
+        schedule = registry.server.backups
+        assert (await schedule.fetch_status()).keys == {"none": 1}
+        assert await schedule._do_due_work() > 0
+    assert numbers(site) == [1]
+
+
+async def test_a_failing_schedule_keeps_the_backups_and_recovers_after_a_restore(site, logged):
+    await fill(site, ["secret-name"])
+    await site.back_up()
+    await empty(site)
+    async with site.registry(backup_dir=site.backups, backup_interval=1.0, backup_keep=1) as registry:
+        await until(lambda: count_events(logged, "backup_failed") >= 2, WAIT)
+        level, detail = (await run_doctor(registry))[1]["backups"]
+        assert (level, "lost its data" in detail, "secret-name" in detail) == ("warning", True, False)
+        assert numbers(site) == [1]
+        await site.run("import", "--replace", "--input", site.backups)
+        await until(lambda: count_events(logged, "backup_created"), WAIT)
+        assert (await run_doctor(registry))[1]["backups"][0] == "ok"
+
+
+async def test_a_registry_reports_a_schedule_in_another_process(site):
+    await fill(site)
+    port = free_port()
+    command = (sys.executable, "-m", "rollbook_registry.tools.records", "schedule-backups", *site.flags)
+    async with site.registry(backup_status_url=f"http://127.0.0.1:{port}/status") as registry:
+        level, detail = (await run_doctor(registry))[1]["backups"]
+        assert (level, "the backup pod does not respond" in detail) == ("error", True)
+        async with LoggedProcess(*command, f"--port={port}", f"--backup-dir={site.backups}") as pod:
+            await pod.wait_for_log_event("backup_created")
+            level, detail = (await run_doctor(registry))[1]["backups"]
+            assert (level, detail.startswith("the newest of 1 backup is from")) == ("ok", True)
+        assert pod.process.returncode == 0
+        assert (await run_doctor(registry))[1]["backups"][0] == "warning"
+
+
+# --- doctor ----------------------------------------------------------------------------------------------
+
+
+async def test_a_missing_schedule_is_a_warning_and_exports_no_metrics(tmp_path):
+    async with BackupSite(tmp_path).registry() as registry:
+        status, found = await run_doctor(registry)
+        assert (status, found["backups"]) == (0, ("warning", "no backups are scheduled"))
+        assert "rollbook_backup" not in await registry.text("/metrics")
+        assert "backups" not in {task.get_name() for task in asyncio.all_tasks()}
+
+
+@pytest.mark.parametrize(
+    ("age", "failure", "level"),
+    [(600, "", "ok"), (600, "full", "warning"), (601 + GRACE_PERIOD, "", "error"), (1e6, "full", "error")],
+)
+def test_an_overdue_backup_is_an_error(age, failure, level):
+    status = BackupStatus(interval=600, last_success=1e9, keys={"none": 1}, failure=failure)
+    assert check_backups(status, 1e9 + age)[0] == level
+
+
+async def test_doctor_follows_the_keys_that_kept_backups_need(tmp_path):
+    site, unused = BackupSite(tmp_path), "unused encryption keys"
+
+    async def switch_keys(*keys):
+        site.settings["encryption_keys_file"] = write_keys(tmp_path, *keys)
+        await site.run("reencrypt")
+        async with site.registry(backup_dir=site.backups) as registry:
+            return (await run_doctor(registry))[1]
+
+    await fill(site)
+    await site.back_up()
+    assert "1 kept backup from before the encryption" in (await switch_keys(OLD))["backup keys"][1]
+    await site.back_up("--backup-keep=1")
+    level, detail = (await switch_keys(NEW, OLD))[unused]
+    assert (level, f"{OLD_ID} by 1 kept backup" in detail) == ("warning", True)
+    assert f"the keys file lacks {OLD_ID}" in (await switch_keys(NEW))["backup keys"][1]
+    await site.back_up("--backup-keep=1")
+    found = await switch_keys(NEW, OLD)
+    assert (found[unused], "backup keys" in found) == (
+        ("ok", f"{OLD_ID} can be removed from the keys file"),
+        False,
+    )
+    assert site.list_backups()[0].endswith(f"-key-{NEW_ID}.jsonl")
