@@ -13,6 +13,8 @@
 #   helm upgrade --install rollbook charts/rollbook -n rollbook \
 #     -f charts/rollbook/values-production.yaml -f values.yaml
 #
+# To schedule backups, set `backups.enabled: true`. They are not enabled here, because they need another volume.
+#
 # For high availability, add `-f charts/rollbook/values-ha.yaml`. For a small cluster, add values-small.yaml.
 #
 # See docs/guides/install.md, and SECURITY.md for what a values file cannot do.

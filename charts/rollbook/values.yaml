@@ -293,6 +293,21 @@ store:
       # -- Key of the etcd password in the Secret.
       key: password
 
+backups:
+  # -- Back up the durable records on a schedule, to a volume of their own that `helm uninstall` leaves in place. See `docs/guides/backup-and-restore.md`.
+  enabled: false
+  # -- Time between backups, such as `30m`, `6h`, or `1d`. The maximum is `31d`.
+  interval: 24h
+  # -- Number of backups to keep.
+  keep: 7
+  persistence:
+    # -- StorageClass for the backup volume. If empty, the default StorageClass is used.
+    storageClass: ""
+    # -- Size of the backup volume. It must hold one more backup than `backups.keep`, and a backup takes up to twice the size of the configurations.
+    size: 8Gi
+    # -- Name of an existing PersistentVolumeClaim to use instead of creating one.
+    existingClaim: ""
+
 etcd:
   # -- Install the bundled etcd to store durable records. It accepts connections only from the registry and from its own members, which authenticate with automatically generated certificates.
   enabled: false

@@ -78,6 +78,7 @@ EVERYTHING = {
         "extraVolumeMounts": [{"name": "more", "mountPath": "/more"}],
     },
     "configs": {"enabled": True, "anonymousAccess": "read"},
+    "backups": {"enabled": True, "persistence": {"storageClass": "cheap"}},
     "endpointSlices": {"enabled": True, "namespaces": ["shop"], "networks": ["10.20.0.0/16", "fd00:20::/64"]},
     "etcd": {
         "enabled": True,

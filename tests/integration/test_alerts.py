@@ -71,6 +71,22 @@ CASES = {
         {'rollbook_store_operations_total{%s,outcome="disk_full"}': "0+1x20"},
         {'rollbook_store_operations_total{%s,outcome="committed"}': "0+1x20"},
     ),
+    "RollbookBackupOverdue": (
+        {
+            "rollbook_backup_last_success_timestamp_seconds{%s}": "0x90",
+            "rollbook_backup_interval_seconds{%s}": "600x90",
+        },
+        {
+            # This replica has restarted and cannot reach the backup pod, but its peer can.
+            "rollbook_backup_last_success_timestamp_seconds{%s}": "0x90",
+            'rollbook_backup_last_success_timestamp_seconds{%s,pod="b"}': "0x40 2400x50",
+            "rollbook_backup_interval_seconds{%s}": "600x90",
+        },
+    ),
+    "RollbookImportUnfinished": (
+        {"rollbook_unfinished_imports{%s}": "1x90"},
+        {"rollbook_unfinished_imports{%s}": "0x70 1x20"},
+    ),
     "RollbookServiceDown": (
         {'rollbook_services_down{%s,service_namespace="shop"}': "1x20"},
         {'rollbook_services_down{%s,service_namespace="shop"}': "0x9 1 0x10"},
@@ -177,6 +193,8 @@ CASES = {
 
 JOB_WIDE_ALERTS = (
     "Down",
+    "BackupOverdue",
+    "ImportUnfinished",
     "OperatorDown",
     "OperatorCutOff",
     "ReconcileOverdue",
@@ -197,7 +215,12 @@ AGGREGATED = {
 """The input labels that each alert's expression drops."""
 
 
-SLOW_ALERTS = {"RollbookDisagreement", "RollbookCertificateExpires"}
+SLOW_ALERTS = {
+    "RollbookDisagreement",
+    "RollbookCertificateExpires",
+    "RollbookBackupOverdue",
+    "RollbookImportUnfinished",
+}
 """Registry alerts that take more than ten minutes to fire."""
 
 
@@ -282,6 +305,8 @@ async def test_replicas_export_alert_metrics_and_trigger_alerts_when_down(promet
         names = {n for rule in REGISTRY_ALERTS.values() for n in re.findall(r"rollbook_\w+", rule["expr"])}
         # This metric is exported only when TLS is enabled.
         names.remove("rollbook_certificate_expiry_timestamp_seconds")
+        # These are exported only when backups are scheduled, which the tests of the schedule check.
+        names -= {"rollbook_backup_last_success_timestamp_seconds", "rollbook_backup_interval_seconds"}
         assert len(names) >= len(REGISTRY_ALERTS) - 2
         assert [name for name in names if not re.search(rf"^{name}(\{{.*\}})? ", text, re.MULTILINE)] == []
 

@@ -87,6 +87,23 @@ groups:
         annotations:
           summary: Writes of durable records are failing
           description: Store operations on {{ $labels.instance }} failed with the outcome {{ $labels.outcome }}. Look for the store_unavailable event in its logs.
+      - alert: RollbookBackupOverdue
+        # Take the newest backup that any replica knows of, so that a restart does not reset the alert.
+        expr: time() - max by (job, namespace) (rollbook_backup_last_success_timestamp_seconds{job="rollbook"}) > max by (job, namespace) (rollbook_backup_interval_seconds{job="rollbook"})
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: A scheduled backup is overdue
+          description: The newest good backup is {{ $value | humanizeDuration }} old, or there is none. The existing backups are kept. Run `rollbook doctor` to see why backups fail.
+      - alert: RollbookImportUnfinished
+        expr: max by (job, namespace) (rollbook_unfinished_imports{job="rollbook"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: An import of durable records has not finished
+          description: The store mixes old and new records, and backups fail. Unless `rollbook-records import` is still running, run the same command again.
       - alert: RollbookServiceDown
         # Every replica reports the same outages, so aggregate them into one alert per Rollbook namespace.
         expr: max by (job, namespace, service_namespace) (rollbook_services_down{job="rollbook"}) > 0

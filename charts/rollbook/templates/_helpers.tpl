@@ -113,11 +113,12 @@ of the cluster domain.
   value: {{ include "rollbook.scheme" . }}://{{ include "rollbook.fullname" . }}.{{ .Release.Namespace }}.svc:8848
 {{- end -}}
 
-{{/* The pod spec fields that all components share. */}}
+{{/* The pod spec fields that all components share. `like` names another component whose values apply. */}}
 {{- define "rollbook.pod" -}}
-{{- $values := index .root.Values .component -}}
-serviceAccountName: {{ include "rollbook.serviceAccountName" . }}
-automountServiceAccountToken: {{ not (has .component (list "etcd" "bridge")) }}
+{{- $source := .like | default .component -}}
+{{- $values := index .root.Values $source -}}
+serviceAccountName: {{ include "rollbook.serviceAccountName" (dict "root" .root "component" $source) }}
+automountServiceAccountToken: {{ not (has .component (list "etcd" "bridge" "backups")) }}
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
 {{- with concat .root.Values.global.imagePullSecrets .root.Values.imagePullSecrets | uniq }}
@@ -141,7 +142,8 @@ tolerations:
 {{- end }}
 {{- with $values.affinity }}
 affinity:
-  {{- toYaml . | nindent 2 }}
+  {{- /* A rule that keeps the replicas apart would leave no node for a pod that only borrows their values. */}}
+  {{- toYaml (ternary (pick . "nodeAffinity") . (hasKey $ "like")) | nindent 2 }}
 {{- end }}
 {{- with $values.topologySpreadConstraints }}
 topologySpreadConstraints:
@@ -161,7 +163,7 @@ The metadata of a component's pod template. Any change to it replaces the pods, 
 chart's version, which tools such as Flux change on every commit. The version label follows the image instead.
 */}}
 {{- define "rollbook.podMetadata" -}}
-{{- $values := index .root.Values .component -}}
+{{- $values := index .root.Values (.like | default .component) -}}
 {{- $image := ternary .root.Values.operator.image .root.Values.registry.image (has .component (list "operator" "webhook")) -}}
 labels:
   {{- if not $image.digest }}
@@ -358,6 +360,70 @@ The etcd connection settings. They are environment variables rather than flags s
 - name: etcd-login
   mountPath: /etc/rollbook/etcd-login
   readOnly: true
+{{- end }}
+{{- end -}}
+
+{{/* The volumes that "rollbook.etcdMounts" refers to. */}}
+{{- define "rollbook.etcdVolumes" -}}
+{{- $etcd := .Values.store.etcd -}}
+{{- if .Values.etcd.enabled -}}
+- name: etcd
+  emptyDir:
+    medium: Memory
+    sizeLimit: 1Mi
+{{- else if $etcd.tls.existingSecret -}}
+- name: etcd
+  secret:
+    secretName: {{ $etcd.tls.existingSecret }}
+{{- end }}
+{{- if and $etcd.login.user (not .Values.etcd.enabled) }}
+- name: etcd-login
+  secret:
+    secretName: {{ $etcd.login.existingSecret }}
+    items:
+      - key: {{ $etcd.login.key | quote }}
+        path: password
+{{- end }}
+{{- end -}}
+
+{{/* The init container of a client of the bundled etcd. It needs the volumes `etcd` and `peers`. */}}
+{{- define "rollbook.etcdCertificateContainer" -}}
+# Generates the client certificate that the bundled etcd requires.
+- name: certificate
+  image: {{ include "rollbook.image" (dict "root" $ "image" .Values.registry.image) }}
+  imagePullPolicy: {{ .Values.image.pullPolicy }}
+  command: ["rollbook-etcd"]
+  args: ["certificate", "/etc/rollbook/etcd", "--peer-secret-file=/etc/rollbook/peers/secret"]
+  resources:
+    {{- toYaml .Values.registry.resources | nindent 4 }}
+  securityContext:
+    {{- toYaml .Values.securityContext | nindent 4 }}
+  volumeMounts:
+    - name: etcd
+      mountPath: /etc/rollbook/etcd
+    - name: peers
+      mountPath: /etc/rollbook/peers
+      readOnly: true
+{{- end -}}
+
+{{/* The NetworkPolicy egress rule that allows access to etcd. Empty if no etcd is configured. */}}
+{{- define "rollbook.etcdEgress" -}}
+{{- if .Values.etcd.enabled -}}
+- to:
+    - podSelector:
+        matchLabels:
+          {{- include "rollbook.selectorLabels" (dict "root" $ "component" "etcd") | nindent 10 }}
+  ports:
+    - port: client
+{{- else if .Values.store.etcd.endpoints -}}
+# An external etcd can be anywhere, so this rule restricts only the ports.
+- ports:
+    {{- $ports := list }}
+    {{- range .Values.store.etcd.endpoints }}{{ $ports = append $ports (regexFind "[0-9]+$" .) }}{{ end }}
+    {{- range uniq $ports }}
+    - port: {{ . }}
+      protocol: TCP
+    {{- end }}
 {{- end }}
 {{- end -}}
 

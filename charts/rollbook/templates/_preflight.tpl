@@ -51,7 +51,7 @@ to fix the problem.
 {{- end -}}
 
 {{/*
-Rejects heartbeat timings that would prevent the registry from starting, and sidecar resources that would make
+Rejects timings that would prevent the registry from starting, and sidecar resources that would make
 Kubernetes reject every injected pod.
 */}}
 {{- define "rollbook.preflightNumbers" -}}
@@ -61,6 +61,10 @@ Kubernetes reject every injected pod.
 {{- $remove := include "rollbook.amount" (list .Values.registry.removeAfter $times) | float64 -}}
 {{- if or (ge $heartbeat $unhealthy) (gt $unhealthy $remove) -}}
 {{- fail (printf "\n\nregistry.beatInterval (%s) must be less than registry.unhealthyAfter (%s), which must not exceed registry.removeAfter (%s). Adjust the three values together." .Values.registry.beatInterval .Values.registry.unhealthyAfter .Values.registry.removeAfter) -}}
+{{- end -}}
+{{- $interval := (include "rollbook.backupValues" . | fromJson).interval -}}
+{{- if gt (include "rollbook.amount" (list $interval (merge (dict "d" 86400.0) $times)) | float64) 2678400.0 -}}
+{{- fail (printf "\n\ninvalid backups.interval %s: must be at most 31d." $interval) -}}
 {{- end -}}
 {{- $units := include "rollbook.units" . | fromJson -}}
 {{- $limits := .Values.sidecar.resources.limits | default dict -}}
@@ -94,6 +98,9 @@ Argument: (list "1.5Gi" units), where units maps each suffix to its multiplier.
 {{- end -}}
 {{- if and .Values.store.required (gt (int .Values.registry.replicas) 1) (not .Values.etcd.enabled) (not $etcd.endpoints) -}}
 {{- fail (printf "\n\nregistry.replicas is %d, but no etcd is configured. Multiple replicas need etcd to store durable records (persistent instances, overrides, service settings, namespaces, and users). Set etcd.enabled=true to install the bundled etcd, as values-ha.yaml does, or list the members of an external etcd in store.etcd.endpoints. If you need only ephemeral instances, set store.required=false. Writes of durable records will then return 501." (int .Values.registry.replicas)) -}}
+{{- end -}}
+{{- if and (eq (include "rollbook.backupComponent" .) "backups") (not .Values.etcd.enabled) (not $etcd.endpoints) -}}
+{{- fail "\n\nbackups.enabled is true, but several replicas without etcd have no durable records to back up. Set etcd.enabled=true or backups.enabled=false." -}}
 {{- end -}}
 {{- if and .Values.etcd.enabled (eq (mod (int .Values.etcd.replicas) 2) 0) -}}
 {{- fail (printf "\n\ninvalid etcd.replicas %d: must be 1, 3, or 5. An even number of members does not improve fault tolerance." (int .Values.etcd.replicas)) -}}

@@ -19,6 +19,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "rollbook.selectorLabels" (dict "root" $ "component" "registry") | nindent 14 }}
+        {{- if eq (include "rollbook.backupComponent" .) "backups" }}
+        - podSelector:
+            matchLabels:
+              {{- include "rollbook.selectorLabels" (dict "root" $ "component" "backups") | nindent 14 }}
+        {{- end }}
         - podSelector:
             matchLabels:
               {{- include "rollbook.selectorLabels" $about | nindent 14 }}

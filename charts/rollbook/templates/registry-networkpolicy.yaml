@@ -42,22 +42,16 @@ spec:
       ports:
         - port: session
     {{- end }}
-    {{- if .Values.etcd.enabled }}
+    {{- with include "rollbook.etcdEgress" . }}
+    {{- . | nindent 4 }}
+    {{- end }}
+    {{- if eq (include "rollbook.backupComponent" .) "backups" }}
     - to:
         - podSelector:
             matchLabels:
-              {{- include "rollbook.selectorLabels" (dict "root" $ "component" "etcd") | nindent 14 }}
+              {{- include "rollbook.selectorLabels" (dict "root" $ "component" "backups") | nindent 14 }}
       ports:
-        - port: client
-    {{- else if .Values.store.etcd.endpoints }}
-    # An external etcd can be anywhere, so this rule restricts only the ports.
-    - ports:
-        {{- $ports := list }}
-        {{- range .Values.store.etcd.endpoints }}{{ $ports = append $ports (regexFind "[0-9]+$" .) }}{{ end }}
-        {{- range uniq $ports }}
-        - port: {{ . }}
-          protocol: TCP
-        {{- end }}
+        - port: status
     {{- end }}
     {{- with (.Values.registry.oidc | default dict).issuer }}
     # The identity provider can be anywhere, so this rule restricts only the port.

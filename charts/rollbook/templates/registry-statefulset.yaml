@@ -5,6 +5,7 @@
 {{- $oidc := .Values.registry.oidc | default dict -}}
 {{- $notifications := .Values.registry.notifications | default dict -}}
 {{- $keys := include "rollbook.encryptionSecret" . -}}
+{{- $backups := include "rollbook.backupComponent" . -}}
 {{- $peers := printf "%s-registry-peers" (include "rollbook.fullname" .) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -29,22 +30,7 @@ spec:
       {{- if or .Values.etcd.enabled $moves }}
       initContainers:
         {{- if .Values.etcd.enabled }}
-        # Generates the client certificate that the bundled etcd requires.
-        - name: certificate
-          image: {{ include "rollbook.image" (dict "root" $ "image" .Values.registry.image) }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: ["rollbook-etcd"]
-          args: ["certificate", "/etc/rollbook/etcd", "--peer-secret-file=/etc/rollbook/peers/secret"]
-          resources:
-            {{- toYaml .Values.registry.resources | nindent 12 }}
-          securityContext:
-            {{- toYaml .Values.securityContext | nindent 12 }}
-          volumeMounts:
-            - name: etcd
-              mountPath: /etc/rollbook/etcd
-            - name: peers
-              mountPath: /etc/rollbook/peers
-              readOnly: true
+        {{- include "rollbook.etcdCertificateContainer" . | nindent 8 }}
         {{- end }}
         {{- range $moves }}
         # Moves the durable records on the volume to the store that the registry is about to use.
@@ -145,6 +131,9 @@ spec:
             {{- if .Values.etcd.enabled }}
             - --etcd-maintenance=true
             {{- end }}
+            {{- if eq $backups "backups" }}
+            - --backup-status-url=http://{{ include "rollbook.fullname" . }}-backups:8080/status
+            {{- end }}
             - --heartbeat-interval={{ .Values.registry.beatInterval }}
             - --unhealthy-after={{ .Values.registry.unhealthyAfter }}
             - --remove-after={{ .Values.registry.removeAfter }}
@@ -163,6 +152,9 @@ spec:
           env:
             - name: ROLLBOOK_DATA_DIR
               value: /var/lib/rollbook
+            {{- if eq $backups "registry" }}
+            {{- include "rollbook.backupEnv" . | nindent 12 }}
+            {{- end }}
             {{- if $keys }}
             {{- include "rollbook.encryptionEnv" . | nindent 12 }}
             {{- end }}
@@ -282,10 +274,13 @@ spec:
             {{- . | nindent 12 }}
             {{- end }}
             {{- end }}
+            {{- if eq $backups "registry" }}
+            {{- include "rollbook.backupMount" . | nindent 12 }}
+            {{- end }}
             {{- with .Values.registry.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $notifications.existingSecret $keys $replicated .Values.registry.extraVolumes }}
+      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $notifications.existingSecret $keys $replicated $backups .Values.registry.extraVolumes }}
       volumes:
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
@@ -328,27 +323,11 @@ spec:
         {{- if $replicated }}
         {{- include "rollbook.peerSecretVolume" . | nindent 8 }}
         {{- end }}
-        {{- if .Values.etcd.enabled }}
-        - name: etcd
-          emptyDir:
-            medium: Memory
-            sizeLimit: 1Mi
-        {{- else }}
-        {{- with .Values.store.etcd.tls.existingSecret }}
-        - name: etcd
-          secret:
-            secretName: {{ . }}
+        {{- with include "rollbook.etcdVolumes" . }}
+        {{- . | nindent 8 }}
         {{- end }}
-        {{- with .Values.store.etcd.login }}
-        {{- if .user }}
-        - name: etcd-login
-          secret:
-            secretName: {{ .existingSecret }}
-            items:
-              - key: {{ .key | quote }}
-                path: password
-        {{- end }}
-        {{- end }}
+        {{- if eq $backups "registry" }}
+        {{- include "rollbook.backupVolume" . | nindent 8 }}
         {{- end }}
         {{- with .Values.registry.extraVolumes }}
         {{- toYaml . | nindent 8 }}

@@ -21,14 +21,21 @@ UID = 65532
 
 
 @contextlib.contextmanager
-def volumes(cluster: Cluster, kubectl: Kubectl, namespace: str = RELEASE_NAMESPACE) -> Iterator[None]:
+def volumes(
+    cluster: Cluster,
+    kubectl: Kubectl,
+    namespace: str = RELEASE_NAMESPACE,
+    *,
+    count: int = VOLUMES,
+    size: str = "4Gi",
+) -> Iterator[None]:
     """Provide volumes if the cluster has no default storage class, and delete all claims afterward."""
     classes = kubectl.json("get", "storageclasses")["items"]
     default = "storageclass.kubernetes.io/is-default-class"
     made: list[dict[str, Any]] = []
     home = cluster.state_dir / "run" / f"volumes-{secrets.token_hex(3)}"
     if not any(c["metadata"].get("annotations", {}).get(default) == "true" for c in classes):
-        for number in range(VOLUMES):
+        for number in range(count):
             cluster.node_exec("install", "-d", "-o", str(UID), "-g", str(UID), str(home / str(number)))
             made.append(
                 {
@@ -36,7 +43,7 @@ def volumes(cluster: Cluster, kubectl: Kubectl, namespace: str = RELEASE_NAMESPA
                     "kind": "PersistentVolume",
                     "metadata": {"name": f"rollbook-{home.name}-{number}"},
                     "spec": {
-                        "capacity": {"storage": "4Gi"},
+                        "capacity": {"storage": size},
                         "accessModes": ["ReadWriteOnce"],
                         "persistentVolumeReclaimPolicy": "Retain",
                         "hostPath": {"path": str(home / str(number)), "type": "Directory"},

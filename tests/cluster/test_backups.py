@@ -1,0 +1,112 @@
+"""Follows the backup guide through the loss of a release and its data volumes."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+
+import pytest
+from tests.support.programs.doc_examples import blocks, commands
+
+from clusters.tools import run, tool_env
+from scenes import etcd
+from scenes.config_center import PASSWORD, SECRET, VALUES, InstalledRegistry
+from scenes.release import CHART, RELEASE_NAMESPACE, installed, uninstall, upgrade
+from scenes.stage import wait_until
+from scenes.upgrades import ALICE, STORED, fetch_stored, store_data
+from scenes.volumes import volumes
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+
+GUIDE = "docs/guides/backup-and-restore.md"
+SETTINGS = "/services/orders/settings"
+SPLIT = [{"selector": "version=v2", "percent": 10}]
+
+
+@pytest.fixture
+def follow(cluster, tmp_path):
+    """Return a function that runs the guide's first block that contains a text, and returns its output."""
+
+    def follow(text, *, check=True):
+        block = next(b for b in blocks(GUIDE) if b.language == "console" and text in b.text)
+        output = ""
+        for command in commands(block):
+            shell = ["bash", "-c", command.text.replace("-n rollbook ", f"-n {RELEASE_NAMESPACE} ")]
+            done = run(shell, cwd=tmp_path, env=tool_env(cluster), timeout=300, check=check)
+            output += done.stdout + done.stderr
+        return " ".join(output.split())
+
+    return follow
+
+
+@pytest.fixture(params=["single", "replicated"])
+def options(request, cluster, images, kubectl):
+    """Provide the Secrets and volumes of an encrypted release, and return its Helm options."""
+    options = [*VALUES, "--set=store.encryption.existingSecret=rollbook-keys,networkPolicy.enabled=true"]
+    if request.param == "replicated":
+        etcd.load_etcd_image(cluster)
+        options += [f"--values={CHART / 'values-ha.yaml'}", *etcd.SLOW_DISK]
+    secrets = {
+        SECRET: {"password": PASSWORD},
+        "rollbook-keys": {"keys": base64.b64encode(os.urandom(32)).decode()},
+    }
+    kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
+    for name, data in secrets.items():
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data}
+        kubectl.apply(secret, namespace=RELEASE_NAMESPACE)
+    with contextlib.ExitStack() as stack:
+        stack.callback(kubectl, "delete", "secret", *secrets, namespace=RELEASE_NAMESPACE)
+        # Deleted claims do not release their volumes for reuse, so there are enough for two installations.
+        stack.enter_context(volumes(cluster, kubectl, count=13, size="8Gi"))
+        yield options
+
+
+def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, kubectl, helm, tmp_path):
+    kubectl = kubectl.within(RELEASE_NAMESPACE)
+    (values,) = (block.text for block in blocks(GUIDE) if block.language == "yaml")
+    (tmp_path / "values.yaml").write_text(values)
+    # With only one backup kept, a single backup of the empty registry would destroy the data.
+    scheduled = [*options, f"--values={tmp_path / 'values.yaml'}", "--set=backups.interval=5s,backups.keep=1"]
+
+    def connect():
+        registry = InstalledRegistry(kubectl)
+        registry.wait_until_ready()
+        return registry
+
+    def fetch_status():
+        return json.loads(registry.call("GET", "/installation"))["backups"]
+
+    with installed(helm, *options):
+        registry = connect()
+        store_data(registry)
+        upgrade(helm, *scheduled)
+        registry = connect()
+        assert "records backed up to /backups/records-" in follow("rollbook-records backup")
+
+        # Only a scheduled backup can contain this change. The first to finish may have begun before it.
+        registry.call("PUT", SETTINGS, json.dumps({"balancing": {"split": SPLIT}}))
+        stored = {path: fetch_stored(registry, path) for path in (*STORED, SETTINGS, "/roles/orders-team")}
+        assert "version=v2" in stored[SETTINGS]
+        seen = set()
+        wait_until(
+            lambda: seen.add(fetch_status()["last_success"]) or len(seen) > 2, what="two backups", seconds=120
+        )
+
+        uninstall(helm)
+        kubectl("delete", "pvc", "--selector", "app.kubernetes.io/instance=rollbook", "--timeout=120s")
+        assert kubectl("get", "pvc", "-o", "name").split() == ["persistentvolumeclaim/rollbook-backups"]
+
+        upgrade(helm, *scheduled)
+        registry = connect()
+        assert registry.request("GET", STORED[0])[0] == 404
+        wait_until(lambda: "lost its data" in fetch_status()["failure"], what="a refused backup", seconds=120)
+
+        assert "add user/alice" in follow("--input /backups")
+        wait_until(
+            lambda: registry.nacos("POST", "/auth/login", **ALICE)[0] == 200, what="a login", seconds=30
+        )
+        assert {path: fetch_stored(registry, path) for path in stored} == stored
+        assert "ok backups: the newest of 1 backup" in follow("rollbook-records backup")
+        assert "0 records written" in follow("records.new")
