@@ -33,6 +33,7 @@ SUBJECTS: Final = {
         "catalog_size",
         "collector",
         "pauses",
+        "backups",
     ),
     "replicas": ("replicated_push", "replicated_load", "replication", "joining", "durable_writes"),
     "nacos": ("nacos_http", "nacos_udp", "nacos_grpc", "nacos_configs", "bridge"),

@@ -48,7 +48,7 @@ BATCH_SIZE: Final = 10_000
 _REQUESTS: Final = make_nacos_requests()
 
 
-class _Lookups:
+class Lookups:
     """Looks up a service from a thread, so that the load generator's event loop does not delay it."""
 
     def __init__(self, port: int) -> None:
@@ -76,8 +76,8 @@ class _Lookups:
 
 
 @contextlib.asynccontextmanager
-async def _look_up(port: int) -> AsyncIterator[_Lookups]:
-    lookups, stop = _Lookups(port), threading.Event()
+async def look_up(port: int) -> AsyncIterator[Lookups]:
+    lookups, stop = Lookups(port), threading.Event()
     thread = asyncio.create_task(asyncio.to_thread(lookups.look_up_until, stop))
     try:
         yield lookups
@@ -155,7 +155,7 @@ async def run(_: Options) -> Result:
         BaselineServer(nacos=500) as bare,
     ):
         await _send(registry.port, _REQUESTS.register, 1, "watched")
-        async with _look_up(registry.port) as ours, _look_up(bare.port) as baseline:
+        async with look_up(registry.port) as ours, look_up(bare.port) as baseline:
             for phase, work in _list_phases(registry):
                 await work
                 await asyncio.sleep(1)  # The registry finishes some work after it has responded.
