@@ -294,7 +294,7 @@ store:
       key: password
 
 backups:
-  # -- Back up the durable records on a schedule, to a volume of their own that `helm uninstall` leaves in place. See `docs/guides/backup-and-restore.md`.
+  # -- Enable scheduled backups of the durable records. The backups are stored on a dedicated volume, which `helm uninstall` does not delete. See `docs/guides/backup-and-restore.md`.
   enabled: false
   # -- Time between backups, such as `30m`, `6h`, or `1d`. The maximum is `31d`.
   interval: 24h

@@ -27,7 +27,7 @@ SPLIT = [{"selector": "version=v2", "percent": 10}]
 
 @pytest.fixture
 def follow(cluster, tmp_path):
-    """Return a function that runs the guide's first block that contains a text, and returns its output."""
+    """Return a function that runs the guide's first code block with a given string and returns its output."""
 
     def follow(text, *, check=True):
         block = next(b for b in blocks(GUIDE) if b.language == "console" and text in b.text)

@@ -553,6 +553,58 @@ def test_values_of_releases_without_encryption_can_be_reused(objects):
     assert encryption_keys_of(found) == {"registry": ("ours", "keys")}
 
 
+@pytest.mark.parametrize(
+    ("values", "owner"),
+    [
+        ({}, "StatefulSet/rollbook-registry"),
+        (HA | {"registry": {"replicas": 1}}, "StatefulSet/rollbook-registry"),
+        (HA, "Deployment/rollbook-backups"),
+        (EXTERNAL_ETCD, "Deployment/rollbook-backups"),
+    ],
+)
+def test_one_pod_has_the_backup_volume_and_the_service_selects_it(objects, values, owner):
+    # The null values are what `helm upgrade --reuse-values` passes for a release that predates them.
+    backups = {"enabled": True, "interval": None, "keep": None, "persistence": None}
+    found = objects(values | {"backups": backups})
+    ((key, spec, container),) = (c for c in containers(found) if "ROLLBOOK_BACKUP_DIR" in variables(c[2]))
+    assert key == owner
+    assert variables(container).items() >= {
+        ("ROLLBOOK_BACKUP_INTERVAL", "24h"),
+        ("ROLLBOOK_BACKUP_KEEP", "7"),
+    }
+    assert {mount["name"] for mount in container["volumeMounts"]} <= {v["name"] for v in spec["volumes"]}
+    assert (
+        found["Service/rollbook-backups"]["spec"]["selector"] == found[key]["spec"]["selector"]["matchLabels"]
+    )
+    assert (
+        found["PersistentVolumeClaim/rollbook-backups"]["spec"]["resources"]["requests"]["storage"] == "8Gi"
+    )
+
+
+def test_backups_add_nothing_unless_they_are_enabled(objects):
+    assert objects({"backups": None}) == objects()
+    assert "backups" not in json.dumps(list(objects(more=[PRODUCTION, "--set=tls.existingSecret=ours"])))
+
+
+def test_backups_can_use_an_existing_claim(objects):
+    found = objects({"backups": {"enabled": True, "persistence": {"existingClaim": "ours"}}})
+    assert "PersistentVolumeClaim/rollbook-backups" not in found
+    assert '"claimName": "ours"' in json.dumps(found["StatefulSet/rollbook-registry"])
+
+
+@pytest.mark.parametrize(
+    ("option", "error"),
+    [
+        ("backups.interval=32d", "must be at most 31d"),
+        ("backups.interval=daily", "interval"),
+        ("backups.keep=0", "keep"),
+        ("registry.replicas=3,store.required=false", "nothing to back up"),
+    ],
+)
+def test_unusable_backup_values_are_rejected(render, option, error):
+    assert error in render(more=[f"--set=backups.enabled=true,{option}"]).stderr
+
+
 def test_production_values_allow_encryption_to_be_disabled(objects):
     values = "--set=tls.existingSecret=ours,store.encryption.existingSecret="
     assert encryption_keys_of(objects(more=[PRODUCTION, values])) == {}
@@ -1728,7 +1780,7 @@ def test_a_new_chart_version_with_the_same_images_replaces_no_pods(helm, tmp_pat
         return [item["spec"] for item in found if item["kind"] in {"Deployment", "StatefulSet"}]
 
     before = templates("0.1.0+aaa")
-    assert len(before) == 5
+    assert len(before) == 6
     assert templates("0.1.0+bbb") == before
 
 

@@ -103,7 +103,7 @@ groups:
           severity: warning
         annotations:
           summary: An import of durable records has not finished
-          description: The store mixes old and new records, and backups fail. Unless `rollbook-records import` is still running, run the same command again.
+          description: The store contains a mix of old and new records, and backups fail until the import finishes. If `rollbook-records import` is no longer running, run it again with the same input and options.
       - alert: RollbookServiceDown
         # Every replica reports the same outages, so aggregate them into one alert per Rollbook namespace.
         expr: max by (job, namespace, service_namespace) (rollbook_services_down{job="rollbook"}) > 0

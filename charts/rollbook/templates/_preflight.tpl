@@ -100,7 +100,7 @@ Argument: (list "1.5Gi" units), where units maps each suffix to its multiplier.
 {{- fail (printf "\n\nregistry.replicas is %d, but no etcd is configured. Multiple replicas need etcd to store durable records (persistent instances, overrides, service settings, namespaces, and users). Set etcd.enabled=true to install the bundled etcd, as values-ha.yaml does, or list the members of an external etcd in store.etcd.endpoints. If you need only ephemeral instances, set store.required=false. Writes of durable records will then return 501." (int .Values.registry.replicas)) -}}
 {{- end -}}
 {{- if and (eq (include "rollbook.backupComponent" .) "backups") (not .Values.etcd.enabled) (not $etcd.endpoints) -}}
-{{- fail "\n\nbackups.enabled is true, but several replicas without etcd have no durable records to back up. Set etcd.enabled=true or backups.enabled=false." -}}
+{{- fail "\n\nbackups.enabled is true, but there is nothing to back up, because multiple replicas cannot store durable records without etcd. Set etcd.enabled=true or backups.enabled=false." -}}
 {{- end -}}
 {{- if and .Values.etcd.enabled (eq (mod (int .Values.etcd.replicas) 2) 0) -}}
 {{- fail (printf "\n\ninvalid etcd.replicas %d: must be 1, 3, or 5. An even number of members does not improve fault tolerance." (int .Values.etcd.replicas)) -}}

@@ -51,6 +51,19 @@ spec:
           ports:
             - name: status
               containerPort: 8080
+          startupProbe:
+            httpGet:
+              path: /status
+              port: status
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 60
+          livenessProbe:
+            httpGet:
+              path: /status
+              port: status
+            periodSeconds: 30
+            timeoutSeconds: 5
           readinessProbe:
             httpGet:
               path: /status

@@ -6,7 +6,7 @@ metadata:
   name: {{ include "rollbook.fullname" . }}-backups
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- /* Without the instance label, deleting the release's data volumes by that label spares the backups. */}}
+    {{- /* Omit the instance label, so that deleting the release's data volumes by that label does not delete the backups. */}}
     {{- omit (include "rollbook.labels" (dict "root" $ "component" "backups") | fromYaml) "app.kubernetes.io/instance" | toYaml | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep

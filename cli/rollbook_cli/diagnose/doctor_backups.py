@@ -29,11 +29,11 @@ def check_records(report: InstallationReport) -> Iterator[ClusterFinding]:
         )
         yield "error", "import", detail, f"Unless it is still running, repeat the import. See {_GUIDE}."
     if report.damaged_count:
-        names = ", ".join(report.damaged_configs) or "their names are visible to administrators"
+        names = ", ".join(report.damaged_configs) or "run as an administrator to see the names"
         if 0 < len(report.damaged_configs) < report.damaged_count:
             names += f", and {report.damaged_count - len(report.damaged_configs)} more"
         count = format_count(report.damaged_count, "configuration")
-        detail = f"the stored content of {count} is missing or does not match, so backups fail: {names}"
+        detail = f"backups fail because of missing or corrupted records in {count}: {names}"
         yield (
             "error",
             "damaged configurations",
@@ -47,32 +47,37 @@ def check_backups(status: BackupStatus | None, now: float) -> ClusterFinding:
     if status is None:
         advice = f"Set backups.enabled=true (--backup-dir), unless you make your own backups. See {_GUIDE}."
         return "warning", "backups", "no backups are scheduled", advice
-    state = "no backup is known"
+    state = "no successful backup has been reported"
     if status.last_success:
         kept = format_count(sum(status.keys.values()), "backup")
         state = f"the newest of {kept} is from {format_time(status.last_success)} UTC"
     is_overdue = now - status.last_success > status.interval + GRACE_PERIOD
     if status.failure:
         advice = "The existing backups are kept. After fixing the cause, run `rollbook-records backup`."
-        return "error" if is_overdue else "warning", "backups", f"{state}; failing: {status.failure}", advice
+        return (
+            "error" if is_overdue else "warning",
+            "backups",
+            f"{state}; the last attempt failed: {status.failure}",
+            advice,
+        )
     if not status.last_success:
         return "warning", "backups", "the first backup has not finished yet", "Check again shortly."
     if is_overdue:
-        return "error", "backups", f"overdue; {state}", "Check that the backup volume responds."
+        return "error", "backups", f"overdue; {state}", "Check that the backup volume is accessible."
     return "ok", "backups", state, ""
 
 
 def check_backup_keys(status: BackupStatus, encryption: EncryptionStatus | None) -> Iterator[ClusterFinding]:
-    """Report the kept backups that the registry cannot decrypt, and those that predate its encryption."""
+    """Report the backups that the registry cannot decrypt, and the backups that predate its encryption."""
     available = encryption.keys if encryption is not None else []
     for key, count in status.keys.items():
-        backups = format_count(count, "kept backup")
+        backups = format_count(count, "retained backup")
         if key == NO_KEY and encryption is not None and encryption.write_key != NO_KEY:
-            advice = "Run `rollbook-records backup`, and delete the files whose names contain no key."
+            advice = "Run `rollbook-records backup`, and delete the backup files whose names have no key ID."
             yield (
                 "warning",
                 "backup keys",
-                f"{backups} from before the encryption can be read without a key",
+                f"{backups} created before encryption was enabled can be read without a key",
                 advice,
             )
         elif key != NO_KEY and key not in available:

@@ -130,16 +130,16 @@ def _check_unused_keys(
     if backups is not None:
         needed = [key for key in unused if key in backups.keys]
         if needed:
-            uses = ", ".join(f"{key} by {format_count(backups.keys[key], 'kept backup')}" for key in needed)
-            advice = "Wait until newer backups have replaced them, or keep a copy of these keys elsewhere."
+            uses = ", ".join(f"{key} ({format_count(backups.keys[key], 'backup')})" for key in needed)
+            advice = "Before you remove these keys, wait for newer backups or save a copy of the keys."
             return (
                 "warning",
                 subject,
-                f"no record needs {keys}, but these keys are still needed: {uses}",
+                f"no record uses {keys}, but retained backups still require these keys: {uses}",
                 advice,
             )
         if backups.failure and not backups.last_success:
-            detail = f"do not remove {keys} yet: the kept backups could not be checked"
-            return "warning", subject, detail, "Fix the failure of the backups first."
+            detail = f"do not remove {keys} yet: the retained backups could not be checked"
+            return "warning", subject, detail, "Resolve the backup failure first."
     advice = "Keep a copy elsewhere for as long as you keep backups from before the last key change."
     return "ok", subject, f"{keys} can be removed from the keys file", advice

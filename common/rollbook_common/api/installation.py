@@ -56,7 +56,8 @@ class InstallationReport(msgspec.Struct, kw_only=True):
 
     Attributes:
         etcd: The state of etcd's quorum, or null if the registry does not use etcd.
-        damaged_count: The number of configurations whose content is missing or does not match.
+        damaged_count: The number of configurations whose metadata is unreadable, or whose content is missing
+            or does not match its MD5 hash.
         damaged_configs: The names of up to ten of those configurations.
         unfinished_imports: The Unix start time of each import that is in progress or was interrupted.
         backups: The state of the scheduled backups, or null if there is no schedule. Older registries omit

@@ -36,7 +36,7 @@ _ERROR_PREFIX: Final = "Error: "
 
 
 class BackupSchedule(BackupMonitor):
-    """Runs the backups. The directory is its only state, so restarts neither skip nor repeat a backup."""
+    """Runs the backups. The directory determines when one is due, so restarts do not affect the schedule."""
 
     def __init__(self, directory: Path, storage: StorageSettings, *, interval: float, keep: int) -> None:
         super().__init__(interval)
@@ -114,7 +114,7 @@ class BackupSchedule(BackupMonitor):
             value = getattr(self._storage, item.field)
             if value != item.default and not item.meta.hidden:
                 arguments.append(f"{item.flag}={','.join(value) if isinstance(value, tuple) else value}")
-        # The registry may have overridden its variables, so the command must not see them.
+        # Omit the ROLLBOOK_* variables, because the registry's flags may have overridden them.
         environment = {name: v for name, v in os.environ.items() if not name.startswith(VARIABLE_PREFIX)}
         # uvloop would fork, which blocks for longer the more memory the registry uses. Popen uses vfork.
         process = subprocess.Popen(  # noqa: S603  # runs a fixed module without a shell

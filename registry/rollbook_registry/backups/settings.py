@@ -13,9 +13,9 @@ from rollbook_registry.runtime.settings_group import SettingsGroup
 class BackupSettings(SettingsGroup):
     backup_dir: Path | None = setting(
         None,
-        "Directory in which the registry keeps backups of its durable records. Setting it enables scheduled "
-        "backups. It is created if it does not exist.",
-        formula="Use another volume than that of --data-dir, and give each replica its own directory.",
+        "Directory in which the registry keeps backups of its durable records. Setting this flag enables "
+        "scheduled backups. The directory is created if it does not exist.",
+        formula="Put it on a different volume from --data-dir, and give each replica its own directory.",
     )
     backup_interval: float = setting(
         86_400.0,

@@ -161,7 +161,7 @@ def parse_keys_file(data: bytes) -> KeyRing:
     try:
         return parse_keys(unmarked.decode("ascii", "replace"))
     except ValueError as error:
-        raise ValueError(f"{error}; the file is not entirely UTF-8, so also save it as UTF-8") from None
+        raise ValueError(f"{error}; the file also seems to contain UTF-16, so save it as UTF-8") from None
 
 
 def parse_keys(text: str) -> KeyRing:

@@ -6,8 +6,9 @@ backups and imports. The socket has the same restrictive permissions as the data
 Messages are length-prefixed MessagePack. The registry first sends the protocol version, and then one response
 for each request. The client requests records one page at a time, so neither process has to hold all of them.
 
-The command reads etcd directly, but it cannot tell a new etcd from one that has lost its data. A registry
-that uses etcd therefore serves another socket, on which it sends one summary of the records that it knows.
+If the store is etcd, the command reads it directly, but cannot distinguish a new etcd cluster from one that
+has lost its data. The registry therefore listens on a different socket, which returns a summary of the
+records that the registry has loaded.
 """
 
 from __future__ import annotations

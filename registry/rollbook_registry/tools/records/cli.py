@@ -119,8 +119,9 @@ def main() -> None:
     "--output",
     "-o",
     type=option_type(Path),
-    help="Write to this file instead of standard output. The file is replaced only after the new export has "
-    "been read back, and only if the store still has most of the records in the old file.",
+    help="Write to this file instead of standard output. An existing file is replaced only after the new "
+    "export has been validated. Without --force, the command fails if the store appears to have lost "
+    "the records in that file.",
 )
 @click.option("--plaintext", is_flag=True, help="Do not encrypt the output, for example to edit it.")
 @click.option(
@@ -167,7 +168,7 @@ def backup(
 ) -> None:
     """Add a backup of PLACE to the directory of scheduled backups now.
 
-    The backup is read back and validated before it counts, and before any older backup is deleted.
+    The backup is read back and validated before it is added. Older backups are deleted only after that.
     """
     if backup_dir is None:
         raise click.UsageError(
@@ -227,7 +228,7 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     is_flag=True,
     help=(
         "Also import records that this version cannot parse or would reject, such as those from a newer "
-        "version, and configurations whose content is missing or does not match."
+        "version, and configurations whose content is missing or does not match its MD5 hash."
     ),
 )
 @click.option(
@@ -243,8 +244,8 @@ def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) ->
     The whole input is validated before anything is written. By default, the import fails without making
     changes if any record already exists with a different value.
 
-    If an import is interrupted, each configuration is either the old one or the new one. Until you repeat the
-    import, `rollbook doctor` reports an error and exports fail.
+    If an import is interrupted, each configuration has either its old content or its new content. Until you
+    repeat the import, `rollbook doctor` reports an error and exports fail.
 
     If the input is a pipe, new and changed records are buffered in the data directory until they are written.
     """

@@ -111,7 +111,7 @@ class Exporter:
         return await self.write_file(path, earlier=earlier, earlier_name=str(path))
 
     async def write_file(self, path: Path, *, earlier: Inventory | None, earlier_name: str) -> int:
-        """Write a file that appears only if it is valid, and has lost no records since ``earlier``."""
+        """Write the export atomically. Fail if it is invalid, or if ``earlier`` suggests a loss of data."""
         try:
             with AtomicFile(path) as file:
                 await self._write_records(file.write_chunk, shows_progress=True)
@@ -131,7 +131,7 @@ class Exporter:
         return self._encoder.count
 
     def read_earlier_export(self, path: Path) -> Inventory | None:
-        """Summarize as much of an export as is readable, even without its key. Return ``None`` if none is."""
+        """Summarize the readable part of an export, even without its key. Return ``None`` for other files."""
         inventory, is_export = Inventory(), False
         with path.open("rb") as file, contextlib.suppress(Problem):
             reader = ExportReader(file, keep_unreadable=True, keys=self._keys, requires_keys=False)
@@ -215,7 +215,8 @@ class Exporter:
             )
         if damaged := self._inventory.describe_damaged_configs():
             faults.append(
-                f"a registry could not serve {format_count(len(damaged), 'configuration')}; publish, delete, "
+                f"the store contains {format_count(len(damaged), 'damaged configuration')}; republish, "
+                "delete, "
                 "or restore the configurations that `rollbook doctor` lists"
             )
         if faults and not self.accepts_damage:
@@ -230,8 +231,9 @@ class Exporter:
         if corrupted and not self.accepts_damage:
             raise Problem(
                 "conflict",
-                f"the store contains {format_count(len(corrupted), 'corrupted record')}; write or restore "
-                "the records that `rollbook-records export` lists. To save them as they are, run "
+                f"the store contains {format_count(len(corrupted), 'corrupted record')}; run "
+                "`rollbook-records export` to list them, and then overwrite them or restore a backup. To "
+                "save them as they are, run "
                 f"`rollbook-records export --force`{format_list(corrupted)}",
             )
 
@@ -239,9 +241,10 @@ class Exporter:
         if lost := self._inventory.find_suspicious_loss(earlier):
             raise Problem(
                 "conflict",
-                f"the store appears to have lost its data: of the {earlier.lasting_count} configurations and "
-                f"other records in {name}, it no longer has {len(lost)}. Restore that backup or, if the "
-                f"change is intended, run the command once with --force{format_list(lost)}",
+                f"the store appears to have lost its data: it is missing {len(lost)} of the "
+                f"{earlier.lasting_count} configurations and other records in {name}. Restore that backup. "
+                "If the change is intended, run `rollbook-records backup` or `export` once with "
+                f"--force{format_list(lost)}",
             )
 
     def _read_back(self, file: AtomicFile) -> None:

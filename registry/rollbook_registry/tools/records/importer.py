@@ -150,7 +150,7 @@ class Importer:
                 "old and new records; use another backup, or --force to import it anyway",
             )
         if damaged := wanted.inventory.describe_damaged_configs():
-            fault = f"a registry could not serve {format_count(len(damaged), 'configuration')} in the input"
+            fault = f"the input contains {format_count(len(damaged), 'damaged configuration')}"
             if not self.keep_unreadable:
                 raise Problem(
                     "bad_value",

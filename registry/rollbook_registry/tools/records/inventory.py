@@ -92,7 +92,7 @@ class Inventory:
         return len(self._lasting_keys)
 
     def list_missing_counterparts(self) -> list[str]:
-        """Return the keys of the content that metadata lacks, and of the metadata that content lacks."""
+        """Return the key of the missing record for each version that has only metadata or only content."""
         metadata, content = self._expected_hashes.keys(), self._content_hashes.keys()
         return [
             *(f"{CONFIG_TEXTS.name}/{name}" for name in metadata - content),
@@ -136,14 +136,17 @@ class Inventory:
 
 
 def _is_lasting(kind: str, name: str) -> bool:
-    """Return whether a record normally stays. Its content stands for a configuration, unlike a tombstone."""
+    """Return whether a record is long-lived.
+
+    A configuration is represented by its content, because its metadata remains as a tombstone after deletion.
+    """
     if kind == CONFIG_TEXTS.name:
         return name.endswith(f"/{FORMAL}")
     return kind not in {CONFIGS.name, CONFIG_HISTORY.name, OVERRIDES.name}
 
 
 def find_prefix_extension(key: str) -> str:
-    """Return the start of a key that belongs to an installation with a longer etcd prefix, if it does."""
+    """If a key belongs to an installation with a longer etcd prefix, return the extra part of the prefix."""
     parts = key.split("/")
     for start in range(len(parts)):
         found = RECORD_CODEC.decode_record(KeyChange("/".join(parts[start:]), None))

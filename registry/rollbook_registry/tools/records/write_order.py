@@ -145,8 +145,9 @@ class Batcher:
     def add_step(self, step: Step) -> Iterator[Step]:
         """Add a step, and yield the batches that are now complete."""
         if not fits_in_batch(len(step.changes), measure_batch(step.changes, step.expect)):
-            # No record that the registry writes comes close to this. The old values have just been verified,
-            # so giving up the precondition is a smaller risk than splitting the step.
+            # The step exceeds the size of a commit, which records written by the registry hardly ever do. The
+            # old values have just been verified, so dropping the precondition is safer than splitting the
+            # step.
             step = step._replace(expect={})
         self._steps.append(step)
         self._sizes.append(measure_batch(step.changes, step.expect))

@@ -38,7 +38,7 @@ from rollbook_sidecar.cli import main as sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
 SECRET = "s3cr3t"
-"""Part of the invalid files, which no message may repeat."""
+"""A string in the invalid files that must not appear in any message."""
 
 
 class Program(NamedTuple):
@@ -125,7 +125,7 @@ CASES = [
 ]
 
 RETRIED = {("sidecar", "--token-file"), ("operator", "--token-file")}
-"""Files that a program reads for each connection. It starts with an invalid one, but it cannot log in."""
+"""Files that a program reads for each connection. If one is invalid, it starts but cannot log in."""
 
 
 def make_kubeconfig(authority, **user):
@@ -253,7 +253,7 @@ def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case,
     ],
     ids=describe,
 )
-async def test_a_program_starts_exactly_if_the_check_passes(case, name, files):
+async def test_a_program_starts_if_and_only_if_the_check_passes(case, name, files):
     is_valid = (await asyncio.to_thread(check, case, name, files)).exit_code == 0
     script = Path(sys.executable).with_name(f"rollbook-{case.program}")
     async with LoggedProcess(str(script), *make_arguments(case, name, files)) as process:
@@ -267,7 +267,7 @@ async def test_a_program_starts_exactly_if_the_check_passes(case, name, files):
 
 
 @pytest.mark.parametrize("name", ["token", "login", "empty", "text", "code_page", "missing"])
-def test_a_token_file_passes_the_check_exactly_if_the_program_can_log_in_with_it(name, files):
+def test_a_token_file_passes_the_check_if_and_only_if_the_program_can_log_in_with_it(name, files):
     tokens = {"operator": create_token_reader(files[name])(), "sidecar": None}
     with contextlib.suppress(OSError):
         tokens["sidecar"] = _make_token_reader(files[name])()

@@ -126,7 +126,7 @@ async def test_ordinary_changes_do_not_stop_backups(tmp_path):
     assert len(numbers(site)) == 5
 
 
-async def test_a_loss_is_noticed_without_the_key_and_past_a_corrupted_backup(tmp_path):
+async def test_data_loss_is_detected_despite_a_missing_key_and_a_corrupted_backup(tmp_path):
     lost, new = BackupSite(tmp_path / "lost"), BackupSite(tmp_path / "new")
     lost.settings["encryption_keys_file"] = write_keys(tmp_path, OLD)
     new.settings["encryption_keys_file"] = write_keys(tmp_path, NEW)
@@ -227,7 +227,7 @@ def test_an_overdue_backup_is_an_error(age, failure, level):
     assert check_backups(status, 1e9 + age)[0] == level
 
 
-async def test_doctor_follows_the_keys_that_kept_backups_need(tmp_path):
+async def test_doctor_reports_the_keys_that_retained_backups_need(tmp_path):
     site, unused = BackupSite(tmp_path), "unused encryption keys"
 
     async def switch_keys(*keys):
@@ -238,10 +238,10 @@ async def test_doctor_follows_the_keys_that_kept_backups_need(tmp_path):
 
     await fill(site)
     await site.back_up()
-    assert "1 kept backup from before the encryption" in (await switch_keys(OLD))["backup keys"][1]
+    assert "1 retained backup created before encryption" in (await switch_keys(OLD))["backup keys"][1]
     await site.back_up("--backup-keep=1")
     level, detail = (await switch_keys(NEW, OLD))[unused]
-    assert (level, f"{OLD_ID} by 1 kept backup" in detail) == ("warning", True)
+    assert (level, f"{OLD_ID} (1 backup)" in detail) == ("warning", True)
     assert f"the keys file lacks {OLD_ID}" in (await switch_keys(NEW))["backup keys"][1]
     await site.back_up("--backup-keep=1")
     found = await switch_keys(NEW, OLD)

@@ -12,6 +12,7 @@ import sys
 
 import pytest
 import structlog.testing
+from tests.support.storage import etcd_cluster
 from tests.support.storage.backup_sites import BackupSite, make_content, publish, run_doctor
 from tests.support.storage.encryption_keys import OLD, write_keys
 from tests.support.storage.record_exports import encode_export, parse_export
@@ -105,7 +106,7 @@ async def list_states(old, new):
 
 
 def edit(lineage, count):
-    """Return versions of which each diff is valid only for its own successor."""
+    """Return a series of versions in which each diff applies only to the next version."""
     return [f"{lineage} {'x' * n} {n} {lineage}".encode() for n in range(count)]
 
 
@@ -210,11 +211,23 @@ def save(path, records):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_every_configuration_is_readable_after_a_kill_at_a_random_point(site, tmp_path):
+    await kill_imports(site, tmp_path, rounds=2 if site.etcd else 4)  # The fake etcd is slow at this size.
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(900)
+async def test_every_configuration_is_readable_after_a_kill_with_a_real_etcd(tmp_path):
+    await asyncio.to_thread(etcd_cluster.program)
+    async with etcd_cluster.Etcd(tmp_path / "etcd", 1) as etcd:
+        await kill_imports(BackupSite(tmp_path, url=etcd.urls[0]), tmp_path, rounds=6)
+
+
+async def kill_imports(site, tmp_path, *, rounds):
     site.settings["encryption_keys_file"] = write_keys(tmp_path, OLD)
     rng, editions = random.Random(73), [make_edition(number, 900, large=2) for number in range(2)]
     files = [save(tmp_path / f"edition-{n}", records) for n, (_, records) in enumerate(editions)]
     await site.run("import", f"--input={files[0]}")
-    for target in (1, 0) if site.etcd else (1, 0, 1, 0):  # The fake etcd is slow with this many records.
+    for target in itertools.islice(itertools.cycle((1, 0)), rounds):
         status, _ = await interrupt_import(
             site, files[target], commits=rng.randrange(2, 15), delay=rng.uniform(1e-6, 0.01)
         )

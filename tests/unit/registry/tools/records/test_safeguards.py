@@ -52,7 +52,7 @@ async def test_a_new_registry_exports_no_records(site):
 
 
 @pytest.mark.parametrize("prefix", ["/shop/", "/rollbook/shop/main/"])
-async def test_a_missing_prefix_fails_the_export(etcd_site, tmp_path, prefix):
+async def test_a_wrong_etcd_prefix_fails_the_export(etcd_site, tmp_path, prefix):
     etcd_site.settings["etcd_prefix"] = prefix
     await fill(etcd_site)
     async with etcd_site.registry():
@@ -65,7 +65,7 @@ async def test_a_missing_prefix_fails_the_export(etcd_site, tmp_path, prefix):
 
 
 @pytest.mark.parametrize("mode", ["--replace", "--overwrite"])
-async def test_a_missing_prefix_fails_the_import(etcd_site, mode):
+async def test_a_wrong_etcd_prefix_fails_the_import(etcd_site, mode):
     etcd_site.settings["etcd_prefix"] = "/rollbook/shop/main/"
     backup = await fill(etcd_site)
     stored = etcd_site.etcd.at()
@@ -137,7 +137,7 @@ async def test_doctor_finds_damage_before_a_restart_and_its_advice_repairs_it(si
         await site.export()
 
 
-async def test_half_of_a_configuration_is_checked_against_the_store(site):
+async def test_metadata_or_content_imported_alone_is_checked_against_the_store(site):
     records = parse_export(await fill(site)).records
     described = records[METADATA].replace(b"{", b'{"description":"edited",', 1)
     await site.run("import", "--overwrite", given=encode({METADATA: described}))
@@ -159,7 +159,7 @@ async def test_output_replaces_a_file_only_on_success(site, tmp_path):
     assert (file.read_bytes(), file.stat().st_mode & 0o777) == (backup, 0o600)
     for change, message in (
         ({"namespace/broken": b"{"}, "1 corrupted record"),
-        ({"namespace/broken": None, CONTENT: None}, "could not serve"),
+        ({"namespace/broken": None, CONTENT: None}, "1 damaged configuration"),
         (dict.fromkeys(parse_export(backup).records) | {"namespace/new": b"{}"}, "lost its data"),
     ):
         await site.write(change)
