@@ -61,7 +61,7 @@ def check_backups(status: BackupStatus | None, now: float) -> ClusterFinding:
             advice,
         )
     if not status.last_success:
-        return "warning", "backups", "the first backup has not finished yet", "Check again shortly."
+        return "warning", "backups", "the backup directory has no complete backup", "Check again shortly."
     if is_overdue:
         return "error", "backups", f"overdue; {state}", "Check that the backup volume is accessible."
     return "ok", "backups", state, ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, bad_value
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.auth.first_administrator import check_password_file
 from rollbook_registry.replication.core.peer_handshake import read_peer_secrets
@@ -34,6 +34,10 @@ def check_files(settings: RegistrySettings) -> None:
         _check_etcd_files(settings.etcd_access)
     if settings.nacos_admin_password_file is not None:
         check_password_file(settings.nacos_admin_password_file)
+    if (directory := settings.backup_dir) is not None:
+        existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
+        if not existing.is_dir():
+            raise bad_value("--backup-dir", str(directory), "the path of a directory")
 
 
 def _check_etcd_files(access: EtcdAccess) -> None:

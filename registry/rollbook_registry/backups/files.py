@@ -7,17 +7,21 @@ make a new backup look like the oldest.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_common.api.encryption import NO_KEY
-from rollbook_common.files.durable_files import TEMPORARY_SUFFIX
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
 _NAME_REGEX: Final = re.compile(r"records-([0-9]{6,15})-([0-9]{8}T[0-9]{6}Z)(?:-key-([0-9a-f]{8}))?\.jsonl")
+_CLOSING_LINE_REGEX: Final = re.compile(rb'"records":[0-9]+\}\s*\Z')
+_TAIL_BYTES: Final = 64
 
 
 class BackupFile(NamedTuple):
@@ -46,8 +50,11 @@ def list_backups(directory: Path) -> list[BackupFile]:
     return sorted(backups)
 
 
-def remove_partial_backups(directory: Path) -> None:
-    """Remove the files that killed backups have left behind."""
-    for path in directory.glob(f"*{TEMPORARY_SUFFIX}"):
-        if _NAME_REGEX.fullmatch(path.stem):
-            path.unlink(missing_ok=True)
+def find_newest_complete(backups: Sequence[BackupFile]) -> BackupFile | None:
+    """Skip the backups that have lost their closing line, for example in an incomplete copy of the volume."""
+    for backup in reversed(backups):
+        with contextlib.suppress(FileNotFoundError), backup.path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+            if _CLOSING_LINE_REGEX.search(file.read()):
+                return backup
+    return None

@@ -17,12 +17,14 @@ import structlog
 from rollbook.backoff import compute_backoff
 from rollbook_common.api.installation import BackupStatus
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, list_settings
-from rollbook_registry.backups.files import list_backups
+from rollbook_registry.backups.files import find_newest_complete, list_backups
 from rollbook_registry.backups.monitor import REFRESH_INTERVAL, BackupMonitor
 from rollbook_registry.storage.settings import StorageSettings
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from rollbook_registry.backups.files import BackupFile
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -43,23 +45,23 @@ class BackupSchedule(BackupMonitor):
         self._directory = directory
         self._keep = keep
         self._storage = storage
-        self._newest: Path | None = None
+        self._newest: BackupFile | None = None
         self._failures = 0
         self._retry_at = 0.0
 
     async def _update_status(self) -> None:
         try:
             backups = await asyncio.to_thread(list_backups, self._directory)
+            newest = await asyncio.to_thread(find_newest_complete, backups)
         except OSError as error:
-            self._set_failure(f"cannot list {self._directory}: {error.strerror}")
+            self._set_failure(f"cannot read {self._directory}: {error.strerror}")
             return
-        newest = backups[-1].path if backups else None
         if newest != self._newest:
             # A manual backup also ends a series of failures.
             self._newest, self._failures, self._retry_at = newest, 0, 0.0
         self.status = BackupStatus(
             interval=self.status.interval,
-            last_success=backups[-1].created_at if backups else 0.0,
+            last_success=newest.created_at if newest is not None else 0.0,
             keys=dict(Counter(backup.key_id for backup in backups)),
             failure=self.status.failure if self._failures else "",
         )

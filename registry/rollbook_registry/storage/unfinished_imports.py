@@ -40,6 +40,9 @@ IMPORT_MARKERS: Final = RecordKind(
     parse_key=lambda parts: parts[0],
 )
 
+REFILL_PREFIX: Final = "refill-"
+"""Starts the ID of an import into an empty store. Until it has finished, etcd still counts as lost."""
+
 
 def is_import_marker(key: str) -> bool:
     return key.startswith(f"{IMPORT_MARKERS.name}/")

@@ -37,6 +37,7 @@ from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
 from rollbook_registry.storage.etcd.loader import RecordLoader
 from rollbook_registry.storage.etcd.paging import RecordPages
 from rollbook_registry.storage.generated_records import RECREATED_KEYS, are_all_generated, is_generated
+from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS, REFILL_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -297,13 +298,22 @@ class EtcdWatcher:
         """Keep the known records if etcd has lost them, because clients would delete their copies too."""
         # Nothing has ever been written to an etcd at revision 1, so nobody has deleted the records.
         suspect = self.synced_records and (self.expects_records or header.revision <= 1)
-        if suspect and await self._has_lost_records(url):
+        # The order matters: an import commits its marker no later than its first record.
+        if suspect and (await self._has_lost_records(url) or await self._is_being_refilled(url)):
             raise EtcdError(
                 StoreOutcome.NOT_LOADED,
                 f"etcd has no records under {self._prefix.decode()}, but this registry knows of "
                 f"{len(self.synced_records)} and keeps serving them; restore etcd with `rollbook-records "
                 "import`, as described in docs/guides/repair-storage.md",
             )
+
+    async def _is_being_refilled(self, url: str) -> bool:
+        """Return whether an import into an empty etcd has not finished, so that records are still missing."""
+        start = self._prefix + f"{IMPORT_MARKERS.name}/{REFILL_PREFIX}".encode()
+        body = json_codec.encode_range_request(
+            start, json_codec.prefix_range_end(start), limit=1, keys_only=True
+        )
+        return bool((await self._fetch_range(url, body)).kvs)
 
     async def _has_lost_records(self, url: str) -> bool:
         """Return whether etcd has lost its data, ignoring records that a replica has generated since."""

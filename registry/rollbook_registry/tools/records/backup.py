@@ -8,8 +8,9 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook_common.files.durable_files import sync_directory
 from rollbook_common.program.wording import format_count
-from rollbook_registry.backups.files import list_backups, name_backup, remove_partial_backups
+from rollbook_registry.backups.files import list_backups, name_backup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,12 +19,13 @@ if TYPE_CHECKING:
     from rollbook_registry.tools.records.exporter import Exporter
 
 LOCK_FILE: Final = ".lock"
+UNNAMED_FILE: Final = ".next-backup"
+"""The next backup replaces this file if a killed backup has left it behind."""
 
 
 async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None) -> str:
     """Create a backup and return a summary. Nothing is deleted unless the new backup is valid."""
     with _lock_directory(directory):
-        remove_partial_backups(directory)
         backups = list_backups(directory)
 
         # Compare the store with the newest backup that is still readable.
@@ -33,9 +35,12 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
             if earlier is not None:
                 break
 
+        # The final name contains the ID of the key, which is known only once the store is open.
+        created_at, unnamed = time.time(), directory / UNNAMED_FILE
+        count = await exporter.write_file(unnamed, earlier=earlier, earlier_name=earlier_name)
         number = backups[-1].number + 1 if backups else 1
-        path = directory / name_backup(number, created_at=time.time(), key_id=exporter.key_id)
-        count = await exporter.write_file(path, earlier=earlier, earlier_name=earlier_name)
+        path = unnamed.rename(directory / name_backup(number, created_at=created_at, key_id=exporter.key_id))
+        sync_directory(directory)
 
         expired = [] if keep is None else backups[: max(0, len(backups) + 1 - keep)]
         for backup in expired:

@@ -177,7 +177,7 @@ def backup(
         )
 
     async def work(settings: StorageSettings) -> str:
-        exporter = Exporter(place, settings, report=_report, accepts_loss=force)
+        exporter = Exporter(place, settings, report=_report, uses_store_key=True, accepts_loss=force)
         return await create_backup(exporter, backup_dir, keep=backup_keep)
 
     _report(_run_records_command(work, values))

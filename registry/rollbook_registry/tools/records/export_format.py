@@ -40,6 +40,8 @@ MAX_REPORTED_LINES: Final = 10
 MAX_LINE_LENGTH: Final = 4 * MAX_BATCH_BYTES
 """Limit on the characters in a line. Escaping at most triples the size of a record."""
 _READ_BYTES: Final = 256 * 1024
+_COMPRESSED_STARTS: Final = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh", b"PK\x03\x04")
+"""The signatures of gzip, Zstandard, xz, bzip2, and zip."""
 
 
 class _ExportLine(msgspec.Struct, omit_defaults=True):
@@ -52,12 +54,13 @@ class _ExportLine(msgspec.Struct, omit_defaults=True):
 class ExportEncoder:
     """Encodes an export line by line. Without its closing line, an export cannot be imported."""
 
-    def __init__(self, keys: KeyRing = NO_KEYS) -> None:
+    def __init__(self, keys: KeyRing = NO_KEYS, key_id: str = "") -> None:
         self._key_ring = keys
+        self.key_id = key_id or keys.first_id
         self.count = 0
 
     def encode_record(self, key: str, value: bytes) -> bytes:
-        line = _make_export_line(key, self._key_ring.encrypt(key, value, self._key_ring.first_id))
+        line = _make_export_line(key, self._key_ring.encrypt(key, value, self.key_id))
         line.records = UNSET if self.count else None
         self.count += 1
         return _escape_non_ascii(msgspec.json.encode(line).decode()).encode() + b"\n"
@@ -136,6 +139,8 @@ class ExportReader:
         """Yield the offset and bytes of each line."""
         offset = self._stream.tell() if self._stream.seekable() else 0
         pending = bytearray(self._stream.read(_READ_BYTES))
+        if pending.startswith(_COMPRESSED_STARTS):
+            raise Problem("bad_value", "the input is compressed; decompress it first", field="file")
         self._encoding = detect_encoding(bytes(pending[:4]))
         newline = "\n".encode(self._encoding)
         searched, number = 0, 1

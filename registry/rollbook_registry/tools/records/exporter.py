@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from rollbook.errors import Problem, bad_value
+from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.program.progress import Progress
 from rollbook_common.program.wording import format_count
@@ -70,6 +71,8 @@ class Exporter:
 
     Attributes:
         report: Receives warnings.
+        uses_store_key: Whether to encrypt with the key that the registry writes with. The keys file can
+            change long before the registry restarts, and scheduled backups must not switch keys early.
         accepts_loss: Whether to export a store that appears to have lost records.
         accepts_damage: Whether to export damaged records, and the records of an unfinished import.
     """
@@ -79,17 +82,20 @@ class Exporter:
     _: dataclasses.KW_ONLY
     report: Callable[[str], None]
     plaintext: bool = False
+    uses_store_key: bool = False
     accepts_loss: bool = False
     accepts_damage: bool = False
 
     def __post_init__(self) -> None:
         self._keys = read_keys_file(self.settings.encryption_keys_file)
         # While encryption is being disabled, the first key is `none`, so the export is plaintext too.
-        output_keys = NO_KEYS if self.plaintext else self._keys
-        self.key_id = output_keys.first_id
-        self._encoder = ExportEncoder(output_keys)
+        self._encoder = ExportEncoder(NO_KEYS if self.plaintext else self._keys)
         self._inventory = Inventory()
         self._checksum = _Checksum()
+
+    @property
+    def key_id(self) -> str:
+        return self._encoder.key_id
 
     async def export_to_stdout(self) -> int:
         """Write the export to standard output, and return the number of records."""
@@ -124,7 +130,7 @@ class Exporter:
             if error.errno is None:
                 raise  # This is an error of the store, which explains itself.
             is_full = error.errno in {errno.ENOSPC, errno.EDQUOT}
-            advice = "; expand the volume, or keep fewer backups" if is_full else ""
+            advice = "; expand the volume, or delete the oldest backups and keep fewer" if is_full else ""
             raise Problem(
                 "store_unavailable", f"cannot write to {path.parent}: {error.strerror}{advice}"
             ) from None
@@ -147,6 +153,8 @@ class Exporter:
             open_place(self.place, self.settings) as store,
             contextlib.aclosing(store.read_pages()) as pages,
         ):
+            if self.uses_store_key and store.write_key != NO_KEY:
+                self._encoder = ExportEncoder(self._keys, store.write_key)
             with Progress("Exporting records") as progress:
                 async for page in pages:
                     # A slow reader must not block the event loop, or requests to etcd would time out.

@@ -20,13 +20,21 @@ import xxhash
 
 from rollbook.errors import Problem, bad_value
 from rollbook_common.program.wording import format_count
+from rollbook_registry.auth.core.user_records import USERS
 from rollbook_registry.backups.files import list_backups
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.move_state import remove_marker
-from rollbook_registry.storage.unfinished_imports import ImportMarker, ImportMarkerChange, is_import_marker
+from rollbook_registry.storage.sqlite.local_socket import fetch_summary
+from rollbook_registry.storage.unfinished_imports import (
+    IMPORT_MARKERS,
+    REFILL_PREFIX,
+    ImportMarker,
+    ImportMarkerChange,
+    is_import_marker,
+)
 from rollbook_registry.tools.records.digests import find_equivalent_keys, list_differing_keys
 from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.import_plan import plan_import
@@ -42,7 +50,7 @@ from rollbook_registry.tools.records.places import (
 from rollbook_registry.tools.records.write_order import Step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from rollbook_registry.storage.settings import StorageSettings
     from rollbook_registry.tools.records.digests import IndexedStore
@@ -62,6 +70,11 @@ def open_input(
             if not backups:
                 raise bad_value("--input", str(source), accepted)
             source = backups[-1].path
+            # Never fall back to an older backup because someone has compressed or renamed the newest one.
+            newest = max(source.parent.glob("records-[0-9]*.jsonl*"))
+            if not newest.name.startswith(source.name):
+                text = f"{newest} is newer but has an unexpected name; pass a single file to --input"
+                raise Problem("bad_value", text, field="--input")
             report(f"reading {source}")
         return source.open("rb")
     except OSError as error:
@@ -95,6 +108,7 @@ class Importer:
             await wanted.validate(self._peek_at_digests)
             for note in wanted.notes:
                 self.report(note)
+            await self._check_place_is_the_registrys()
             if (file := find_missing_file(self.place, self.settings)) is not None:
                 # Check the input first, because opening the store creates the database.
                 self._check_input(wanted)
@@ -102,6 +116,7 @@ class Importer:
                     return _print_plan(plan_import(wanted.digests, {}), {})
                 # An explicit import puts this database back in use, even if its records were moved earlier.
                 remove_marker(file)
+                file.parent.mkdir(parents=True, exist_ok=True)
             async with open_records(self.place, self.settings) as target:
                 existing = {key: value for key, value in target.digests.items() if not is_import_marker(key)}
                 if file is None:
@@ -136,6 +151,22 @@ class Importer:
                     raise
         return {}
 
+    async def _check_place_is_the_registrys(self) -> None:
+        """Reject a default location that the registry in the data directory does not use."""
+        if self.force or self.place not in {"", ETCD_PLACE}:
+            return
+        known = await fetch_summary(self.settings.data_dir)
+        if known is None:
+            return
+        is_etcd = resolve_place(self.place, self.settings) == ETCD_PLACE
+        if not is_etcd or known.prefix not in {"", self.settings.etcd_prefix}:
+            raise Problem(
+                "conflict",
+                f"nothing was imported, because the registry in {self.settings.data_dir} does not use "
+                f"{describe_place(self.place, self.settings)}; pass its --etcd-endpoints and --etcd-prefix "
+                f"({known.prefix or 'unknown'}), or use --force to import anyway",
+            )
+
     async def _add_stored_counterparts(self, wanted: ImportInput, target: IndexedStore) -> None:
         """Where the input has only metadata or only content, check it against the record that will remain."""
         for key in [] if self.replace else wanted.inventory.list_missing_counterparts():
@@ -164,6 +195,11 @@ class Importer:
         place = describe_place(self.place, self.settings)
         if not existing:
             self.report(f"note: {place} has no records yet; make sure that the registry uses this location")
+        if self.replace and _has_users(existing) and not _has_users(wanted.digests):
+            self.report(
+                "warning: the input contains no users, so --replace deletes all of them, including the "
+                "administrator; to create the first administrator again, restart the registry"
+            )
         if self.force:
             return
         if resolve_place(self.place, self.settings) == ETCD_PLACE:
@@ -204,9 +240,11 @@ class Importer:
         keys = [change.key for change in plan.changes]
         for key in keys:
             wanted.check_available(key)
-        marker = RECORD_CODEC.encode_record(
-            ImportMarkerChange(self._identify_import(wanted), ImportMarker(time.time()))
-        )
+        import_id = self._identify_import(wanted)
+        refill_id = REFILL_PREFIX + import_id
+        if are_all_generated(target.digests) or f"{IMPORT_MARKERS.name}/{refill_id}" in target.digests:
+            import_id = refill_id
+        marker = RECORD_CODEC.encode_record(ImportMarkerChange(import_id, ImportMarker(time.time())))
         others = [key for key in target.digests if is_import_marker(key) and key != marker.key]
         # --replace also supersedes every other unfinished import, because it determines all records.
         finished = [marker.key, *others] if self.replace else [marker.key]
@@ -218,14 +256,19 @@ class Importer:
                 first=[Step([marker], {marker.key: await target.read_value(marker.key)})],
                 last=[Step([KeyChange(key, None)], {}) for key in finished],
             )
-        except BaseException:
+        except BaseException as error:
             self.report(
                 "The import did not finish, so the store may mix old and new records. Each configuration is "
                 "intact. Run the same command again to finish the import."
             )
+            if isinstance(error, Problem):
+                raise error.replace(detail=f"the last commit failed: {error.detail}") from None
             raise
         if others and not self.replace:
-            self.report("warning: an earlier import of other records has not finished; repeat that import")
+            self.report(
+                "warning: an earlier import has not finished; repeat it with the same input and options, or "
+                "restore a backup with --replace"
+            )
 
     def _identify_import(self, wanted: ImportInput) -> str:
         """Return an ID that is the same for every import that would finish the work of this one."""
@@ -233,6 +276,10 @@ class Importer:
         for key in sorted(wanted.digests):
             digest.update(key.encode() + wanted.digests[key])
         return digest.hexdigest()
+
+
+def _has_users(keys: Iterable[str]) -> bool:
+    return any(key.startswith(f"{USERS.name}/") for key in keys)
 
 
 def _print_plan(plan: ImportPlan, existing: Mapping[str, bytes]) -> str:

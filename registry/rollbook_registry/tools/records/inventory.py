@@ -6,6 +6,7 @@ Exports, imports, and backups all use this, so that they agree on what is damage
 from __future__ import annotations
 
 import sys
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.auth.core.user_records import SigningKeyChange
@@ -17,7 +18,7 @@ from rollbook_registry.configs.core.records import (
     ConfigChange,
     ConfigTextChange,
 )
-from rollbook_registry.naming.record_kinds import OVERRIDES
+from rollbook_registry.naming.record_kinds import OVERRIDES, PERSISTENT_INSTANCES
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MAX_LISTED: Final = 10
+MIN_LOST_OF_KIND: Final = 3
+"""Deleting the only role, or two of three users, is an ordinary change."""
 
 _UNKNOWN_HASH: Final = "unknown"
 """Stands for the hash of content that a newer version wrote, which this version cannot check."""
@@ -116,13 +119,34 @@ class Inventory:
     def find_suspicious_loss(self, earlier: Inventory) -> list[str]:
         """Return the records that have disappeared, unless ordinary deletions are the likely cause.
 
-        A store that was lost does not stay empty, because the operator and the bridge write their records
-        again. The loss shows in the share of records that are gone, or in a different signing key, which a
-        store never replaces by itself.
+        A store that was lost does not stay empty, because the operator, the bridge, and applications write
+        their records again. Each kind of record is therefore also judged separately.
         """
-        lost = sorted(key for key in earlier._lasting_keys if not self._has_kept(key, earlier))
-        is_another_store = bool(earlier._signing_key) and earlier._signing_key != self._signing_key
-        return lost if is_another_store or 2 * len(lost) > earlier.lasting_count else []
+        lost: dict[str, list[str]] = defaultdict(list)
+        for key in sorted(earlier._lasting_keys):
+            if not self._has_kept(key, earlier):
+                lost[key.partition("/")[0]].append(key)
+        before = earlier._count_kinds()
+        # Persistent instances come and go with their addresses, so only a drop in their number counts.
+        instances = PERSISTENT_INSTANCES.name
+        del lost[instances][max(0, before[instances] - self._count_kinds()[instances]) :]
+        keys = [key for some in lost.values() for key in some]
+
+        # A store never replaces its signing key, so a different key means a different store.
+        if earlier._signing_key and earlier._signing_key != self._signing_key:
+            return keys
+        if 2 * len(keys) > earlier.lasting_count:
+            return keys
+        for kind, some in lost.items():
+            is_significant = kind == CONFIG_TEXTS.name or (
+                kind != instances and len(some) >= MIN_LOST_OF_KIND
+            )
+            if is_significant and 2 * len(some) > before[kind]:
+                return keys
+        return []
+
+    def _count_kinds(self) -> Counter[str]:
+        return Counter(key.partition("/")[0] for key in self._lasting_keys)
 
     def _has_kept(self, key: str, earlier: Inventory) -> bool:
         if key not in self._lasting_keys:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
+import os
 import re
 import sys
 import time
@@ -10,6 +12,7 @@ from unittest import mock
 
 import pytest
 import structlog.testing
+from click.testing import CliRunner
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import LoggedProcess
 from tests.support.registry.servers import until
@@ -19,6 +22,7 @@ from tests.support.storage.record_exports import parse_export
 
 from rollbook_cli.diagnose.doctor_backups import GRACE_PERIOD, check_backups
 from rollbook_common.api.installation import BackupStatus
+from rollbook_registry.app.cli import main as registry_command
 from rollbook_registry.backups.files import list_backups, name_backup
 
 pytestmark = pytest.mark.slow
@@ -62,7 +66,7 @@ async def empty(site):
 async def test_only_the_oldest_backups_are_deleted_and_the_newest_is_restored(site):
     site.backups.mkdir()
     others = [site.backups / name for name in ("notes.tmp", "records", "lost+found")]
-    partial = site.backups / f"{name_backup(9, created_at=0, key_id='none')}.tmp"
+    partial = site.backups / ".next-backup.tmp"
     for path in (*others, partial):
         path.touch()
     for name in "abc":
@@ -113,6 +117,58 @@ async def test_a_new_signing_key_reveals_a_small_loss(tmp_path):
     assert "\n  role/ops" in await site.back_up(status=1)
 
 
+def make_instances(port):
+    entry = b'{"entry":{"service":"db","ip":"10.0.0.%d","port":%d}}'
+    return {
+        f"instance/public/DEFAULT_GROUP/db/10.0.0.{n}:{port}:DEFAULT": entry % (n, port) for n in range(1, 31)
+    }
+
+
+@pytest.mark.parametrize("lost", ["config", "role"])
+async def test_instances_that_register_again_do_not_hide_a_loss(tmp_path, lost):
+    site = BackupSite(tmp_path)
+    await fill(site)
+    await site.write(make_instances(80) | {f"role/{name}": b"{}" for name in "abc"})
+    await site.back_up()
+    await site.write(dict.fromkeys(make_instances(80)) | make_instances(81))
+    await site.back_up()
+    await site.write({key: None for key in parse_export(await site.export()).records if key.startswith(lost)})
+    assert "missing 3 of the 36" in await site.back_up(status=1)
+
+
+async def test_a_changed_keys_file_does_not_affect_backups_before_a_restart(site, tmp_path):
+    file = site.settings["encryption_keys_file"] = write_keys(tmp_path, OLD)
+    async with site.registry() as registry:
+        await publish(registry, "a", "content")
+        for first in (NEW, "none"):
+            file.write_text(f"{first}\n{OLD}\n")
+            await site.back_up()
+    assert [(b.key_id, b'"text"' in b.path.read_bytes()) for b in list_backups(site.backups)] == [
+        (OLD_ID, False)
+    ] * 2
+
+
+async def test_a_truncated_backup_does_not_count_and_is_replaced(tmp_path):
+    site = BackupSite(tmp_path)
+    await fill(site)
+    await site.back_up()
+    os.truncate(list_backups(site.backups)[0].path, 300)
+    async with site.registry(backup_dir=site.backups):
+        await until(lambda: numbers(site) == [1, 2], WAIT)
+
+
+async def test_a_compressed_backup_is_not_skipped_silently(tmp_path):
+    site = BackupSite(tmp_path)
+    await fill(site)
+    await site.back_up()
+    await site.back_up()
+    newest = list_backups(site.backups)[-1].path
+    (compressed := newest.with_suffix(".jsonl.gz")).write_bytes(gzip.compress(newest.read_bytes()))
+    newest.unlink()
+    assert f"{compressed} is newer" in (await site.run("import", "-i", site.backups, status=1)).stderr
+    assert "decompress it" in (await site.run("import", "-i", compressed, status=1)).stderr
+
+
 async def test_ordinary_changes_do_not_stop_backups(tmp_path):
     site, override = BackupSite(tmp_path), "override/public/DEFAULT_GROUP/db/10.0.0.7:5432:DEFAULT"
     await site.write({override: b'{"enabled":false}'})
@@ -146,6 +202,10 @@ async def test_unusable_directories_are_reported(tmp_path):
     assert "contains scheduled backups" in (await site.run("import", "-i", tmp_path, status=1)).stderr
     site.backups.touch()
     assert "must be a writable directory" in await site.back_up(status=1)
+    checked = CliRunner().invoke(
+        registry_command, ["--check-config", f"--backup-dir={site.backups / 'below'}"]
+    )
+    assert (checked.exit_code, "invalid --backup-dir" in checked.stderr) == (2, True)
 
 
 # --- the schedule ----------------------------------------------------------------------------------------

@@ -12,9 +12,11 @@ import sys
 
 import pytest
 import structlog.testing
+from tests.support.registry.servers import until
 from tests.support.storage import etcd_cluster
 from tests.support.storage.backup_sites import BackupSite, make_content, publish, run_doctor
 from tests.support.storage.encryption_keys import OLD, write_keys
+from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.storage.record_exports import encode_export, parse_export
 
 from rollbook.model.configs import make_config_key
@@ -33,7 +35,7 @@ from rollbook_registry.configs.core.records import (
     pack_content,
 )
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.core.interface import KeyChange, check_batch
+from rollbook_registry.storage.core.interface import KeyChange, StoreState, check_batch
 from rollbook_registry.storage.encrypted_store import EncryptedStore
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.cli import main
@@ -266,7 +268,7 @@ async def test_an_interrupted_import_is_reported_until_it_is_repeated(site, tmp_
 
         # Neither an unrelated import nor one that skips the deletions finishes the work.
         other = await site.run("import", given=b'{"key":"namespace/shop","value":{}}')
-        assert "an earlier import of other records has not finished" in other.stderr
+        assert "an earlier import has not finished" in other.stderr
         await site.run("import", "--overwrite", f"--input={new}")
         await site.run("export", status=1)
 
@@ -275,6 +277,29 @@ async def test_an_interrupted_import_is_reported_until_it_is_repeated(site, tmp_
         status, found = await run_doctor(registry)
         assert (status, found["store"]) == (0, ("ok", "healthy"))
         assert await site.export() == old.read_bytes()
+
+
+@pytest.mark.slow
+async def test_a_registry_keeps_its_records_until_an_import_into_a_lost_etcd_has_finished(tmp_path):
+    contents, records = make_edition(0, 200)
+    backup = save(tmp_path / "backup", records)
+    async with serve_scripted_etcd() as (etcd, url):
+        site = BackupSite(tmp_path, etcd, url)
+        await site.run("import", f"--input={backup}")
+        async with site.registry():
+            pass
+        etcd.cluster, etcd.revision, etcd.history = "78", 1, []
+        for _ in range(2):
+            await interrupt_import(site, backup, commits=2)
+        assert 0 < len(etcd.at()) < len(records)
+        async with site.registry(etcd_start_wait=2.0) as registry:
+            store = registry.server.record_store
+            await until(lambda: store.failure and store.state is StoreState.LAST_KNOWN)
+            assert len(registry.server.configs.catalog) == len(contents)
+            await site.run("import", "--replace", f"--input={backup}")
+            await until(lambda: store.state is StoreState.CURRENT, 60)
+            assert len(registry.server.configs.catalog) == len(contents)
+        assert await site.export() == backup.read_bytes()
 
 
 @pytest.mark.slow

@@ -74,6 +74,22 @@ async def test_a_wrong_etcd_prefix_fails_the_import(etcd_site, mode):
     assert etcd_site.etcd.at() == stored
 
 
+@pytest.mark.parametrize("mistake", ["--etcd-prefix=/rolbook/", "--etcd-endpoints="])
+async def test_an_import_fails_if_the_running_registry_uses_another_store(etcd_site, mistake):
+    backup = await fill(etcd_site)
+    async with etcd_site.registry():
+        assert "does not use" in (await etcd_site.run("import", mistake, given=backup, status=1)).stderr
+    assert not (etcd_site.settings["data_dir"] / "rulings.db").exists()
+
+
+async def test_an_import_creates_the_data_directory_and_warns_before_it_deletes_all_users(tmp_path):
+    site, backup = BackupSite(tmp_path), encode({"namespace/a": b"{}"})
+    site.settings["data_dir"] /= "new"
+    await site.run("import", given=backup)
+    await site.write({"user/nacos": b"{}"})
+    assert "contains no users" in (await site.run("import", "--replace", "--dry-run", given=backup)).stderr
+
+
 @pytest.mark.parametrize("regenerated", [{}, {b"/rollbook/namespace/_kubernetes-cluster": b"{}"}])
 async def test_an_etcd_that_has_lost_its_data_fails_the_export(etcd_site, regenerated):
     etcd = etcd_site.etcd
