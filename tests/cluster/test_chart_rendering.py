@@ -586,6 +586,16 @@ def test_backups_add_nothing_unless_they_are_enabled(objects):
     assert "backups" not in json.dumps(list(objects(more=[PRODUCTION, "--set=tls.existingSecret=ours"])))
 
 
+def test_the_memory_limit_must_leave_room_for_a_backup(render):
+    small = [
+        f"--values={CHART / 'values-small.yaml'}",
+        "--set=configs.enabled=true,registry.persistence.enabled=true",
+    ]
+    tight, backups = "--set=registry.resources.limits.memory=512Mi", "--set=backups.enabled=true"
+    assert render(more=[*small, backups]).stderr == render(more=[*small, tight]).stderr == ""
+    assert "registry.resources.limits.memory is 512Mi" in render(more=[*small, tight, backups]).stderr
+
+
 def test_backups_can_use_an_existing_claim(objects):
     found = objects({"backups": {"enabled": True, "persistence": {"existingClaim": "ours"}}})
     assert "PersistentVolumeClaim/rollbook-backups" not in found

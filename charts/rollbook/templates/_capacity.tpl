@@ -51,6 +51,10 @@ Argument: (dict "root" $ "size" <configs.maxSize in bytes>)
 {{- /* A fifth of the memory must remain for instances and connections, unless they cannot use that much. */ -}}
 {{- $discovery := include "rollbook.discoveryNeeds" . | fromJson -}}
 {{- $memory := add $configs (min (div (add $configs 3) 4) $discovery.memory) -}}
+{{- if eq (include "rollbook.backupComponent" .root) "registry" -}}
+{{- /* The process that makes a backup, and its bookkeeping for each configuration. */ -}}
+{{- $memory = add $memory (mul 80 $mi) (mul $count 1536) -}}
+{{- end -}}
 {{- /* The content, a partly used page for each configuration, the write-ahead log, and small snapshots. */ -}}
 {{- $disk := add (div (mul $size 14) 10) (mul $count 4096) (mul 64 $mi) -}}
 {{- /*
