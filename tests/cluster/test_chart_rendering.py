@@ -591,9 +591,9 @@ def test_the_memory_limit_must_leave_room_for_a_backup(render):
         f"--values={CHART / 'values-small.yaml'}",
         "--set=configs.enabled=true,registry.persistence.enabled=true",
     ]
-    tight, backups = "--set=registry.resources.limits.memory=512Mi", "--set=backups.enabled=true"
+    tight, backups = "--set=registry.resources.limits.memory=400Mi", "--set=backups.enabled=true"
     assert render(more=[*small, backups]).stderr == render(more=[*small, tight]).stderr == ""
-    assert "registry.resources.limits.memory is 512Mi" in render(more=[*small, tight, backups]).stderr
+    assert "registry.resources.limits.memory is 400Mi" in render(more=[*small, tight, backups]).stderr
 
 
 def test_backups_can_use_an_existing_claim(objects):
