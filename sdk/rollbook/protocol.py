@@ -364,7 +364,13 @@ class LeaseEnded(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False, 
 
 
 class Snapshot(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """A service's complete instance list and its settings."""
+    """A service's complete instance list and its settings.
+
+    Attributes:
+        settings_unknown: Whether the registry may have lost the service's settings in a restart. The client
+            should keep its cached settings until it receives an update without this flag, or ``settled``.
+            ``current`` and ``delta`` have the same field.
+    """
 
     revision: str
     digest: str
@@ -373,6 +379,7 @@ class Snapshot(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=Fa
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
     proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
+    settings_unknown: bool = False
 
 
 class Current(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -389,6 +396,7 @@ class Current(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=Fal
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
     proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
+    settings_unknown: bool = False
 
 
 class Followed(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -436,6 +444,7 @@ class Delta(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
     proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
+    settings_unknown: bool = False
 
 
 class Config(ConfigFrame, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -450,6 +459,8 @@ class Config(ConfigFrame, frozen=True, kw_only=True, forbid_unknown_fields=False
         encrypted_data_key: The encrypted data key, if the content was encrypted before it was published.
         gray: Name of the gray release, if one applies to this client.
         at: Unix time of the change.
+        unconfirmed: Whether this is only the last known version, because the store is unavailable. A client
+            that already knows a version, including a deletion, must keep it.
         problem: The reason that the registry ended the subscription. If this is set, the fields above are
             omitted.
     """
@@ -462,6 +473,7 @@ class Config(ConfigFrame, frozen=True, kw_only=True, forbid_unknown_fields=False
     gray: str = ""
     at: float = 0.0
     problem: ProblemDetails | None = None
+    unconfirmed: bool = False
 
     def __repr__(self) -> str:
         return f"Config({self.config_key}, version={self.version})"  # Content may be secret.

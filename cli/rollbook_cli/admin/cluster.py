@@ -104,6 +104,8 @@ def _format_replica_state(status: ClusterView) -> str:
 def _format_peer_state(peer: MemberView, owned: StreamView | None) -> str:
     if owned is not None and owned.orphaned is not None:
         return f"unreachable for {owned.orphaned:.0f} s"
+    if peer.is_outdated:
+        return "not ready (behind_store)"
     return "connected" if peer.linked else "one-way connection" if peer.heard else "unreachable"
 
 

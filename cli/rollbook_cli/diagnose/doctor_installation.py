@@ -27,7 +27,14 @@ def check_security(checks: Sequence[SecurityCheck]) -> Iterator[ClusterFinding]:
 
 def check_replicas(peers: Sequence[MemberView]) -> ClusterFinding:
     missing = [str(p.ordinal) for p in peers if not p.linked or p.rank not in {"provisional", "ready"}]
+    etcd_advice = "Check the connection from these replicas to etcd. They recover without a restart."
+    if outdated := ", ".join(str(peer.ordinal) for peer in peers if peer.is_outdated):
+        detail = f"cut off from etcd and rejecting clients: {outdated}"
+        also = f"; missing or not serving: {', '.join(missing)}" if missing else ""
+        return "error", "replicas", detail + also, etcd_advice
     if not missing:
+        if failing := ", ".join(f"{p.ordinal} ({p.store_failure})" for p in peers if p.store_failure):
+            return "warning", "replicas", f"the store is failing on these replicas: {failing}", etcd_advice
         return "ok", "replicas", f"connected to {format_count(len(peers), 'other replica')}", ""
     advice = "Run `rollbook cluster`, and check the pods and logs of these replicas."
     return "warning", "replicas", f"missing or not serving: {', '.join(missing)}", advice

@@ -18,6 +18,8 @@ class MemberView(msgspec.Struct, kw_only=True):
         linked: Whether pings arrive in both directions.
         behind: The number of this replica's writes that the peer was missing at its last ping.
         unsent: The number of bytes queued for the peer.
+        store_failure: Why the peer cannot use etcd. Empty if it can, or if it does not report this.
+        is_outdated: Whether the peer rejects clients because it has missed writes to etcd.
     """
 
     ordinal: int
@@ -28,6 +30,8 @@ class MemberView(msgspec.Struct, kw_only=True):
     rank: str
     behind: int
     unsent: int
+    store_failure: str = ""
+    is_outdated: bool = False
 
 
 class StreamView(msgspec.Struct, kw_only=True):

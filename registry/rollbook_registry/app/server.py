@@ -453,6 +453,8 @@ class RegistryServer(RegistryComponents):
         replicating = start_essential_task(replication.run_replication(), "replication")
         connecting = start_essential_task(peers.maintain_peer_connections(), "peers")
         ready = start_essential_task(serve_when_ready(), "ready")
+        if self.record_store.is_etcd:
+            self._watch_for_lost_etcd(replication, grpc_stack)
 
         async def leave_cluster() -> None:
             await stop_task(ready)
@@ -463,6 +465,16 @@ class RegistryServer(RegistryComponents):
             await stop_task(connecting)
 
         self._stack.push_async_callback(leave_cluster)
+
+    def _watch_for_lost_etcd(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
+        from rollbook_registry.app import outdated_replica  # noqa: PLC0415  # only replicas need it
+
+        lag = replication.store_lag
+        lag.read_position = self.record_store.read_position
+        self._start_task(outdated_replica.probe_store(self, lag), "store probes", stack)
+        self._start_task(
+            outdated_replica.turn_clients_away(self, lag, lambda: self.nacos_grpc), "outdated replica", stack
+        )
 
     def _redirect_clients(self) -> None:
         self.sessions.redirect_sessions("this replica cannot reach a quorum")

@@ -84,6 +84,7 @@ class ConfigCenter:
             clock=clock,
             wall=wall,
             observe_rollout=make_rollout_histogram(metrics).observe if metrics is not None else _ignore_time,
+            may_be_stale=lambda: record_service.is_unconfirmed,
         )
         self.deliveries = Deliveries(clock)
         self.writer = ConfigWriter(

@@ -271,7 +271,7 @@ class ConfigWriter:
         Raises:
             Problem: 404 ``not_found``, or the errors of `publish`.
         """
-        await self._record_service.require_current()
+        await self._record_service.prepare_write()
         old = await self._history.restore_version(HistoryKey(key, FORMAL, version))
         if old is None:
             raise Problem("not_found", f"{key} has no version {version} in its history", field="version")
@@ -354,7 +354,7 @@ class ConfigWriter:
         """Commit a plan, planning again whenever it conflicts with a change by another replica."""
         if self._record_service.needs_confirmation:
             # Catch up first. A stale catalog could produce an empty plan, which no precondition would catch.
-            await self._record_service.require_current()
+            await self._record_service.prepare_write()
         for _ in range(MAX_ATTEMPTS):
             try:
                 planned, growth = await self._plan_within_limits(plan)

@@ -39,6 +39,7 @@ from rollbook_registry.replication.core.messages import (
     Refusal,
     RejectionsRequest,
     ReplicaRank,
+    StoreReport,
     SubscribersRequest,
     decode_peer_message,
     encode_peer_message,
@@ -156,6 +157,7 @@ class Replication:
                 saved=saved,
             )
         )
+        self.store_lag = self._protocol.store_lag
         self._protocol.on_peer_time = clock.merge_peer_time
         self._protocol.anti_entropy.hybrid_time = highest_time
         queries = self._protocol.client_queries
@@ -259,6 +261,9 @@ class Replication:
         )
         known = peer.positions.get(self._protocol.ordinal)
         behind = own.seq - known.seq if known is not None and known.boot == own.boot else own.seq
+        store = (
+            peer.store if peer.store is not None and membership.hears_peer(ordinal, now) else StoreReport()
+        )
         return MemberView(
             ordinal=ordinal,
             boot=peer.boot,
@@ -268,6 +273,8 @@ class Replication:
             rank=peer.rank.name.lower(),
             behind=behind,
             unsent=connection.unsent_bytes if connection is not None else 0,
+            store_failure=store.failure,
+            is_outdated=store.is_outdated,
         )
 
     # --- local writes ------------------------------------------------------------------------------------

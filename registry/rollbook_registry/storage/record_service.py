@@ -19,7 +19,7 @@ from rollbook_registry.storage.core.interface import KeyChange, StoreState
 from rollbook_registry.storage.dry_run import end_dry_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
 
     from rollbook_registry.storage.core.codec import RecordCodec
     from rollbook_registry.storage.core.interface import RecordStore
@@ -32,6 +32,19 @@ ChangeT = TypeVar("ChangeT", bound="RecordChange")
 MAX_UPDATE_ATTEMPTS: Final = 10
 
 CONFIRMATION_RETRY_INTERVAL: Final = 0.5
+
+
+@contextlib.contextmanager
+def _explain_as_failed_write() -> Iterator[None]:
+    """Reword the failure of a read that precedes a write, because the client asked only for the write."""
+    try:
+        yield
+    except Problem as problem:
+        if problem.code != "store_unavailable":
+            raise
+        cause = problem.detail.removeprefix("nothing was read")
+        separator = ": " if cause == problem.detail else ""
+        raise problem.replace(detail=f"nothing was written{separator}{cause}") from None
 
 
 class RecordService:
@@ -66,6 +79,8 @@ class RecordService:
         """Called when this replica is known to be current again, after `confirm_current` returned ``False``.
         """
         self._requested_confirmations = 0
+        self.is_unconfirmed = False
+        """Whether `confirm_current` has failed since `confirmation_listeners` were last called."""
 
     async def load_records(self) -> None:
         self._store.on_outdated = self._announce_outdated
@@ -126,14 +141,20 @@ class RecordService:
         try:
             await self.require_current()
         except Problem:
+            self.is_unconfirmed = True
             self.request_confirmation()
             return False
         return True
 
     async def require_current(self) -> None:
-        """Like `confirm_current`, but raise 503 ``store_unavailable`` on failure. Used before writes."""
+        """Like `confirm_current`, but raise 503 ``store_unavailable`` on failure."""
         self.check_records_known()
         await self._store.confirm_current()
+
+    async def prepare_write(self) -> None:
+        """Like `require_current`, but the error tells a writer that nothing was written."""
+        with _explain_as_failed_write():
+            await self.require_current()
 
     def request_confirmation(self) -> None:
         """Arrange to call `confirmation_listeners` once this replica has every change committed so far."""
@@ -151,6 +172,7 @@ class RecordService:
                 await self._store.confirm_current()
                 confirmed = requests == self._requested_confirmations
         self._requested_confirmations = 0
+        self.is_unconfirmed = False
         for listener in self.confirmation_listeners:
             listener()
 
@@ -209,7 +231,8 @@ class RecordService:
         except Problem as problem:
             if problem.code != "conflict":
                 raise
-            stored = {key: await self._store.read_value(key) for key in expect}
+            with _explain_as_failed_write():
+                stored = {key: await self._store.read_value(key) for key in expect}
             # The stored bytes may differ only because a newer version added fields that this version does not
             # know. In that case, retry against the stored bytes and preserve those fields.
             if stored == expect or [
@@ -236,7 +259,8 @@ class RecordService:
         """
         key = self._codec.encode_record(absent).key
         for _ in range(MAX_UPDATE_ATTEMPTS):
-            value = await self._store.read_value(key)
+            with _explain_as_failed_write():
+                value = await self._store.read_value(key)
             stored = self._codec.decode_record(KeyChange(key, value))
             unreadable = isinstance(stored, UnreadableRecord)
             current = absent if unreadable else cast("ChangeT", stored)

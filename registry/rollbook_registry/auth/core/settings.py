@@ -86,7 +86,7 @@ class AuthSettings(SettingsGroup):
     nacos_token_ttl: float = setting(
         18000.0,
         "Lifetime of the token issued when a user logs in. Changing the password or deleting the user "
-        "revokes the token immediately.",
+        "revokes the token.",
         unit="s",
         minimum=10.0,
         maximum=31_536_000.0,

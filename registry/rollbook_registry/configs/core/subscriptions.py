@@ -43,13 +43,18 @@ class ConfigSubscriptions:
         clock: Callable[[], float],
         wall: Callable[[], float],
         observe_rollout: Callable[[float], None] = lambda _: None,
+        may_be_stale: Callable[[], bool] = lambda: False,
     ) -> None:
         """Initialize the subscriptions.
 
         Args:
             call_soon: Schedules a function for the next event loop iteration.
             observe_rollout: Called with the duration of each completed rollout. See `Rollouts`.
+            may_be_stale: Returns whether clients may have subscribed with newer content than the catalog has.
+                No content is pushed during that time, so call `notify_all_changes` afterward.
         """
+        self._may_be_stale = may_be_stale
+        self._has_held_back = False
         self._catalog = catalog
         self._can_read = can_read
         self._call_soon = call_soon
@@ -138,7 +143,8 @@ class ConfigSubscriptions:
 
     def notify_all_changes(self) -> None:
         """Recheck every subscription. Used after a permission change, or if changes may have been missed."""
-        self.notify_changes(list(self._listeners))
+        published, self._has_held_back = self._has_held_back, False
+        self.notify_changes(list(self._listeners), published=published)
 
     def _notify_some(self) -> None:
         left = ITEMS_PER_STEP
@@ -175,6 +181,10 @@ class ConfigSubscriptions:
             return
         if not self._can_read(listener.identity, key):
             listener.notify_forbidden(key)
+            return
+        if self._may_be_stale():
+            # While the catalog catches up, it passes through versions that the client may have left behind.
+            self._has_held_back = True
             return
         try:
             # Look up the version at send time, so that rapid changes are coalesced into one notification.

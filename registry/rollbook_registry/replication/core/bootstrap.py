@@ -57,6 +57,7 @@ class ReadinessReason(StrEnum):
     WAITING_FOR_DISK = "waiting_for_disk"  # a peer is about to load its snapshot
     LEAVING = "leaving"  # shutting down
     REPLACED = "replaced"  # another process is using this ordinal
+    BEHIND_STORE = "behind_store"  # the peers have records that this replica cannot get from etcd
 
 
 class Readiness(NamedTuple):

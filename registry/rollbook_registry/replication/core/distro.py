@@ -51,6 +51,7 @@ from rollbook_registry.replication.core.messages import (
 )
 from rollbook_registry.replication.core.outbox import ClusterEvent, Outbox
 from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
+from rollbook_registry.replication.core.store_lag import StoreLag
 
 if TYPE_CHECKING:
     import random
@@ -131,6 +132,7 @@ class DistroProtocol:
             now=now,
             on_rank_change=self._ping_peers,
         )
+        self.store_lag = StoreLag(self.membership, rng)
         self.on_peer_time: Callable[[int], None] = lambda _: None
         self.is_store_encrypted: Callable[[], bool] = lambda: False
 
@@ -145,6 +147,8 @@ class DistroProtocol:
             return Readiness(ready=False, reason=ReadinessReason.LEAVING)
         if self._ordinal_taken_at is not None and now - self._ordinal_taken_at < self._config.peer_timeout:
             return Readiness(ready=False, reason=ReadinessReason.REPLACED)
+        if self.store_lag.must_not_serve(now):
+            return Readiness(ready=False, reason=ReadinessReason.BEHIND_STORE)
         return Readiness(self.rank.serves, self.bootstrap.reason)
 
     # --- connections -----------------------------------------------------------------------------------
@@ -265,6 +269,7 @@ class DistroProtocol:
     def run_timers(self, now: float) -> None:
         """Run all periodic work. Call this at least twice per ping interval."""
         self.orphans.update_orphans(now)
+        self.store_lag.update_lag(now)
         self.bootstrap.continue_bootstrap(now)
         self.anti_entropy.retry_pulls_and_rechecks(now)
         self.heartbeat_forwarder.send_heartbeat_batches()
@@ -352,6 +357,7 @@ class DistroProtocol:
                 streams=self.anti_entropy.stream_positions(),
                 pods=self._catalog.pods.digest,
                 time=self.anti_entropy.hybrid_time(),
+                store=self.store_lag.make_report(),
             ),
         )
 
@@ -367,6 +373,7 @@ class DistroProtocol:
             # each other.
             return
         peer.update_from_ping(ping, now)
+        self.store_lag.update_lag(now)
         if ping.pods == self._catalog.pods.digest:
             peer.pull_pods_at = None
         elif peer.pull_pods_at is None:

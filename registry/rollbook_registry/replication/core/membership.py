@@ -24,7 +24,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model import EntryRef
-    from rollbook_registry.replication.core.messages import PeerPing, RefusalReason, StreamPosition
+    from rollbook_registry.replication.core.messages import (
+        PeerPing,
+        RefusalReason,
+        StoreReport,
+        StreamPosition,
+    )
 
 
 class ReplicaPeer:
@@ -65,6 +70,7 @@ class ReplicaPeer:
         self.mismatch_rounds = 0
         self.rules_version = 1
         self.encryption_key: str | None = None
+        self.store: StoreReport | None = None
 
     def update_from_ping(self, ping: PeerPing, now: float) -> None:
         self.last_ping_at = now
@@ -73,6 +79,7 @@ class ReplicaPeer:
         self.linked_peers = frozenset(ping.links)
         self.positions = dict(ping.streams)
         self.pods_digest = ping.pods
+        self.store = ping.store
 
 
 class Membership:

@@ -103,6 +103,22 @@ class Refusal(PeerMessage, frozen=True, kw_only=True):
     detail: str = ""
 
 
+class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A replica's position in etcd, and its part in the exchange that `store_lag` describes.
+
+    Attributes:
+        request: A random number if the sender lags and is asking for a witness, and otherwise 0.
+        witnessed: The requests that the sender had received before it last reached etcd.
+    """
+
+    cluster: str = ""
+    revision: int = 0
+    failure: str = ""
+    request: int = 0
+    witnessed: list[int] = []
+    is_outdated: bool = False
+
+
 class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
     """A periodic liveness message. It includes stream positions so that peers detect missed changes.
 
@@ -113,6 +129,7 @@ class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
         streams: The sender's position in each stream.
         pods: A digest of the sender's terminating and fenced pods.
         time: The sender's hybrid time in milliseconds.
+        store: The sender's position in etcd, if it has one to compare.
     """
 
     boot: str
@@ -123,6 +140,7 @@ class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
     streams: dict[int, StreamPosition] = {}
     pods: int = 0
     time: int = 0
+    store: StoreReport | None = None
 
 
 class LeaseChanges(PeerMessage, frozen=True, kw_only=True, tag="change"):

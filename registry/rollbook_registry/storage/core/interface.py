@@ -81,6 +81,20 @@ class KnownRecords(NamedTuple):
     is_unused: bool = True
 
 
+class StorePosition(NamedTuple):
+    """How far a replica has followed etcd.
+
+    Attributes:
+        cluster: The ID of the etcd cluster. Empty until the records have been loaded.
+        revision: The revision up to which the sink has all changes.
+        failure: Why the store is failing, or an empty string.
+    """
+
+    cluster: str
+    revision: int
+    failure: str = ""
+
+
 class StoreOpenError(OSError):
     """The store cannot be opened. This is fatal, because the registry would start without its records."""
 
@@ -138,6 +152,10 @@ class RecordStore(ABC):
     @property
     def is_etcd(self) -> bool:
         return False
+
+    def read_position(self) -> StorePosition | None:
+        """Return the position to compare with other replicas, or ``None`` if there is nothing to compare."""
+        return None
 
     def summarize_known_records(self) -> KnownRecords:
         """Describe the records that the sink has received from etcd, which etcd itself may have lost."""

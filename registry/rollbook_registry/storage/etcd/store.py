@@ -31,6 +31,7 @@ from rollbook_registry.storage.core.interface import (
     RecordStore,
     StoreOpenError,
     StoreOutcome,
+    StorePosition,
     StoreState,
     check_batch,
 )
@@ -170,6 +171,13 @@ class EtcdStore(RecordStore):
     @property
     def is_etcd(self) -> bool:
         return True
+
+    def read_position(self) -> StorePosition | None:
+        watcher = self._watcher
+        if watcher.has_lost_records:
+            # A replica that has restarted without its records is current, but it must not get the clients.
+            return None
+        return StorePosition(watcher.synced_records.cluster, self.synced_store_revision, self.failure or "")
 
     def summarize_known_records(self) -> KnownRecords:
         if self.state is StoreState.UNKNOWN:

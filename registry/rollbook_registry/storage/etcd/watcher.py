@@ -103,6 +103,8 @@ class EtcdWatcher:
         self.is_watching = False
         self.expects_records = False
         """Whether the next load should treat an empty etcd as data loss."""
+        self.has_lost_records = False
+        """Whether etcd was found to have lost the records that the sink still has."""
         self.last_error: EtcdError | None = None
         self.failed_at = math.inf
         """The event loop time at which the current etcd outage began, or infinity if there is none."""
@@ -299,7 +301,10 @@ class EtcdWatcher:
         # Nothing has ever been written to an etcd at revision 1, so nobody has deleted the records.
         suspect = self.synced_records and (self.expects_records or header.revision <= 1)
         # The order matters: an import commits its marker no later than its first record.
-        if suspect and (await self._has_lost_records(url) or await self._is_being_refilled(url)):
+        self.has_lost_records = bool(suspect) and (
+            await self._has_lost_records(url) or await self._is_being_refilled(url)
+        )
+        if self.has_lost_records:
             raise EtcdError(
                 StoreOutcome.NOT_LOADED,
                 f"etcd has no records under {self._prefix.decode()}, but this registry knows of "

@@ -81,6 +81,8 @@ class ConfigWatches:
             self.on_refused(config, problem_from_details(frame.problem))
             return
         old = view.current
+        if frame.unconfirmed and old is not None:
+            return  # The registry sends the current version once its store is available.
         if not view.apply_frame(frame):
             self._request_config(view, full=True)
             return

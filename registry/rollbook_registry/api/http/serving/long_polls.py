@@ -21,7 +21,7 @@ class LongPolls:
         self._limit = limit
         self._events: set[asyncio.Event] = set()
         self.ended = False
-        """Whether the registry is shutting down, in which case requests no longer wait."""
+        """Whether the registry is shutting down or outdated, in which case requests no longer wait."""
 
     @property
     def count(self) -> int:

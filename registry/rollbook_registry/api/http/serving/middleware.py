@@ -73,8 +73,9 @@ ErrorEncoder = Callable[[web.Request, Problem], web.Response]
 ERROR_ENCODERS_KEY: Final[web.AppKey[dict[str, ErrorEncoder]]] = web.AppKey("error_encoders", dict)
 
 # Close the connection after these errors, because the next bytes could be the rest of an unread body rather
-# than a new request.
-_ERRORS_THAT_CLOSE: Final = {"too_slow", "registry_full", "tls_required"}
+# than a new request. After `not_ready`, a new connection also gives a Service the chance to pick another
+# replica.
+_ERRORS_THAT_CLOSE: Final = {"not_ready", "too_slow", "registry_full", "tls_required"}
 
 _WEBSOCKET_KEY: Final = re.compile(r"[0-9A-Za-z+/]{22}==")
 

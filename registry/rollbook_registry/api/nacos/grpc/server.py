@@ -300,6 +300,7 @@ class NacosGrpcServer:
         self._started_at_ms = int(time.time() * 1000)
         self._last_request_id = 0
         self._stopping = False
+        self._unavailable_reason = ""
         self._all_disconnected = asyncio.Event()
         context.subscription_sources.append(self.iter_subscriptions)
         context.client_sources.append(self.iter_connected_clients)
@@ -345,6 +346,20 @@ class NacosGrpcServer:
     async def drain_connections(self) -> None:
         """Ask all clients to reconnect elsewhere and wait for them to leave. Their instances are kept."""
         self._stopping = True
+        await self._wait_for_clients_to_leave()
+
+    async def turn_clients_away(self, reason: str) -> None:
+        """Reject all requests until `accept_clients` is called, and send the clients elsewhere."""
+        self._unavailable_reason = reason
+        await self._wait_for_clients_to_leave()
+        # A client that ignores the request must not keep its instances alive through this replica.
+        for stream in list(self._streams.values()):
+            stream.terminate_stream(reason)
+
+    def accept_clients(self) -> None:
+        self._unavailable_reason = ""
+
+    async def _wait_for_clients_to_leave(self) -> None:
         self.reset_connections()
         if self._streams:
             self._all_disconnected.clear()
@@ -411,6 +426,9 @@ class NacosGrpcServer:
     # --- unary calls -----------------------------------------------------------------------------------
 
     async def _handle_unary_call(self, transport: GrpcServerConnection, call: GrpcCall, data: bytes) -> bytes:
+        if reason := self._unavailable_reason:
+            rejection = self._reject_request("not_ready", ErrorCode.INVALID_SERVER_STATUS, reason)
+            return messages.encode_message(rejection)
         return messages.encode_message(await self._process_request(data, transport, call.client_ip))
 
     async def _process_request(
@@ -601,7 +619,7 @@ class NacosGrpcServer:
         connection.record_activity(self._clock())
 
     def _set_up_connection(self, stream: NacosStream, data: bytes) -> bool:
-        if self._stopping:
+        if self._stopping or self._unavailable_reason:
             return False
         transport = stream.transport
         found = self._decode_connection_setup(stream.ip, data)

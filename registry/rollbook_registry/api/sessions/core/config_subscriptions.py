@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+import msgspec
+
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.configs import ConfigKey, check_config_tag, make_config_key
@@ -264,6 +266,12 @@ class TaggedConfigs(ConfigListener):
             # The client's content may be newer than ours. Compare them again when the store recovers.
             subscriptions.set_notified(self, key, request.md5)
             return
+        elif not is_current and self._transport.blocked:
+            md5 = _NOT_ANSWERED
+        elif not is_current:
+            # The client has no content, but it may know of a deletion that this replica has missed.
+            frame = make_config_frame(key, self.client.tag, config, with_text=True)
+            self._transport.send_response(msgspec.structs.replace(frame, unconfirmed=True))
         elif self._transport.blocked:
             self._delay(key, request.md5)
         else:

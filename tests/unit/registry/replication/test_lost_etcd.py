@@ -1,0 +1,289 @@
+"""A replica that alone has lost etcd stops serving, while an outage of etcd as a whole stops no replica."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+import structlog.testing
+from aiohttp import web
+from tests.support.nacos.grpc_client import connected
+from tests.support.network.ports import free_port
+from tests.support.registry.logins import SECRET, start_with_users
+from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
+from tests.support.storage.backup_sites import publish, run_doctor
+from tests.support.storage.fake_etcd import ScriptedEtcd
+
+from rollbook.client import Client
+from rollbook.model import Entry
+from rollbook_registry.replication.core import store_lag
+from rollbook_registry.replication.core.membership import Membership
+from rollbook_registry.replication.core.store_lag import ASK_AFTER, CATCH_UP_TIME, StoreLag
+from rollbook_registry.storage.core.interface import StorePosition, StoreState
+
+WAIT = 60
+
+
+@pytest.fixture(autouse=True)
+def capture_logs():
+    with structlog.testing.capture_logs():
+        yield
+
+
+# --- the decision ----------------------------------------------------------------------------------------
+
+
+class Trio:
+    """Three replicas that exchange their reports in virtual time."""
+
+    def __init__(self, *positions):
+        self.positions = list(positions)
+        self.reaches_etcd = [True, True, True]
+        self.probes = 0
+        self.now = 0.0
+        self.members = [
+            Membership(ordinal=n, expected_replicas=frozenset(range(3)), peer_timeout=2) for n in range(3)
+        ]
+        self.lags = [StoreLag(members, random.Random(n)) for n, members in enumerate(self.members)]
+        for n, lag in enumerate(self.lags):
+            lag.read_position = lambda n=n: self.positions[n]
+
+    def run(self, seconds, on_tick=lambda: None):
+        """Advance the time, and return the replicas that must not serve."""
+        for _ in range(int(seconds / 0.25)):
+            self.now += 0.25
+            on_tick()
+            for n, lag in enumerate(self.lags):
+                for other, peer in self.members[n].peers.items():
+                    peer.store, peer.last_ping_at = self.lags[other].make_report(), self.now
+                lag.update_lag(self.now)
+                if lag.needs_probe(self.now):
+                    self.probes += 1
+                    if self.reaches_etcd[n]:
+                        self.positions[n] = max(filter(None, self.positions))
+                        lag.record_success(lag.list_requests(self.now))
+        return [n for n, lag in enumerate(self.lags) if lag.must_not_serve(self.now)]
+
+
+def at(*revisions):
+    return Trio(*(StorePosition("c", revision) for revision in revisions))
+
+
+def test_a_replica_is_outdated_from_a_missed_write_until_it_has_caught_up():
+    trio = at(5, 5, 5)
+    trio.reaches_etcd[0] = False
+    assert (trio.run(60), trio.probes) == ([], 0)
+    trio.positions[1:] = [StorePosition("c", 6)] * 2
+    assert trio.run(CATCH_UP_TIME) == []
+    assert trio.run(ASK_AFTER + 1) == [0]
+    trio.reaches_etcd = [False, False, False]
+    assert trio.run(60) == [0]
+    trio.reaches_etcd = [True, True, True]
+    assert trio.run(0.25) == []
+
+
+def test_an_outage_at_different_revisions_stops_no_replica_even_when_it_ends_unevenly():
+    trio = at(5, 6, 7)
+    trio.reaches_etcd = [False, False, False]
+    assert trio.run(600) == []
+    trio.reaches_etcd[2] = True
+    assert trio.run(CATCH_UP_TIME - 0.5) == []
+    trio.reaches_etcd = [True, True, True]
+    assert trio.run(60) == []
+
+
+def test_a_replica_that_trails_a_stream_of_writes_keeps_serving():
+    trio = at(1, 9, 9)
+    trio.reaches_etcd[0] = False
+
+    def write():
+        trio.positions = [StorePosition("c", position.revision + 1) for position in trio.positions]
+
+    assert all(trio.run(0.25, write) == [] for _ in range(400))
+
+
+@pytest.mark.parametrize(
+    "own", [None, StorePosition("another", 1)], ids=["etcd has lost its data", "other cluster"]
+)
+def test_positions_that_cannot_be_compared_stop_no_replica(own):
+    trio = Trio(own, StorePosition("c", 9), StorePosition("c", 9))
+    trio.reaches_etcd[0] = False
+    assert trio.run(60) == []
+
+
+@pytest.mark.parametrize(("is_outage", "stopped"), [(False, [0]), (True, [])])
+def test_a_replica_that_starts_from_its_copy_serves_only_in_an_outage(is_outage, stopped):
+    trio = Trio(StorePosition("", 0), StorePosition("c", 9), StorePosition("c", 9))
+    trio.reaches_etcd = [False, not is_outage, not is_outage]
+    assert all(trio.run(0.25) == [0] for _ in range(8))
+    assert trio.run(60) == stopped
+
+
+# --- running replicas ------------------------------------------------------------------------------------
+
+
+class EtcdLink:
+    """One replica's connection to a shared fake etcd."""
+
+    def __init__(self, etcd):
+        self._etcd = etcd
+        self._port = free_port()
+        self._runner = None
+        self.url = f"http://127.0.0.1:{self._port}"
+
+    async def connect(self):
+        self._runner = web.AppRunner(self._etcd.application(), shutdown_timeout=0.01)
+        await self._runner.setup()
+        await web.TCPSite(self._runner, "127.0.0.1", self._port).start()
+
+    async def cut(self):
+        runner, self._runner = self._runner, None
+        if runner is not None:
+            await runner.cleanup()
+
+
+@pytest.fixture
+async def links(monkeypatch):
+    monkeypatch.setattr(store_lag, "CATCH_UP_TIME", 2.0)
+    etcd = ScriptedEtcd()
+    links = [EtcdLink(etcd) for _ in range(3)]
+    for link in links:
+        await link.connect()
+    yield links
+    etcd.release()
+    for link in links:
+        await link.cut()
+
+
+@contextlib.asynccontextmanager
+async def start_replicas(directory, links, **settings):
+    async with replicas(directory, **settings) as cluster:
+        started = [
+            await cluster.start(n, etcd_endpoints=(link.url,), nacos_grpc=True, grpc_port=free_port())
+            for n, link in enumerate(links)
+        ]
+        await until(lambda: all(replica.server.grpc_port for replica in started), WAIT)
+        yield started
+
+
+async def get_status(replica, path):
+    return (await replica.exchange("GET", path))[0]
+
+
+def is_outdated(replica):
+    return bool(replica.server.availability.unavailable_reason)
+
+
+@pytest.mark.slow
+async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_path, links):
+    async with start_replicas(tmp_path, links) as (cut, healthy, _), contextlib.AsyncExitStack() as stack:
+        await publish(healthy, "a", "old")
+        client = await stack.enter_async_context(Client(cut.address))
+        await client.wait_connected()
+        nacos = await stack.enter_async_context(connected(cut.server.grpc_port))
+        await stack.enter_async_context(client.register(Entry(service="orders", ip="10.0.0.1", port=80)))
+        watched = await stack.enter_async_context(client.config("a"))
+
+        await links[0].cut()
+        await until(lambda: cut.server.record_store.state is StoreState.LAST_KNOWN, WAIT)
+        assert (await cut.problem("PUT", "/configs/a", data="mine"))["detail"].startswith(
+            "nothing was written"
+        )
+        failed = await cut.problem("PUT", "/services/orders/settings", json={"protect_threshold": 0.5})
+        assert failed["detail"].startswith("nothing was written")
+        await until(lambda: healthy.replication.describe_cluster().members[0].store_failure, WAIT)
+        assert (await run_doctor(healthy))[1]["replicas"][0] == "warning"
+        assert await cut.text("/configs/a") == "old"
+
+        await publish(healthy, "a", "new")
+        await until(lambda: is_outdated(cut), WAIT)
+        assert [await get_status(cut, path) for path in ("/readyz", "/configs/a", "/healthz")] == [
+            503,
+            503,
+            200,
+        ]
+        assert (await cut.exchange("GET", "/configs/a"))[2]["Connection"] == "close"
+        assert (await cut.view())["why"] == "behind_store"
+        await until(lambda: not watched.confirmed and not len(cut.server.sessions), WAIT)
+        await nacos.hear("ConnectResetRequest")
+        assert (
+            "lost contact with etcd"
+            in (await nacos.ask("ConfigQueryRequest", dataId="a", group="DEFAULT_GROUP"))[1]["message"]
+        )
+        await nacos.over()
+        status, found = await run_doctor(healthy)
+        assert (status, found["replicas"]) == (1, ("error", "cut off from etcd and rejecting clients: 0"))
+
+        await links[0].connect()
+        await asyncio.wait_for(watched.wait_for(lambda version: version.text == "new"), WAIT)
+        assert (await get_status(cut, "/readyz"), await cut.text("/configs/a")) == (200, "new")
+        async with connected(cut.server.grpc_port) as again:
+            assert (await again.ask("ConfigQueryRequest", dataId="a", group="DEFAULT_GROUP"))[1][
+                "content"
+            ] == "new"
+        await until(lambda: healthy.ports() == [80], WAIT)
+
+
+@pytest.mark.slow
+async def test_a_deleted_user_cannot_log_in_through_a_replica_without_etcd(tmp_path, links):
+    async with start_replicas(tmp_path, links, auth="users") as (cut, healthy, _):
+        await start_with_users(lambda **_: asyncio.sleep(0, healthy))
+        root = (await healthy.server.logins.log_in("root", SECRET, peer="127.0.0.1")).access_token
+        await cut.server.record_service.require_current()
+        login = f"/nacos/v1/auth/login?username=ann&password={SECRET}"
+        assert (await cut.exchange("POST", login))[0] == 200
+        await links[0].cut()
+        assert (await healthy.request("DELETE", "/users/ann", token=root))[0] < 300
+        await until(lambda: is_outdated(cut), WAIT)
+        assert (await cut.exchange("POST", login))[0] == 503
+        await links[0].connect()
+        await until(lambda: not is_outdated(cut), WAIT)
+        assert (await cut.exchange("POST", login))[0] == 403
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last", ["third", None], ids=["published", "deleted"])
+async def test_a_client_never_goes_back_when_it_moves_to_a_replica_that_lags(
+    tmp_path, links, last, monkeypatch
+):
+    monkeypatch.setattr(store_lag, "CATCH_UP_TIME", 3600.0)
+    async with start_replicas(tmp_path, links) as (lagging, ahead, _), contextlib.AsyncExitStack() as stack:
+        await publish(ahead, "a", "first")
+        await lagging.server.record_service.require_current()
+        await links[0].cut()
+        # The large version makes the replica pause while it catches up, which lets it push in between.
+        await publish(ahead, "a", "second")
+        for number in range(20):
+            await publish(ahead, "padding", f"{number}" * 400_000)
+        await (publish(ahead, "a", last) if last else ahead.exchange("DELETE", "/configs/a"))
+
+        lagging.server.availability.unavailable_reason = "is not to be chosen first"
+        client = await stack.enter_async_context(Client(lagging.address, ahead.address))
+        watched = await stack.enter_async_context(client.config("a"))
+        assert watched.text == last
+        seen = []
+
+        async def record():
+            async for _ in watched.changes():
+                seen.append(watched.text)  # noqa: PERF401  # the loop never ends
+
+        stack.callback(asyncio.create_task(record()).cancel)
+        for link in links[1:]:
+            await link.cut()
+        lagging.server.availability.unavailable_reason = ""
+        await ahead.stop()
+        await until(
+            lambda: (
+                lagging.server.configs.subscriptions.count and lagging.server.record_service.is_unconfirmed
+            ),
+            WAIT,
+        )
+        assert (await get_status(lagging, "/readyz"), await lagging.text("/configs/a")) == (200, "first")
+        await links[0].connect()
+        await until(lambda: watched.confirmed and not lagging.server.record_service.is_unconfirmed, WAIT)
+        await publish(lagging, "a", "fourth")
+        await until(lambda: "fourth" in seen, WAIT)
+        assert set(seen) <= {last, "fourth"}
