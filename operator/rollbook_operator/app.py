@@ -314,7 +314,13 @@ class OperatorApp:
             from rollbook_operator.endpoint_slices.controller import SliceController  # noqa: PLC0415
 
             slice_controller = SliceController(
-                kube, client, event_recorder, metrics, chosen, pods_listed=reconciler.listed
+                kube,
+                client,
+                event_recorder,
+                metrics,
+                chosen,
+                pods_listed=reconciler.listed,
+                find_policy=resource_controller.find_policy,
             )
             claim.waiting_listeners.append(lambda _: slice_controller.mark_unreachable())
             pod_controller.on_changes = slice_controller.handle_pod_changes

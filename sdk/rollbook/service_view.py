@@ -45,6 +45,9 @@ class ServiceView:
     view *retains* those instances, so that a registry restart never empties the list. They are stored
     separately and excluded from the digest, which must match the registry's own list. A retained instance is
     dropped when the registry lists its address, reports that its pod is gone, or completes the sync.
+
+    The view also retains its settings while the registry reports that it may have lost them, so that a canary
+    stays at its percentage until the operator has applied the service's policy again.
     """
 
     def __init__(self, service: ServiceKey) -> None:
@@ -56,6 +59,8 @@ class ServiceView:
         self.protect_threshold: float | None = None
         self.balancing = DEFAULT_BALANCING
         self.proxy = DEFAULT_PROXY_SETTINGS
+        self.settings_unknown = False
+        """Whether the registry may have lost the settings, in which case the view retains earlier values."""
         self._registry_instances: dict[InstanceKey, Instance] = {}
         self._retained_instances: dict[InstanceKey, Instance] = {}
         self._instances: tuple[Instance, ...] | None = ()
@@ -180,8 +185,13 @@ class ServiceView:
         return InstanceChanges(frame.put, dropped)
 
     def drop_retained(self) -> InstanceChanges:
-        """Drop all retained instances, because the registry has completed its initial sync."""
+        """Drop the retained instances and settings, because the registry has completed its initial sync."""
         self.settled = True
+        if self.settings_unknown:
+            self.settings_unknown = False
+            self.protect_threshold = None
+            self.balancing = DEFAULT_BALANCING
+            self.proxy = DEFAULT_PROXY_SETTINGS
         dropped = list(self._retained_instances)
         if dropped:
             self._retained_instances = {}
@@ -212,9 +222,12 @@ class ServiceView:
 
     def reset_confirmation(self) -> None:
         """Mark the list as unconfirmed, because a new connection may reach a registry with different data."""
-        self.settled = self.confirmed = False
+        self.settled = self.confirmed = self.settings_unknown = False
 
     def _update_list_settings(self, frame: Snapshot | Current | Delta) -> None:
+        self.settings_unknown = frame.settings_unknown
+        if frame.settings_unknown:
+            return
         self.protect_threshold = frame.protect_threshold
         self.proxy = frame.proxy
         if frame.balancing != self.balancing:

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from rollbook.errors import Problem
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import ServiceSettings
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_operator.core.resource_kinds import CustomResource, ResourceName
@@ -265,10 +266,16 @@ class ResourceController:
         """
         await self._all_kinds_checked.wait()
 
+    def find_policy(self, service: ServiceKey) -> ServiceSettings | None:
+        """Return the settings that a ServicePolicy declares, even if they are not in the registry yet."""
+        return self._record_reconciler.policies.claims.desired.get(service)
+
     async def reconcile_resources(self) -> None:
         """Run the reconciliation loop, with a round after each change and at least one per interval."""
         failures, compared_at = 0, time.monotonic()
         await self._all_kinds_checked.wait()
+        # The EndpointSlices can need `find_policy` before the first round.
+        self._record_reconciler.resolve_claims(self._list_resources())
         # Wait for the registry first, so that an operator restart does not make the statuses flap.
         await wait_for_event(self._registry_reached, OUTAGE_GRACE_PERIOD)
         while True:
@@ -318,10 +325,13 @@ class ResourceController:
                 self._selectors_to_recheck[namespace, ""] = None
             self._selectors_to_recheck.pop((namespace, selector), None)
 
+    def _list_resources(self) -> dict[ResourceKind, list[CustomResource]]:
+        return {kind: list(known.values()) for kind, known in self._resources.items()}
+
     async def _reconcile_once(self) -> bool:
         """Run one round of reconciliation. Return ``False`` if it needs to be retried soon."""
         reconciler = self._record_reconciler
-        resources = {kind: list(known.values()) for kind, known in self._resources.items()}
+        resources = self._list_resources()
         if self._outage.since is None:
             await reconciler.reconcile_records(resources, complete=self._complete_kinds)
         else:

@@ -56,7 +56,11 @@ def _describe_service(key: ServiceKey) -> str:
 
 
 class RecordSet(Generic[K, V]):
-    """Tracks the desired records of one kind, the records in the registry, and any rejected writes."""
+    """Tracks the desired records of one kind, the records in the registry, and any rejected writes.
+
+    With ``deletes_lost``, an unclaimed record is deleted even if the registry has lost it in a restart. The
+    deletion tells subscribers to drop the copy that they retain during the initial sync.
+    """
 
     def __init__(
         self,
@@ -67,6 +71,7 @@ class RecordSet(Generic[K, V]):
         get_metadata: Callable[[V], Mapping[str, str]],
         save: Callable[[K, V], Awaitable[None]],
         delete: Callable[[K], Awaitable[None]],
+        deletes_lost: bool = False,
     ) -> None:
         self.kind = kind
         self._parse_spec = parse_spec
@@ -74,6 +79,8 @@ class RecordSet(Generic[K, V]):
         self._get_metadata = get_metadata
         self._save = save
         self._delete = delete
+        self._deletes_lost = deletes_lost
+        self._lost_records: dict[K, V] = {}
         self.claims: ResourceClaims[K, V] = ResourceClaims()
         self.records: dict[K, V] = {}
         self._refused: dict[K, tuple[V, Problem]] = {}
@@ -82,6 +89,8 @@ class RecordSet(Generic[K, V]):
         """Maps each denied resource's UID to the record's owner. The resource's status can lag behind."""
 
     def replace_records(self, records: dict[K, V]) -> None:
+        if self._deletes_lost:
+            self._lost_records |= {key: value for key, value in self.records.items() if key not in records}
         self.records = records
         self._refused.clear()
         self._forbidden.clear()
@@ -132,9 +141,10 @@ class RecordSet(Generic[K, V]):
         return [partial(self._write_if_changed, key, value) for key, value in self.claims.desired.items()]
 
     def surplus_requests(self) -> Iterable[Callable[[], Awaitable[None]]]:
+        records, self._lost_records = self._lost_records | self.records, {}
         return [
             partial(self._delete_record, key)
-            for key, value in self.records.items()
+            for key, value in records.items()
             if RESOURCE_METADATA_KEY in self._get_metadata(value) and key not in self.claims.desired
         ]
 
@@ -202,6 +212,7 @@ class RecordReconciler:
             get_metadata=lambda settings: settings.metadata,
             save=registry_client.save_service_settings,
             delete=lambda key: registry_client.save_service_settings(key, None),
+            deletes_lost=True,
         )
         self._record_sets: tuple[RecordSet[Any, Any], ...] = (self.external, self.policies)
         self.last_error: Problem | None = None
@@ -212,11 +223,11 @@ class RecordReconciler:
 
     def defer_writes(self, resources: Mapping[ResourceKind, Collection[CustomResource]], reason: str) -> None:
         """Resolve conflicts between resources without writing anything. Used during a registry outage."""
-        self._resolve_claims(resources)
+        self.resolve_claims(resources)
         self._is_stale = True
         self.last_error = Problem("registry_unreachable", f"cannot reach the registry: {reason}")
 
-    def _resolve_claims(self, resources: Mapping[ResourceKind, Collection[CustomResource]]) -> None:
+    def resolve_claims(self, resources: Mapping[ResourceKind, Collection[CustomResource]]) -> None:
         for record_set in self._record_sets:
             record_set.resolve_claims(resources[record_set.kind], self._namespace_rules)
 
@@ -230,7 +241,7 @@ class RecordReconciler:
 
         Records are deleted only for the kinds in ``complete``, whose resources have been fully listed.
         """
-        self._resolve_claims(resources)
+        self.resolve_claims(resources)
         if not complete and not any(resources.values()):
             return  # The CRDs are not installed.
         try:
@@ -240,13 +251,13 @@ class RecordReconciler:
                 records = await self._registry_client.read_records()
                 self.external.replace_records(records.persistent_instances)
                 self.policies.replace_records(records.settings)
-                self._resolve_claims(resources)
+                self.resolve_claims(resources)
             await self._write_missing_records()
             while any(each.exclude_forbidden(resources[each.kind]) for each in self._record_sets):
-                self._resolve_claims(resources)
+                self.resolve_claims(resources)
                 await self._write_missing_records()
             if any(each.claims.conflicts for each in self._record_sets):
-                self._resolve_claims(resources)  # The winners have become owners by writing their records.
+                self.resolve_claims(resources)  # The winners have become owners by writing their records.
             await run_concurrently(
                 request
                 for record_set in self._record_sets

@@ -35,10 +35,11 @@ from rollbook_operator.endpoint_slices.watch import StateWatch
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from rollbook.client import Client
     from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.records import ServiceSettings
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.endpoint_slices.core.endpoints import DesiredEndpoints
     from rollbook_operator.endpoint_slices.core.planner import Json, PublishedEndpoint, SliceWrite
@@ -110,8 +111,10 @@ class SliceController:
         settings: OperatorSettings,
         *,
         pods_listed: asyncio.Event,
+        find_policy: Callable[[ServiceKey], ServiceSettings | None],
     ) -> None:
         self._pods_listed = pods_listed
+        self._find_policy = find_policy
         self._kube = kube
         self._client = client
         self._event_recorder = event_recorder
@@ -313,9 +316,12 @@ class SliceController:
         tracked.inherited = [e for e in tracked.inherited if listed.isdisjoint(e.hosts)]
         tracked.pod_hosts.update(nodes)
         instances = self._pods.correct_instances(service.source, view.instances, tracked.pod_hosts)
-        desired = self._builder.build_endpoints(
-            service, instances, view.protect_threshold, nodes, view.balancing.split
-        )
+        threshold, split = view.protect_threshold, view.balancing.split
+        policy = self._find_policy(service.source)
+        if policy is not None and (view.settings_unknown or not view.known):
+            # An operator that was replaced together with the registry has no earlier settings to retain.
+            threshold, split = policy.protect_threshold, policy.balancing.split if policy.balancing else None
+        desired = self._builder.build_endpoints(service, instances, threshold, nodes, split)
         transitions.keep_inherited(desired.groups, tracked.inherited)
         return desired
 

@@ -2,6 +2,9 @@
 
 During this period, instance lists say ``settled: false``, so subscribers keep the instances that are missing
 from them. It ends after ``--remove-after``, or when a replica has copied the data of a settled peer.
+
+If the registry started without its records, the list of a service without settings also says
+``settings_unknown: true``, so subscribers keep their settings until someone writes or deletes them.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ class InitialSync:
     def complete(self) -> None:
         if self._subscriptions.initial_sync_complete or not all(condition() for condition in self.conditions):
             return
+        self._catalog.durable_records.end_initial_sync()
         self._subscriptions.end_initial_sync()
         self.recently_ended_pods.clear()
         self._removed_services.clear()

@@ -41,12 +41,19 @@ class RecordSync:
         self._record_service = record_service
         self._override_cleanup: asyncio.Task[None] | None = None
         self._is_started = False
+        self._has_seen_records = False
         record_service.listeners.append(self._apply_changes)
         record_service.write_listeners.append(self._record_authors)
 
     def start(self) -> None:
         """Start deleting stale overrides. Call this after the store has been opened."""
         self._is_started = True
+        # A record of any kind, or a lease from a snapshot, shows that the data has survived the restart.
+        catalog = self._registry.catalog
+        has_kept_data = self._has_seen_records or catalog.lease_count > 0
+        is_loaded = self._record_service.store_state is not StoreState.UNKNOWN
+        if not self._registry.subscriptions.initial_sync_complete:
+            catalog.durable_records.may_have_lost_settings = not (has_kept_data and is_loaded)
         # Hold back initial sync until the records are loaded. Otherwise, instance lists that lack their
         # persistent instances would be reported as settled.
         self._registry.initial_sync.conditions.append(
@@ -59,6 +66,7 @@ class RecordSync:
         await stop_task(self._override_cleanup)
 
     def _apply_changes(self, changes: Sequence[RecordChange]) -> None:
+        self._has_seen_records |= bool(changes)
         own = [change for change in changes if isinstance(change, CatalogChange)]
         if own:
             self._registry.apply(lambda c, now: c.record_changes.apply_durable_records(own, now))

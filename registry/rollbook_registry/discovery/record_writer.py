@@ -83,6 +83,7 @@ class RecordWriter:
         checks_creators: bool,
         service_roles: bool = False,
     ) -> None:
+        self._registry = registry
         self._catalog = registry.catalog
         self._records = registry.catalog.durable_records
         self._record_service = record_service
@@ -360,6 +361,11 @@ class RecordWriter:
     ) -> None:
         self._check_may_change(self._records.service_settings.get(key))
         await self._commit(ServiceSettingsChange(key, None), precondition)
+
+    def confirm_missing_settings(self, key: ServiceKey) -> None:
+        """Handle a request to delete settings that the registry lacks, but that subscribers may retain."""
+        if not is_dry_run():
+            self._registry.apply(lambda c, now: c.record_changes.confirm_missing_settings(key, now))
 
     async def write_resource_settings(
         self, key: ServiceKey, settings: ServiceSettings | None, *, precondition: Precondition = UNCONDITIONAL

@@ -35,9 +35,12 @@ class SubscriberSettings(NamedTuple):
     protect_threshold: float | None = None
     balancing: Balancing = DEFAULT_BALANCING
     proxy: ProxySettings = DEFAULT_PROXY_SETTINGS
+    is_unknown: bool = False
+    """Whether the settings may have been lost in a restart, so that subscribers should keep their copy."""
 
 
 DEFAULT_SUBSCRIBER_SETTINGS: Final = SubscriberSettings()
+_UNKNOWN_SUBSCRIBER_SETTINGS: Final = SubscriberSettings(is_unknown=True)
 
 
 class DurableRecords:
@@ -49,6 +52,18 @@ class DurableRecords:
         self.namespaces = self.of_kind(NAMESPACES)
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
+        self.may_have_lost_settings = False
+        """True during the initial sync of a registry that started without its records."""
+        self._deleted_settings: set[ServiceKey] = set()
+
+    def remember_deleted_settings(self, service: ServiceKey) -> None:
+        """Record that a service's settings are missing because they were deleted, rather than lost."""
+        if self.may_have_lost_settings:
+            self._deleted_settings.add(service)
+
+    def end_initial_sync(self) -> None:
+        self.may_have_lost_settings = False
+        self._deleted_settings.clear()
 
     def of_kind(self, kind: RecordKind[KeyT, RecordT]) -> dict[KeyT, RecordT]:
         return self._by_kind.setdefault(kind.name, {})
@@ -88,6 +103,8 @@ class DurableRecords:
     def subscriber_settings(self, service: ServiceKey) -> SubscriberSettings:
         settings = self.service_settings.get(service)
         if settings is None:
+            if self.may_have_lost_settings and service not in self._deleted_settings:
+                return _UNKNOWN_SUBSCRIBER_SETTINGS
             return DEFAULT_SUBSCRIBER_SETTINGS
         return SubscriberSettings(
             settings.protect_threshold,

@@ -109,6 +109,14 @@ class World:
             RegistryProcess(self._directory / "registry", *TIMES, *flags)
         )
 
+    async def replace_registry(self, old, *flags):
+        """Stop a registry, and start another one on the same ports with an empty data directory."""
+        await old.end()
+        ports = "--http-port", str(old.http_port), "--session-port", str(old.session_port)
+        return await self._stack.enter_async_context(
+            RegistryProcess(old.directory / "replacement", *TIMES, *ports, *flags)
+        )
+
     async def sidecar(self, registry, **variables):
         return await self.sidecar_at(registry.address, **variables)
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS
 
 from rollbook import protocol
 from rollbook.model import Instance
+from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.digest import compute_instance_digest, compute_list_digest, format_digest
 from rollbook.model.identifiers import format_instance_key
+from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
+from rollbook.model.traffic_split import Subset
 from rollbook.service_view import InstanceChanges, RevisionMismatchError, ServiceView
 
 
@@ -219,3 +223,51 @@ def test_additions_come_before_removals_in_a_rollout(view):
     assert held == {A.key, B.key}
     held -= set(change.drop)
     assert held == {B.key}
+
+
+SETTINGS = {
+    "protect_threshold": 0.5,
+    "balancing": Balancing(split=(Subset(selector="version=v2", percent=0),)),
+    "proxy": ProxySettings(timeout=3.0),
+}
+DEFAULTS = {"protect_threshold": None, "balancing": DEFAULT_BALANCING, "proxy": DEFAULT_PROXY_SETTINGS}
+
+
+def read_settings(view):
+    return {name: getattr(view, name) for name in SETTINGS}
+
+
+def with_unknown_settings(frame):
+    return msgspec.structs.replace(frame, settings_unknown=True)
+
+
+@pytest.fixture
+def retaining_view(view):
+    """A view that has loaded settings from its disk cache, and whose registry has lost them."""
+    view.restore_from_cache([A], "old.1", **SETTINGS)
+    view.apply_snapshot(with_unknown_settings(snapshot("new.1", settled=False)))
+    return view
+
+
+def test_settings_are_retained_until_the_initial_sync_ends(retaining_view):
+    retaining_view.apply_delta(with_unknown_settings(delta("new.1", "new.2", [A], put=[A])))
+    retaining_view.apply_current(with_unknown_settings(current("new.2", A, settled=False)))
+    assert read_settings(retaining_view) == SETTINGS
+    retaining_view.drop_retained()
+    assert read_settings(retaining_view) == DEFAULTS
+
+
+@pytest.mark.parametrize("settings", [DEFAULTS, SETTINGS, SETTINGS | {"protect_threshold": 0.1}])
+def test_known_settings_replace_retained_settings_and_outlast_the_initial_sync(retaining_view, settings):
+    retaining_view.apply_delta(msgspec.structs.replace(delta("new.1", "new.2", []), **settings))
+    assert read_settings(retaining_view) == settings
+    retaining_view.drop_retained()
+    assert read_settings(retaining_view) == settings
+
+
+def test_retained_settings_survive_a_reconnection_until_the_next_list_arrives(retaining_view):
+    retaining_view.reset_confirmation()
+    retaining_view.drop_retained()
+    assert read_settings(retaining_view) == SETTINGS
+    retaining_view.apply_snapshot(snapshot("other.1"))
+    assert read_settings(retaining_view) == DEFAULTS

@@ -152,4 +152,5 @@ class ListFrames:
             "protect_threshold": settings.protect_threshold,
             "balancing": settings.balancing,
             "proxy": settings.proxy,
+            "settings_unknown": settings.is_unknown,
         }

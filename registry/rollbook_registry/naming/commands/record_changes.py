@@ -66,6 +66,13 @@ class RecordCommands:
                     self._durable_records.set_record(NAMESPACES, *change)
         self._leases.commit_command(now)
 
+    def confirm_missing_settings(self, key: ServiceKey, now: float) -> None:
+        """Tell subscribers to drop the settings that they have retained for a service that has none."""
+        was_unknown = self._durable_records.subscriber_settings(key).is_unknown
+        self._durable_records.remember_deleted_settings(key)
+        if was_unknown:
+            self._instance_lists.publish_settings(key, now)
+
     def _apply_override(self, ref: EntryRef, override: Override | None) -> None:
         if self._durable_records.set_record(OVERRIDES, ref, override) != override:
             reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
@@ -125,6 +132,7 @@ class RecordCommands:
             self._durable_records.service_settings[key] = settings
             # A service that has settings exists even if it has no instances.
             self._instance_lists.ensure_service(key, now)
+        else:
+            self._durable_records.remember_deleted_settings(key)
         if self._durable_records.subscriber_settings(key) != before:
-            # These settings are delivered with the instance list, so publish a new revision.
-            self._instance_lists.update_service(key, [], [], now)
+            self._instance_lists.publish_settings(key, now)

@@ -88,6 +88,11 @@ class InstanceLists:
         if not service.instances:
             self._empty_services[service_key] = now
 
+    def publish_settings(self, key: ServiceKey, now: float) -> None:
+        """Publish a new revision if the service exists, because settings are delivered with its list."""
+        if self._services.get(key) is not None:
+            self.update_service(key, (), (), now)
+
     def ensure_service(self, key: ServiceKey, now: float) -> None:
         if self._services.get(key) is None:
             self._services.add_service(key)

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
     from rollbook.patterns import Pattern
 
 
+def _read_settings(view: ServiceView) -> tuple[object, ...]:
+    return view.protect_threshold, view.balancing, view.proxy, view.settings_unknown
+
+
 class ServiceSubscriptions:
     """Keeps one view per service for as long as a subscription by name or by pattern covers it."""
 
@@ -107,7 +111,7 @@ class ServiceSubscriptions:
         self._outbox.pending.pop(self._subscribe_ids.pop(service, 0), None)
         self.refused_services.pop(service, None)
         at = 0.0
-        settings = (view.protect_threshold, view.balancing, view.proxy)
+        settings = _read_settings(view)
         try:
             if isinstance(frame, protocol.Delta):
                 change = view.apply_delta(frame)
@@ -125,7 +129,7 @@ class ServiceSubscriptions:
         if defer_ack is None or not defer_ack(ack):
             self._outbox.frames.append(ack)
         # Report a snapshot even if nothing changed, because callers may be waiting for the first list.
-        settings_changed = settings != (view.protect_threshold, view.balancing, view.proxy)
+        settings_changed = settings != _read_settings(view)
         if change or settings_changed or not isinstance(frame, protocol.Delta):
             self._outbox.events.append(events.ListChanged(service, change, at))
 

@@ -351,7 +351,7 @@ class FakeRegistryClient:
     async def save_service_settings(self, key, settings):
         self.writes.append(("configure", key.name, settings))
         if settings is None:
-            del self.records.settings[key]
+            self.records.settings.pop(key, None)
         else:
             self.records.settings[key] = settings
 
@@ -391,6 +391,19 @@ async def test_surplus_records_are_deleted_after_a_complete_list():
     assert client.writes == [("undefine", 5432), ("configure", "db", None)]
     assert list(client.records.persistent_instances.values()) == [foreign]
     assert key not in client.records.settings
+
+
+async def test_a_removed_policy_is_deleted_once_even_if_the_registry_has_lost_it():
+    client = FakeRegistryClient()
+    reconciler, kept = RecordReconciler(client), resource("kept", service="cache")
+    await reconcile(reconciler, policies=[kept, resource("removed", service="db")])
+    client.records.settings.clear()
+    client.writes.clear()
+    for _ in range(2):
+        reconciler.mark_stale()
+        await reconcile(reconciler, policies=[kept])
+    assert [write[1] for write in client.writes] == ["cache", "db"]
+    assert client.writes[-1] == ("configure", "db", None)
 
 
 async def test_rejected_record_is_retried_when_marked_stale():

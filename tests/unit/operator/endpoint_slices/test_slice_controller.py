@@ -28,6 +28,7 @@ from rollbook.errors import Problem
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.endpoint_slices import controller
+from rollbook_operator.registry_client import RegistryClient
 from rollbook_operator.settings import OperatorSettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.discovery.subscriptions import subscriptions
@@ -160,6 +161,22 @@ async def test_a_subset_at_zero_percent_is_ready_only_as_a_last_resort(scene, op
     await scene.expect("10.0.0.1")
     scene.api.store(make_service(publishNotReadyAddresses=True))
     await scene.expect("10.0.0.2")
+
+
+async def test_a_new_operator_follows_a_policy_that_a_new_registry_does_not_have_yet(scene, monkeypatch):
+    async def fail(*_):
+        raise Problem("not_ready", "the policy cannot be written yet")
+
+    monkeypatch.setattr(RegistryClient, "save_service_settings", fail)
+    scene.api.custom.install("servicepolicies")
+    split = [{"selector": "version=v2", "percent": 0}]
+    scene.api.custom.put("servicepolicies", "orders", {"service": "orders", "balancing": {"split": split}})
+    async with scene.running_registry(settled=False):
+        await scene.register("10.0.0.1")
+        await scene.register("10.0.0.2", metadata={"version": "v2"})
+        async with scene.running_operator():
+            await scene.expect("10.0.0.1")
+            assert scene.api.writes == ["POST"]
 
 
 async def test_slices_are_deleted_when_the_service_no_longer_qualifies(scene, operator):

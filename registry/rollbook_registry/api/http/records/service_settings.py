@@ -193,6 +193,8 @@ class ServiceSettingsApi:
         key = parameters.build_service_key(values)
         await self._authorizer.authorize_service(request, "change a service's settings", key)
         self._record_service.check_records_known()
+        if key not in self._records.service_settings and "If-Match" not in request.headers:
+            self._record_writer.confirm_missing_settings(key)
         self._find_settings(key)
         precondition = await read_precondition(request, key)
         if is_operator_request(request):

@@ -1,0 +1,94 @@
+"""End-to-end tests of a canary at 0% while the registry is replaced by one that has lost its records."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+from tests.support.kubernetes.rollbook_processes import until
+
+pytestmark = pytest.mark.slow
+
+POLICIES = "servicepolicies"
+STABLE, CANARY, ADDED = 8001, 8002, 8003
+LONG_INITIAL_SYNC = ("--remove-after", "10m")
+"""Outlasts the test, so that the end of the initial sync cannot explain any change."""
+
+
+def put_policy(world, percent, generation=1):
+    spec = {"service": "orders", "balancing": {"split": [{"selector": "version=v2", "percent": percent}]}}
+    world.kube.custom.put(POLICIES, "orders", spec, generation=generation)
+
+
+class Caller:
+    def __init__(self, world, sidecar):
+        self._http, self.sidecar = world.http, sidecar
+
+    async def pick_ports(self):
+        ports = set()
+        for _ in range(100):
+            async with self._http.get(
+                f"http://127.0.0.1:{self.sidecar.port}/services/orders/pick"
+            ) as response:
+                ports.add((await response.json())["port"])
+        return ports
+
+    async def wait_for_picks(self, *ports):
+        await until(self.pick_ports, lambda seen: seen == set(ports), f"picks of {ports}")
+
+
+async def register(registry, port, version):
+    metadata = {"version": version, "preserved.heart.beat.timeout": "600000"}
+    metadata["preserved.ip.delete.timeout"] = "600000"
+    instance = {"ip": "127.0.0.1", "port": port, "metadata": metadata}
+    assert (await registry.request("POST", "/services/orders/instances", instance))[0] in {200, 201}
+
+
+async def replace_registry(world, *flags):
+    """Hold a canary at 0%, suspend the operator, and replace the registry with an empty one."""
+    world.kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
+    put_policy(world, 0)
+    old = await world.registry()
+    operator = await world.operator(old)
+    await register(old, STABLE, "v1")
+    await register(old, CANARY, "v2")
+    caller = Caller(world, await world.sidecar(old))
+    await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
+    await caller.wait_for_picks(STABLE)
+
+    operator.process.send_signal(signal.SIGSTOP)
+    new = await world.replace_registry(old, *flags)
+    # The added instance shows that the sidecar has received a list from the new registry.
+    await register(new, ADDED, "v1")
+    await caller.sidecar.lists("orders", {STABLE: True, CANARY: True, ADDED: True})
+    return new, operator, caller
+
+
+async def test_a_canary_stays_at_zero_until_its_policy_changes(world):
+    registry, operator, caller = await replace_registry(world, *LONG_INITIAL_SYNC)
+    assert await caller.pick_ports() == {STABLE, ADDED}
+
+    operator.process.send_signal(signal.SIGCONT)
+    await until(lambda: registry.get("/services/orders/settings"), lambda seen: seen[0] == 200, "the policy")
+    assert await caller.pick_ports() == {STABLE, ADDED}
+
+    put_policy(world, 100, generation=2)
+    await caller.wait_for_picks(CANARY)
+    put_policy(world, 0, generation=3)
+    await caller.wait_for_picks(STABLE, ADDED)
+    world.kube.custom.delete(POLICIES, "orders")
+    await caller.wait_for_picks(STABLE, CANARY, ADDED)
+
+
+async def test_a_policy_that_was_deleted_before_it_was_applied_again_is_not_retained(world):
+    _, operator, caller = await replace_registry(world, *LONG_INITIAL_SYNC)
+    world.kube.custom.delete(POLICIES, "orders")
+    operator.process.send_signal(signal.SIGCONT)
+    await caller.wait_for_picks(STABLE, CANARY, ADDED)
+
+
+async def test_a_split_that_nobody_applies_again_expires_with_the_initial_sync(world):
+    registry, _, caller = await replace_registry(world)
+    await register(registry, CANARY, "v2")
+    await registry.wait_for_log_event("settled")
+    await caller.wait_for_picks(CANARY, ADDED)

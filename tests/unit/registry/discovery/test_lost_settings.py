@@ -1,0 +1,83 @@
+"""Tests for what subscribers are told about settings that the registry may have lost in a restart."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.registry.catalog import an_entry
+from tests.support.registry.servers import starter
+
+from rollbook import protocol
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = "/services/orders/settings"
+
+
+async def subscribe(registry):
+    session = await registry.open_raw_session()
+    return session, await session.ask(protocol.Subscribe(id=1, service="orders"), protocol.Snapshot)
+
+
+async def is_unknown(registry):
+    _, snapshot = await subscribe(registry)
+    return snapshot.settings_unknown
+
+
+async def register(registry):
+    session = await registry.open_raw_session()
+    await session.attach()
+    await session.register(an_entry())
+
+
+@pytest.fixture
+async def registry(tmp_path):
+    async with starter(tmp_path) as start:
+        yield await start()
+
+
+async def test_settings_are_unknown_until_the_initial_sync_ends(registry):
+    await registry.request("PUT", "/services/stock/settings", json={"protect_threshold": 0.5})
+    assert await is_unknown(registry)
+    registry.core.complete_initial_sync()
+    assert not await is_unknown(registry)
+
+
+@pytest.mark.parametrize(("method", "body", "status"), [("PUT", {}, 200), ("DELETE", None, 404)])
+async def test_a_write_is_pushed_even_if_it_leaves_the_defaults(registry, method, body, status):
+    await register(registry)
+    session, snapshot = await subscribe(registry)
+    assert snapshot.settings_unknown
+    await session.say(protocol.Ack(service="orders", revision=snapshot.revision))
+    assert (await registry.request(method, SETTINGS, json=body))[0] == status
+    assert not (await session.hear(protocol.Delta)).settings_unknown
+
+
+async def test_deleted_settings_do_not_become_unknown_again(registry):
+    await registry.request("PUT", SETTINGS, json={"protect_threshold": 0.5})
+    await registry.request("DELETE", SETTINGS)
+    assert not await is_unknown(registry)
+
+
+async def test_deleting_the_settings_of_a_missing_service_applies_once_it_appears(registry):
+    await registry.request("DELETE", SETTINGS)
+    assert not registry.catalog.services
+    await register(registry)
+    assert not await is_unknown(registry)
+
+
+async def test_a_dry_run_or_a_conditional_deletion_leaves_the_settings_unknown(registry):
+    await registry.request("DELETE", f"{SETTINGS}?dry_run=true")
+    await registry.request("DELETE", SETTINGS, headers={"If-Match": '"other"'})
+    assert await is_unknown(registry)
+
+
+@pytest.mark.parametrize("kept", ["record", "instance"])
+async def test_a_registry_that_kept_its_data_knows_that_settings_are_missing(tmp_path, kept):
+    async with starter(tmp_path) as start:
+        registry = await start()
+        if kept == "record":
+            await registry.request("PUT", "/services/stock/settings", json={"protect_threshold": 0.5})
+        else:
+            await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 80})
+    async with starter(tmp_path) as start:
+        assert not await is_unknown(await start())
