@@ -302,13 +302,28 @@ class _Server:
             for fields in check_bridge(self._url, report):
                 yield Finding(*fields)
             return
-        version = (await self._api.fetch_json("/openapi.json", _OpenApi, scoped=False)).info.version
-        versions[f"the registry {self._url}"] = version
+        try:
+            version = (await self._api.fetch_json("/openapi.json", _OpenApi, scoped=False)).info.version
+        except UnreachableError as error:
+            if error.url:
+                raise
+            # A replica that rejects its clients still reports the state of its store.
+            yield Finding("error", self._url, error.message, "See docs/troubleshooting/registry.md.")
+            findings = self._check_store(InstallationReport(security=[]))
+        else:
+            versions[f"the registry {self._url}"] = version
+            findings = self._check_registry(version, answer.headers.get("Date"), started, registers=registers)
+        async for finding in findings:
+            yield finding
+
+    async def _check_registry(
+        self, version: str, date: str | None, started: float, *, registers: bool
+    ) -> AsyncIterator[Finding]:
         yield await self._check_readiness(version)
         installation, installation_findings = await self._check_installation()
         async for finding in self._check_store(installation):
             yield finding
-        if date := answer.headers.get("Date"):
+        if date:
             yield _check_clock(parsedate_to_datetime(date).timestamp(), started, time.time())
         if self._is_encrypted:
             yield await self._check_certificate()
