@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_ACTIONS_WITHOUT_ROUTE: Final = "config.withdraw login logout pod.remove switch.write token.create"
+_ACTIONS_WITHOUT_ROUTE: Final = (
+    "client.reconnect config.withdraw login logout pod.remove switch.write token.create"
+)
 KNOWN_ACTIONS: Final = frozenset({*filter(None, ACTIONS.values()), *_ACTIONS_WITHOUT_ROUTE.split()})
 
 MIN_KEY_BYTES: Final = 24

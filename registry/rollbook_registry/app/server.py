@@ -455,6 +455,7 @@ class RegistryServer(RegistryComponents):
         ready = start_essential_task(serve_when_ready(), "ready")
         if self.record_store.is_etcd:
             self._watch_for_lost_etcd(replication, grpc_stack)
+        self._start_rebalancing(replication, grpc_stack)
 
         async def leave_cluster() -> None:
             await stop_task(ready)
@@ -475,6 +476,12 @@ class RegistryServer(RegistryComponents):
         self._start_task(
             outdated_replica.turn_clients_away(self, lag, lambda: self.nacos_grpc), "outdated replica", stack
         )
+
+    def _start_rebalancing(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
+        from rollbook_registry.app.rebalancing import Rebalancer  # noqa: PLC0415  # only replicas need it
+
+        rebalancer = Rebalancer(self, replication, lambda: self.nacos_grpc)
+        self._start_task(rebalancer.keep_clients_balanced(), "rebalancing", stack)
 
     def _redirect_clients(self) -> None:
         self.sessions.redirect_sessions("this replica cannot reach a quorum")

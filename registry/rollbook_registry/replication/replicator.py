@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.core.client_queries import Question, Report
     from rollbook_registry.replication.core.hybrid_clock import HybridClock
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
-    from rollbook_registry.replication.core.messages import RefusalReason, StreamPosition
+    from rollbook_registry.replication.core.messages import LoadReport, RefusalReason, StreamPosition
     from rollbook_registry.replication.peer_connections import PeerConnections
 
 log = structlog.get_logger("rollbook.cluster")
@@ -88,6 +88,7 @@ _WARNING_EVENTS: Final = {
 
 _THROTTLED_EVENTS: Final = {ClusterEvent.PEER_REFUSED, ClusterEvent.REFUSED_BY_PEER}
 _MISMATCH_EVENTS: Final = {ClusterEvent.DIVERGED: "records", ClusterEvent.LISTS_DIVERGED: "lists"}
+_MOVED_TRANSPORTS: Final = ("session", "grpc")
 
 LEAVE_TIMEOUT: Final = 1.0
 """Maximum number of seconds that a stopping replica waits for its peers to receive its last writes."""
@@ -158,6 +159,7 @@ class Replication:
             )
         )
         self.store_lag = self._protocol.store_lag
+        self.membership = self._protocol.membership
         self._protocol.on_peer_time = clock.merge_peer_time
         self._protocol.anti_entropy.hybrid_time = highest_time
         queries = self._protocol.client_queries
@@ -186,6 +188,13 @@ class Replication:
         )
         for collector in (self._event_counter, self._sent_bytes, self._mismatches, ClusterCollector(self)):
             metrics.register(collector)
+        self.moved_clients = StaticCounter(
+            "rollbook_cluster_moved_clients",
+            "Clients that this replica asked to reconnect in order to spread the load, by transport",
+            ("transport",),
+            ((transport,) for transport in _MOVED_TRANSPORTS),
+        )
+        metrics.register(self.moved_clients)
         self._protocol.barriers.wait_for_subscribers = registry.subscriptions.add_subscriber_barrier
         registry.initial_sync.ends_by_time = False
         registry.other_replicas = self
@@ -220,6 +229,10 @@ class Replication:
     def reject_older_replicas(self, is_store_encrypted: Callable[[], bool]) -> None:
         """Keep versions without encryption from joining for as long as the store is encrypted."""
         self._protocol.is_store_encrypted = is_store_encrypted
+
+    def report_load(self, describe_load: Callable[[], LoadReport]) -> None:
+        """Include this replica's load in its pings."""
+        self._protocol.describe_load = describe_load
 
     def list_encryption_keys(self) -> list[str | None]:
         return self._protocol.membership.list_encryption_keys(self._registry.now())

@@ -302,6 +302,7 @@ http(
 )
 http("GET /nacos/v1/ns/catalog/services", "with instances", {**NACOS_TARGET, "withInstances": "true"})
 http("GET /nacos/v3/admin/ns/service/list", "with instances", {**NACOS_TARGET, "withInstances": "true"})
+http("GET /nacos/v2/core/loader/reloadCurrent", query={"count": "0"})
 http("GET /nacos/v3/admin/core/namespace/check", query={"namespaceId": "missing"})
 http("GET /nacos/{v2/console,v3/admin/core}/namespace", query={"namespaceId": "public"}, expected=HANDLED)
 http(

@@ -22,6 +22,9 @@ _OK: Final = HTTPStatus.OK.value
 
 _VERSION_PREFIX: Final = re.compile(r" /v\d(?:/admin)?")
 
+RELOAD_CALL: Final = "GET /v2/core/loader/reloadCurrent"
+"""The only call that changes something although its method is GET."""
+
 HTTP_ACTIONS: Final = {
     "POST /ns/instance": "instance.register",
     "POST /client/ns/instance": "instance.register",
@@ -41,6 +44,7 @@ HTTP_ACTIONS: Final = {
     "DELETE /ns/service": "service.delete",
     "PUT /ns/operator/switches": "switch.write",
     "PUT /ns/ops/switches": "switch.write",
+    "GET /core/loader/reloadCurrent": "client.reconnect",
     **{
         f"{method} {path}": "namespace.delete" if method == "DELETE" else "namespace.write"
         for method in ("POST", "PUT", "DELETE")
@@ -105,7 +109,7 @@ def describe_http_call(audited: AuditedRequest, line: str, parameters: Mapping[s
     def get(*names: str) -> str:
         return next(filter(None, (parameters.get(name, "").strip() for name in names)), "")
 
-    if line.startswith("GET "):
+    if line.startswith("GET ") and line != RELOAD_CALL:
         return
     line = _VERSION_PREFIX.sub(" ", line, count=1)
     action = _find_action(line, get)

@@ -15,7 +15,7 @@ from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersisten
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
@@ -71,6 +71,7 @@ class NacosContext(ApiContext):
     Attributes:
         subscription_sources: One function per protocol that yields the protocol's subscriptions.
         client_sources: Functions that yield the currently connected clients.
+        shed_connections: Asks all but the given number of gRPC clients to reconnect, if gRPC is served.
     """
 
     record_writer: RecordWriter
@@ -80,6 +81,7 @@ class NacosContext(ApiContext):
     service_persistence: ServicePersistence
     subscription_sources: list[Callable[[], Iterable[NacosSubscription]]] = field(default_factory=list)
     client_sources: list[Callable[[], Iterable[ConnectedClient]]] = field(default_factory=list)
+    shed_connections: Callable[[int], Awaitable[None]] | None = None
 
     @classmethod
     def create_nacos_context(

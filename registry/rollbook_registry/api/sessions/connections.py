@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 from aiohttp import WSCloseCode
 
-from rollbook import protocol
+from rollbook import protocol, timeouts
 from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY
@@ -44,7 +44,7 @@ from rollbook_registry.transport.websocket import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Hashable, Iterable, Iterator
 
     from aiohttp import web
 
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.auth.revocation import CredentialWatch, Revocations
     from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.listener import ConfigListener
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.transport.websocket import ServerWebSocket
 
@@ -70,6 +71,8 @@ GOODBYE_TIMEOUT: Final = 1.0
 REDIRECT_DURATION: Final = 3.0
 """Seconds to reject new sessions after a redirect, because a Kubernetes Service may route clients back here.
 """
+MIN_AGE_TO_MOVE: Final = timeouts.MAX_BACKOFF + 1
+"""The SDK reconnects without a noticeable delay only if its connection has lasted this many seconds."""
 
 
 class SessionCloseCode(enum.IntEnum):
@@ -120,6 +123,7 @@ class SessionServer:
             self._config_requests = ConfigRequestQueue(configs)
             self._config_services = ConfigServices(configs, self._config_requests, ConfigFrames())
         self._connections: dict[SessionConnection, CredentialWatch | None] = {}
+        self.arrivals = 0
         self._stop_reason = ""
         self._redirected_at = -REDIRECT_DURATION
         self._check_interval = min(1.0, context.settings.ack_timeout / 4, context.settings.idle_timeout / 4)
@@ -200,6 +204,7 @@ class SessionServer:
             access=self._access,
         )
         connection.follows_splits = follows_splits
+        self.arrivals += 1
         # Only users depend on roles for the permission to register.
         needs_role = self._access is not None and identity.role is Role.USER
         self._connections[connection] = self._revocations.watch(
@@ -313,6 +318,9 @@ class SessionServer:
         if self._config_requests is not None:
             await self._config_requests.close()
 
+    def list_connections(self) -> list[SessionConnection]:
+        return list(self._connections)
+
     def __len__(self) -> int:
         return len(self._connections)
 
@@ -320,9 +328,14 @@ class SessionServer:
 class SessionConnection(SessionTransport):
     """Connects a session to its WebSocket, and buffers responses while the client is not reading."""
 
+    transport_name = "session"
+    resubscribe_time = 2.0
+    """Seconds to allow for restoring the subscriptions, which the SDK does as soon as it has connected."""
+
     __slots__ = (
         "_context",
         "_on_closed",
+        "_opened_at",
         "_socket",
         "_unsent",
         "_unsent_bytes",
@@ -352,6 +365,7 @@ class SessionConnection(SessionTransport):
         self._context = context
         self._socket = socket
         self._on_closed = on_closed
+        self._opened_at = time.monotonic()
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
@@ -415,6 +429,30 @@ class SessionConnection(SessionTransport):
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         return self.session.list_registered_services()
+
+    @property
+    def lasting_name(self) -> Hashable:
+        """Identifies the client across reconnections, as far as that is possible."""
+        return self.session.lease or (self.client_ip, self.session.client_identity.name)
+
+    @property
+    def is_movable(self) -> bool:
+        """Whether a reconnection would be cheap, and would not interrupt a drain or a large request."""
+        # Without authentication, the operator and the bridge are known only by what they announce.
+        if not self.is_caller or self.feeds_proxies or self.follows_splits is False:
+            return False
+        if self.session.has_requested_barrier or not self.session.can_read_more:
+            return False
+        return self._socket.open and time.monotonic() - self._opened_at >= MIN_AGE_TO_MOVE
+
+    def list_subscribers(self) -> list[Subscriber]:
+        return [self]
+
+    def list_config_listeners(self) -> list[ConfigListener]:
+        return self.session.list_config_listeners()
+
+    def ask_to_move(self) -> None:
+        self.send_goodbye("this replica has more than its share of the clients")
 
     def send_goodbye(self, reason: str) -> asyncio.Future[None]:
         self.send_response(protocol.Goodbye(reason=reason))

@@ -6,6 +6,7 @@ of them: subscribing by name, removing a subscriber, and reacting to the catalog
 
 from __future__ import annotations
 
+import contextlib
 import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -22,11 +23,11 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     subscription_limit_error,
 )
 from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
-from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
+from rollbook_registry.discovery.subscriptions.version_barriers import BarrierHold, VersionBarriers
 from rollbook_registry.naming.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
@@ -88,6 +89,7 @@ class Subscriptions:
         self._frames = ListFrames(boot, get_settings)
         self._notices = NoticeQueue(self._request_flush)
         self._barriers: VersionBarriers[object] = VersionBarriers()
+        self._holds: set[BarrierHold] = set()
         self._pattern_work = PatternWork(self._request_flush)
         self._delivery = ListDelivery(
             self._frames,
@@ -280,6 +282,25 @@ class Subscriptions:
 
     # --- barriers --------------------------------------------------------------------------------------
 
+    @contextlib.contextmanager
+    def hold_barriers(self) -> Iterator[BarrierHold]:
+        """Make new barriers for the services of the hold's subscribers wait until the block has ended."""
+        hold = BarrierHold()
+        self._holds.add(hold)
+        try:
+            yield hold
+        finally:
+            self._holds.remove(hold)
+            self._barriers.stop_waiting(hold)
+
+    def is_up_to_date(self, subscriber: Subscriber) -> bool:
+        """Return whether a subscriber has acknowledged all current lists, so that no barrier awaits it."""
+        for key, subscription in subscriber.subscriptions.items():
+            service = self._get_service(key)
+            if subscription.acked_version != (service.version if service else 0):
+                return False
+        return not subscriber.blocked
+
     def add_subscriber_barrier(
         self,
         keys: Iterable[ServiceKey],
@@ -297,6 +318,9 @@ class Subscriptions:
         for key in keys:
             service = self._get_service(key)
             version = service.version if service else 0
+            for hold in self._holds:
+                if hold.covers_service(key):
+                    waiting[hold] = version
             if (topic := self._topics.get(key)) is None:
                 continue
             delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall(), max_proxy_delay)

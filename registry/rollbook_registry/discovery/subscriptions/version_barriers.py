@@ -9,9 +9,29 @@ import math
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
+
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.patterns import Pattern
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 
 S = TypeVar("S")
+
+
+class BarrierHold:
+    """Stands in for subscribers that were asked to reconnect, and still use the lists that they had."""
+
+    def __init__(self) -> None:
+        self._services: set[ServiceKey] = set()
+        self._patterns: set[Pattern] = set()
+
+    def add_subscribers(self, subscribers: Iterable[Subscriber]) -> None:
+        for subscriber in subscribers:
+            self._services.update(subscriber.subscriptions)
+            self._patterns.update(subscriber.patterns)
+
+    def covers_service(self, key: ServiceKey) -> bool:
+        return key in self._services or any(pattern.matches(key) for pattern in self._patterns)
 
 
 class _Barrier(Generic[S]):

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.core.bootstrap import SavedReplicaState
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.membership import ReplicaPeer
-    from rollbook_registry.replication.core.messages import AnyPeerMessage
+    from rollbook_registry.replication.core.messages import AnyPeerMessage, LoadReport
 
 DIGESTS_PER_TICK: Final = 500
 """Number of changed lists whose digests are precomputed per tick. Keeps each tick to a few milliseconds."""
@@ -133,6 +133,7 @@ class DistroProtocol:
             on_rank_change=self._ping_peers,
         )
         self.store_lag = StoreLag(self.membership, rng)
+        self.describe_load: Callable[[], LoadReport | None] = lambda: None
         self.on_peer_time: Callable[[int], None] = lambda _: None
         self.is_store_encrypted: Callable[[], bool] = lambda: False
 
@@ -358,6 +359,7 @@ class DistroProtocol:
                 pods=self._catalog.pods.digest,
                 time=self.anti_entropy.hybrid_time(),
                 store=self.store_lag.make_report(),
+                load=self.describe_load(),
             ),
         )
 

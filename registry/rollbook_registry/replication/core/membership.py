@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef
     from rollbook_registry.replication.core.messages import (
+        LoadReport,
         PeerPing,
         RefusalReason,
         StoreReport,
@@ -71,6 +72,7 @@ class ReplicaPeer:
         self.rules_version = 1
         self.encryption_key: str | None = None
         self.store: StoreReport | None = None
+        self.load: LoadReport | None = None
 
     def update_from_ping(self, ping: PeerPing, now: float) -> None:
         self.last_ping_at = now
@@ -80,6 +82,7 @@ class ReplicaPeer:
         self.positions = dict(ping.streams)
         self.pods_digest = ping.pods
         self.store = ping.store
+        self.load = ping.load
 
 
 class Membership:

@@ -119,6 +119,22 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     is_outdated: bool = False
 
 
+class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A replica's sessions and Nacos gRPC connections, which `client_balance` spreads evenly.
+
+    Attributes:
+        arrivals: The number of clients that have connected since the sender started.
+        is_fit: Whether the sender has complete instance lists and a working store.
+        is_moving: Whether the sender is waiting for clients that it has asked to reconnect.
+    """
+
+    clients: int = 0
+    arrivals: int = 0
+    accepts_clients: bool = False
+    is_fit: bool = False
+    is_moving: bool = False
+
+
 class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
     """A periodic liveness message. It includes stream positions so that peers detect missed changes.
 
@@ -130,6 +146,7 @@ class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
         pods: A digest of the sender's terminating and fenced pods.
         time: The sender's hybrid time in milliseconds.
         store: The sender's position in etcd, if it has one to compare.
+        load: The sender's clients. Older replicas do not report them.
     """
 
     boot: str
@@ -141,6 +158,7 @@ class PeerPing(PeerMessage, frozen=True, kw_only=True, tag="ping"):
     pods: int = 0
     time: int = 0
     store: StoreReport | None = None
+    load: LoadReport | None = None
 
 
 class LeaseChanges(PeerMessage, frozen=True, kw_only=True, tag="change"):

@@ -188,6 +188,16 @@ async def test_every_nacos_http_write_is_audited(registry, trail, monkeypatch):
             assert [(e[0], e[1], e[3]) for e in trail.take()] == [("anonymous", action, "denied")], line
 
 
+async def test_reloading_connections_is_audited_although_it_is_a_get(registry, trail):
+    line = "GET /v2/core/loader/reloadCurrent"
+    statuses = [await send_nacos(registry, line, token, count=0) for token in (registry.root, registry.ann)]
+    assert statuses == [200, 403]
+    assert trail.take() == [
+        ("root", "client.reconnect", "", "success"),
+        ("ann", "client.reconnect", "", "denied"),
+    ]
+
+
 async def test_nacos_changes_have_the_same_names_as_native_ones(registry, trail):
     instance, token = {**ADDRESS, "serviceName": "orders"}, registry.root
     await send_nacos(registry, "POST /v1/ns/instance", registry.ann, **instance)

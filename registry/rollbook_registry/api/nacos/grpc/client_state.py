@@ -271,6 +271,9 @@ class NacosConnection:
         self._large_list_turn = self._large_list_turn or asyncio.Lock()
         return self._large_list_turn
 
+    def list_subscribers(self) -> list[Subscriber]:
+        return list(self._subscribers.values())
+
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:
         peer = self.peer
         for subscriber in self._subscribers.values():

@@ -15,6 +15,7 @@ client then reconnects, and repeats its registrations and subscriptions with its
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from itertools import product
 from typing import TYPE_CHECKING, Any, Final
@@ -27,7 +28,7 @@ from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
-from rollbook_common.program.pacing import run_paced
+from rollbook_common.program.pacing import paced, run_paced
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
@@ -52,11 +53,13 @@ from rollbook_registry.transport.grpc.methods import GrpcMethods
 from rollbook_registry.transport.grpc.port import GrpcPort
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.context import NacosContext, NacosSubscription
     from rollbook_registry.auth.revocation import CredentialWatch, Revocations
+    from rollbook_registry.configs.core.listener import ConfigListener
+    from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
     from rollbook_registry.transport.tls import ServerCertificateFiles
@@ -80,6 +83,12 @@ _QUEUE_CHECK_BYTES: Final = 256 * 1024
 
 DRAIN_TIMEOUT: Final = 2.0
 """Seconds to wait for clients to disconnect during shutdown."""
+
+RESET_TIMEOUT: Final = 1.0
+"""Seconds after which the stream of a client that was asked to move is terminated, if it is still open."""
+
+_MOVABLE_SDKS: Final = ("Nacos-Java-Client", "Nacos-Go-Client")
+"""The SDKs that are known to register and subscribe again promptly. The Python SDK takes up to 30 seconds."""
 
 SILENCE_CHECK_INTERVAL: Final = 1.0
 
@@ -137,6 +146,10 @@ class NacosStream:
         identity: The identity of the most recent request.
         watches: The latest credentials of each user. Clients that share a connection can use different users.
     """
+
+    transport_name = "grpc"
+    resubscribe_time = 4.0
+    """Seconds to allow for restoring the subscriptions, which the Java SDK does on a 3-second timer."""
 
     def __init__(self, server: NacosGrpcServer, transport: GrpcServerConnection, call: GrpcCall) -> None:
         self._server = server
@@ -203,6 +216,34 @@ class NacosStream:
         self._call.finish_call(GrpcStatus.UNAVAILABLE, reason, drop_unsent=True)
         # Defer the cleanup, because this method can be called while the subscriptions are sending pushes.
         asyncio.get_running_loop().call_soon(self.handle_end, reason)
+
+    @property
+    def lasting_name(self) -> Hashable:
+        """Identifies the client across reconnections, as far as that is possible."""
+        peer = self.connection.peer if self.connection is not None else None
+        return peer and (peer.ip, peer.reported_ip, peer.app, peer.user_agent)
+
+    @property
+    def is_movable(self) -> bool:
+        if self.connection is None or self.reset_requested or self.secondary_streams:
+            return False
+        return self.connection.peer.user_agent.startswith(_MOVABLE_SDKS)
+
+    def list_subscribers(self) -> list[Subscriber]:
+        return self.connection.list_subscribers() if self.connection is not None else []
+
+    def list_config_listeners(self) -> list[ConfigListener]:
+        return [self.connection.config_listener] if self.connection is not None else []
+
+    def ask_to_move(self) -> None:
+        """Ask the client to reconnect, and insist if it stays. Its instances are kept in the meantime."""
+
+        def terminate_if_open() -> None:
+            if self.connection is not None:
+                self.terminate_stream("the client was asked to reconnect")
+
+        self._server.send_connect_reset(self)
+        asyncio.get_running_loop().call_later(RESET_TIMEOUT, terminate_if_open)
 
     def refuse_setup(self) -> None:
         self._call.finish_call(GrpcStatus.OK)
@@ -296,6 +337,7 @@ class NacosGrpcServer:
         self._streams: dict[GrpcServerConnection, NacosStream] = {}
         self._pending_setups: dict[GrpcServerConnection, asyncio.Future[None]] = {}
         self._secondary_count = 0
+        self.arrivals = 0
         self._detections_sent_at: dict[GrpcServerConnection, float] = {}
         self._started_at_ms = int(time.time() * 1000)
         self._last_request_id = 0
@@ -304,6 +346,7 @@ class NacosGrpcServer:
         self._all_disconnected = asyncio.Event()
         context.subscription_sources.append(self.iter_subscriptions)
         context.client_sources.append(self.iter_connected_clients)
+        context.shed_connections = self.shed_connections
 
     def __iter__(self) -> Iterator[NacosConnection]:
         for stream in self._streams.values():
@@ -312,6 +355,9 @@ class NacosGrpcServer:
 
     def __len__(self) -> int:
         return len(self._streams)
+
+    def list_streams(self) -> list[NacosStream]:
+        return list(self._streams.values())
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:
         for connection in self:
@@ -368,7 +414,19 @@ class NacosGrpcServer:
     def reset_connections(self) -> None:
         """Ask all clients to reconnect, which may move them to another replica."""
         for stream in self._streams.values():
-            self._send_connect_reset(stream)
+            self.send_connect_reset(stream)
+
+    async def shed_connections(self, keep: int) -> None:
+        """Ask all but ``keep`` clients to reconnect, and hold up drains while they do."""
+        staying = [stream for stream in self._streams.values() if not stream.reset_requested]
+        stack = contextlib.ExitStack()
+        hold = stack.enter_context(self._context.registry.subscriptions.hold_barriers())
+        try:
+            async for stream in paced(staying[keep:]):
+                hold.add_subscribers(stream.list_subscribers())
+                stream.ask_to_move()
+        finally:
+            asyncio.get_running_loop().call_later(RESET_TIMEOUT + NacosStream.resubscribe_time, stack.close)
 
     async def close(self) -> None:
         self._stopping = True
@@ -376,7 +434,7 @@ class NacosGrpcServer:
             stream.terminate_stream("the registry is stopping")
         await self._port.close()
 
-    def _send_connect_reset(self, stream: NacosStream) -> None:
+    def send_connect_reset(self, stream: NacosStream) -> None:
         if stream.connection is not None:
             stream.reset_requested = True
             stream.send_server_request(
@@ -649,6 +707,7 @@ class NacosGrpcServer:
             self._secondary_count += 1
         else:
             self._streams[transport] = stream
+            self.arrivals += 1
             stream.connection = NacosConnection(
                 self._context,
                 id_=self._connection_id(transport),

@@ -105,6 +105,7 @@ def make_call_table(
         "GET /v3/admin/ns/client/subscribe/list": _admin(clients.list_client_subscriptions_v3),
         "GET /v3/admin/ns/client/service/publisher/list": _admin(clients.list_service_publishers_v3),
         "GET /v3/admin/ns/client/service/subscriber/list": _admin(clients.list_service_subscribers_v3),
+        "GET /v2/core/loader/reloadCurrent": _admin(clients.reload_connections),
         # Namespaces
         "GET /v1/console/namespaces": namespaces.show_namespaces_v1,
         "POST /v1/console/namespaces": _admin(namespaces.create_nacos_namespace),

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.program.pacing import paced
+from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
+from rollbook_registry.api.nacos.http.response_formats import TEXT
 from rollbook_registry.naming.leases import HTTP_LEASE_PREFIX
 
 if TYPE_CHECKING:
@@ -45,6 +47,18 @@ class ClientHandlers:
         found.update(dict.fromkeys(s.client_id for s in self._context.iter_subscriptions()))
         found.update(dict.fromkeys(c.id for c in self._context.iter_clients()))
         return list(found)
+
+    async def reload_connections(self, request: RequestContext) -> HttpReply:
+        """Keep ``count`` gRPC clients on this replica, and ask the others to reconnect.
+
+        ``redirectAddress`` is ignored, because clients would send their credentials to that address.
+        """
+        request.parameters.require_typed("count", "Integer")
+        count = request.parameters.get_integer("count", 0)
+        # As in Nacos, a negative count means that there is no limit.
+        if count >= 0 and self._context.shed_connections is not None:
+            await self._context.shed_connections(count)
+        return HttpReply(200, b"success", content_type=TEXT)
 
     async def count_clients(self) -> dict[str, int]:
         """Return the client counts for the Nacos metrics endpoint."""

@@ -29,7 +29,7 @@ from rollbook_registry.api.http.serving.middleware import (
     record_http_rejection,
 )
 from rollbook_registry.api.http.serving.multipart_forms import MULTIPART, read_multipart_form
-from rollbook_registry.api.nacos.audit_events import describe_http_call
+from rollbook_registry.api.nacos.audit_events import RELOAD_CALL, describe_http_call
 from rollbook_registry.api.nacos.http.call_table import make_call_table
 from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
@@ -46,7 +46,7 @@ from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_unsupported_error
 from rollbook_registry.api.nacos.service_names import grouped_service_name
-from rollbook_registry.auth.audit import get_audited_request, name_http_client
+from rollbook_registry.auth.audit import AuditedRequest, get_audited_request, name_http_client
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.auth.core.identity import (
@@ -161,6 +161,15 @@ class NacosHttpApi:
     async def handle_http_request(self, request: web.Request) -> web.StreamResponse:
         path = request.path.removeprefix(NACOS_PREFIX).removesuffix("/")
         method = "GET" if request.method == "HEAD" else request.method
+        if f"{method} {path}" != RELOAD_CALL:
+            return await self._handle_call(request, method=method, path=path)
+        # The audit middleware skips GET requests.
+        with AuditedRequest(api="nacos-http", address=request.remote or "") as audited:
+            response = await self._handle_call(request, method=method, path=path)
+            audited.status = response.status
+            return response
+
+    async def _handle_call(self, request: web.Request, *, method: str, path: str) -> web.StreamResponse:
         call, path_parameters = self._find_call(f"{method} {path}")
         if call is None:
             return self._unknown_call_response(request, path)

@@ -118,6 +118,9 @@ class SessionConfigs:
             self._services, self._identity, self._transport, tag, on_ended=self._count_ended
         )
 
+    def list_listeners(self) -> list[ConfigListener]:
+        return list(self._by_tag.values())
+
     def _count_ended(self, subscriptions: TaggedConfigs) -> None:
         self._count -= 1
         if not subscriptions.configs:

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.sessions.core.transport import SessionTransport, Timer
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
+    from rollbook_registry.configs.core.listener import ConfigListener
     from rollbook_registry.naming.catalog import Catalog
     from rollbook_registry.naming.leases import Lease
 
@@ -193,6 +194,14 @@ class RegistrySession:
     @property
     def has_subscriptions(self) -> bool:
         return bool(self._transport.subscriptions or self._transport.patterns)
+
+    @property
+    def has_requested_barrier(self) -> bool:
+        """Whether the client is draining or has drained on this connection."""
+        return self._barriers is not None
+
+    def list_config_listeners(self) -> list[ConfigListener]:
+        return self._configs.list_listeners() if self._configs is not None else []
 
     def end_session(self) -> None:
         """Clean up the session. The lease remains until it expires, so that the client can resume it."""
