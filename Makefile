@@ -38,11 +38,11 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
-.PHONY: test-all test-faults sdks cluster cluster-down
+.PHONY: test-all test-faults test-guarantees sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_SECONDS=60 stops after a minute)
 	@$(BIN)/python -m demo
@@ -74,6 +74,11 @@ test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version u
 
 test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go, Java) against a registry
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
+
+test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
+	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 150
+	@ROLLBOOK_REPLICAS_SEED=$(or $(ROLLBOOK_REPLICAS_SEED),1) $(BIN)/pytest -s \
+	  tests/replicas/test_history_checker.py tests/replicas/test_guarantees.py
 
 test-all: $(VENV)/.dev ## Run every test, including simulations and fault injection; takes over an hour
 	@SDK_WORKERS=$(SDK_WORKERS) tests/everything.sh

@@ -24,5 +24,6 @@ beside=()
 cat build/simulation.log
 
 # The remaining tests are sensitive to timing, so nothing else runs alongside them.
+tests/replicas/install-tools.sh || failed=1
 "$pytest" tests/integration tests/replicas tests/robustness || failed=1
 exit "$failed"

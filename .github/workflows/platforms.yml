@@ -1,5 +1,5 @@
-# Checks that `.ci/run` cannot reproduce, because they need a Mac or Docker. They report their results on every
-# commit, but a release does not wait for them.
+# Checks that cannot run in the containers of ci.yml, because they need a Mac, Docker, or extra privileges. They
+# report their results on every commit, but a release does not wait for them.
 name: Platforms
 
 on:
@@ -32,6 +32,28 @@ jobs:
           python-version: "3.11"
       - run: make demo DEMO_SECONDS=30
       - run: make test
+
+  guarantees:
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm
+      # The tests create network and mount namespaces, which an unprivileged container cannot do.
+      options: --init --privileged
+    timeout-minutes: 30
+    env:
+      ROLLBOOK_ALLOW_SKIPS: false
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - name: Trust the checkout, which belongs to the runner's user
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
+        with:
+          go-version: "1.26"
+          cache: false
+      - run: tests/replicas/install-tools.sh
+      - run: make test-guarantees
 
   kind:
     runs-on: ubuntu-24.04

@@ -10,6 +10,7 @@ from tests.support.storage.etcd_cluster import Etcd, program
 
 from fleet import Network, faketime, missing_prerequisites
 from fleet.official import build_available_clients
+from guarantees.history import checker
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -23,16 +24,28 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Build etcd and the official clients and fetch libfaketime before the tests' time limits start."""
+    """Build and fetch programs before the tests' time limits start and the emulated network is entered."""
     if session.config.option.collectonly:
         return
     wanted = {name for item in session.items for name in getattr(item, "fixturenames", ())}
     if "clocks" in wanted:
         faketime()
-    if "start_etcd" in wanted:
+    if wanted & {"start_etcd", "etcd_program"}:
         program()
+    if "history_checker" in wanted:
+        checker()
     if "load" in wanted and not missing_prerequisites():
         build_available_clients()
+
+
+@pytest.fixture
+def etcd_program():
+    return program()
+
+
+@pytest.fixture
+def history_checker():
+    return checker()
 
 
 @pytest.fixture
