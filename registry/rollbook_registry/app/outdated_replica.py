@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.program.waiting import wait_for_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,24 +47,37 @@ async def turn_clients_away(
     parts: RegistryComponents, lag: StoreLag, get_grpc_server: Callable[[], NacosGrpcServer | None]
 ) -> None:
     """Reject and redirect clients for as long as the replica is outdated."""
-    availability = parts.availability
+    availability, changed = parts.availability, asyncio.Event()
+
+    def update_availability() -> None:
+        """Take effect in the same step as the readiness probe. Starting and stopping take precedence."""
+        parts.record_service.is_outdated = lag.is_outdated
+        if availability.unavailable_reason in {"", UNAVAILABLE_REASON}:
+            availability.unavailable_reason = UNAVAILABLE_REASON if lag.is_outdated else ""
+        changed.set()
+
+    lag.on_change = update_availability
+    has_turned_away = False
     while True:
-        await asyncio.sleep(CHECK_INTERVAL)
-        # A replica that is starting or stopping already rejects its clients.
-        if lag.is_outdated and not availability.unavailable_reason:
+        # The timeout covers a replica that became outdated in the last moment of its startup.
+        await wait_for_event(changed, CHECK_INTERVAL)
+        update_availability()
+        changed.clear()
+        grpc = get_grpc_server()
+        if availability.unavailable_reason == UNAVAILABLE_REASON and not has_turned_away:
+            has_turned_away = True
             log.error(
                 "replica_outdated",
                 effect="this replica sends its clients to the others until it has caught up",
                 remedy="check its connection to etcd",
             )
-            availability.unavailable_reason = UNAVAILABLE_REASON
             parts.long_polls.end_all()
             parts.sessions.redirect_sessions(f"this replica {UNAVAILABLE_REASON}")
-            if (grpc := get_grpc_server()) is not None:
+            if grpc is not None:
                 await grpc.turn_clients_away(f"this registry {UNAVAILABLE_REASON}")
-        elif not lag.is_outdated and availability.unavailable_reason == UNAVAILABLE_REASON:
+        elif not availability.unavailable_reason and has_turned_away:
+            has_turned_away = False
             log.info("replica_caught_up")
-            availability.unavailable_reason = ""
             parts.long_polls.ended = False
-            if (grpc := get_grpc_server()) is not None:
+            if grpc is not None:
                 grpc.accept_clients()

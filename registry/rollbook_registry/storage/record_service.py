@@ -81,6 +81,8 @@ class RecordService:
         self._requested_confirmations = 0
         self.is_unconfirmed = False
         """Whether `confirm_current` has failed since `confirmation_listeners` were last called."""
+        self.is_outdated = False
+        """Whether other replicas are known to have newer records, so that the last known ones are useless."""
 
     async def load_records(self) -> None:
         self._store.on_outdated = self._announce_outdated
@@ -137,12 +139,18 @@ class RecordService:
         return self._store.is_behind
 
     async def confirm_current(self) -> bool:
-        """Wait until this replica has every committed change. Return ``False`` on a store failure."""
+        """Wait until this replica has every committed change. Return ``False`` on a store failure.
+
+        Raises:
+            Problem: 503 ``store_unavailable`` if the replica has turned out to be outdated in the meantime.
+        """
         try:
             await self.require_current()
         except Problem:
             self.is_unconfirmed = True
             self.request_confirmation()
+            if self.is_outdated:
+                raise
             return False
         return True
 

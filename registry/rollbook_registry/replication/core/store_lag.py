@@ -48,6 +48,7 @@ class StoreLag:
     Attributes:
         read_position: Returns this replica's position in etcd, or ``None`` if it has none to compare.
         is_outdated: Whether this replica is known to have missed writes that its peers have.
+        on_change: Called as soon as ``is_outdated`` has changed.
     """
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:
@@ -55,6 +56,7 @@ class StoreLag:
         self._rng = rng
         self.read_position: Callable[[], StorePosition | None] = lambda: None
         self.is_outdated = False
+        self.on_change: Callable[[], None] = lambda: None
         self._lag: _Lag | None = None
         self._witnessed: list[int] = []
         self._has_loaded = False
@@ -106,6 +108,7 @@ class StoreLag:
         # Step 3: etcd works, so give up on catching up in time. A local copy is not worth waiting for.
         if lag.witnessed_at is not None and (now - lag.witnessed_at >= CATCH_UP_TIME or not self._has_loaded):
             self.is_outdated, self._lag = True, None
+            self.on_change()
 
     def list_requests(self, now: float) -> list[int]:
         return [report.request for report in self._list_reports(now) if report.request]
@@ -119,8 +122,10 @@ class StoreLag:
 
     def record_success(self, requests: list[int]) -> None:
         """Record a successful probe. ``requests`` is what `list_requests` returned before the probe began."""
-        self._witnessed = requests
-        self.is_outdated, self._lag = False, None
+        self._witnessed, self._lag = requests, None
+        if self.is_outdated:
+            self.is_outdated = False
+            self.on_change()
 
     def _list_reports(self, now: float) -> list[StoreReport]:
         membership = self._membership

@@ -18,6 +18,7 @@ from tests.support.storage.backup_sites import publish, run_doctor
 from tests.support.storage.fake_etcd import ScriptedEtcd
 
 from rollbook.client import Client
+from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook_registry.replication.core import store_lag
 from rollbook_registry.replication.core.membership import Membership
@@ -199,7 +200,10 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         assert await cut.text("/configs/a") == "old"
 
         await publish(healthy, "a", "new")
-        await until(lambda: is_outdated(cut), WAIT)
+        await until(lambda: not cut.replication.readiness().ready, WAIT)
+        assert is_outdated(cut)
+        with pytest.raises(Problem, match="no etcd member is available"):
+            await cut.server.configs.confirm_current()  # This is where requests that are in flight wait.
         assert [await get_status(cut, path) for path in ("/readyz", "/configs/a", "/healthz")] == [
             503,
             503,
