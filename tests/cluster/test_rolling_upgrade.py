@@ -15,7 +15,7 @@ import time
 import pytest
 
 from rollbook_registry.record_kinds import RECORD_CODEC
-from rollbook_registry.storage.generated_records import CLAIM_KEY
+from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS
 from scenes import etcd
 from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.config_center import VALUES, config_center, md5
@@ -26,7 +26,7 @@ from scenes.upgrades import ALICE, STORED, build_revision, fetch_stored, image_t
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]
 
-PREVIOUS_VERSION = LATEST_RELEASE or "7667ff6d"
+PREVIOUS_VERSION = LATEST_RELEASE or "75a4643e"
 HA = (
     *("--values", str(CHART / "values-ha.yaml"), *etcd.SLOW_DISK),
     *("--set", "registry.persistence.enabled=false"),
@@ -38,8 +38,6 @@ class Publisher(threading.Thread):
     """Publishes as a Nacos user through the Service, with one token.
 
     Each round overwrites `COUNTER` and creates a configuration, so that a later write cannot hide a lost one.
-    A publish is repeated only while `meets_old_replicas` is set and only if etcd lost its response, because
-    commit 7667ff6d leaves that to the client.
     """
 
     def __init__(self, registry):
@@ -49,8 +47,6 @@ class Publisher(threading.Thread):
         self._token = json.loads(registry.nacos("POST", "/auth/login", **ALICE)[1])["accessToken"]
         self.acknowledged = {}
         self.failed = []
-        self.repeated = []
-        self.meets_old_replicas = True
 
     def __enter__(self):
         self.start()
@@ -68,11 +64,7 @@ class Publisher(threading.Thread):
                 return
 
     def _publish(self, data_id, content):
-        can_repeat = self.meets_old_replicas and PREVIOUS_VERSION == "7667ff6d"
         response = self._send(data_id, content)
-        if can_repeat and "not acknowledged" in repr(response):
-            self.repeated.append(response)
-            response = self._send(data_id, content)
         if response == (200, "true"):
             self.acknowledged[data_id] = content
         else:
@@ -120,7 +112,9 @@ def write_records(registry, name):
     logout = {"key": f"logout/{md5(name)}", "value": logouts}
     registry.records("import", given=json.dumps(logout))
     kinds = {record["key"].partition("/")[0] for record in export_settled_records(registry)}
-    assert set(RECORD_CODEC._by_name) - kinds == set(), "write a record of each kind in this function"
+    assert set(RECORD_CODEC._by_name) - kinds == {IMPORT_MARKERS.name}, (
+        "write a record of each kind in this function"
+    )
     config = f"/configs/{name}.json"
     return [config, f"{config}?tag=blue", f"{config}/history/1", "/roles", "/services/orders/settings"]
 
@@ -139,10 +133,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
         wait_until(lambda: has_settled(kubectl, tag), what=f"all pods run {tag}", seconds=300, every=1)
 
         assert_every_replica_returns(registry, responses)
-        # The first upgrade adds the operator's claim, which must then survive like any other record.
-        exported = export_settled_records(registry)
-        (claim,) = [record for record in exported if record["key"] == CLAIM_KEY]
-        assert [record for record in exported if record != claim or claim in records] == records
+        assert export_settled_records(registry) == records
         assert registry.nacos("POST", "/auth/login", **ALICE)[0] == 200
         assert all(count_successes(stage, caller) > count + 100 for caller, count in calls.items())
         assert len(publisher.acknowledged) > published + 20
@@ -163,9 +154,7 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
 
     with Publisher(registry) as publisher, Lookups(registry.address.partition(":")[0], "orders") as lookups:
         change_version(lambda: upgrade(helm, *VALUES, *HA), "dev", paths)
-        publisher.meets_old_replicas = False
         restart_etcd(kubectl)
-        publisher.meets_old_replicas = True
         paths += write_records(registry, "before-rollback")
         # Pods that start after the upgrade keep their newer sidecars after the rollback.
         stage.wait_for_webhook()
@@ -188,7 +177,6 @@ def test_three_replicas_upgrade_and_roll_back_without_failed_calls_or_lost_write
     assert_every_replica_returns(registry, published)
     # A restart would have discarded the log of any failed calls.
     assert restarted_containers(kubectl, namespace) == []
-    print(f"Publishes that were repeated: {publisher.repeated}")
     print(f"{len(published)} configurations, {lookups.done} lookups, and these calls:")
     print({caller: count_successes(stage, caller) for caller in callers})
 
