@@ -50,7 +50,7 @@ async def turn_clients_away(
     availability, changed = parts.availability, asyncio.Event()
 
     def update_availability() -> None:
-        """Take effect in the same step as the readiness probe. Starting and stopping take precedence."""
+        """Reject requests as soon as the readiness probe fails, except during startup and shutdown."""
         parts.record_service.is_outdated = lag.is_outdated
         if availability.unavailable_reason in {"", UNAVAILABLE_REASON}:
             availability.unavailable_reason = UNAVAILABLE_REASON if lag.is_outdated else ""

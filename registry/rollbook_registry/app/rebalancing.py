@@ -124,7 +124,7 @@ class Rebalancer:
         return not any(map(self._is_in_rollout, client.list_config_listeners()))
 
     def _is_in_rollout(self, listener: ConfigListener) -> bool:
-        """Return whether a gray release selects the client by address, so a rollout may be judging it."""
+        """Return whether a gray release selects the client by address, so a rollout may be monitoring it."""
         try:
             found = [self._parts.configs.catalog.find_config(k, listener.client) for k in listener.configs]
         except Problem:

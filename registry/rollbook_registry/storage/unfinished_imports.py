@@ -41,7 +41,7 @@ IMPORT_MARKERS: Final = RecordKind(
 )
 
 REFILL_PREFIX: Final = "refill-"
-"""Starts the ID of an import into an empty store. Until it has finished, etcd still counts as lost."""
+"""The ID prefix for an import into an empty store. Until it finishes, replicas treat etcd's data as lost."""
 
 
 def is_import_marker(key: str) -> bool:

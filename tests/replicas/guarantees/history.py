@@ -129,7 +129,8 @@ class History:
             elif op.outcome == "ok":
                 name = op.key if op.kind == "read" else f"{op.key}-on-{op.replica}"
                 called = self._oldest_allowed(op)
-                # Of several reads that differ only in their end, the first implies the others. Keeping them
+                # If reads differ only in their return time, the earliest is the strictest constraint. Keeping
+                # them
                 # all would make the search exponential.
                 if (name, op.value, called) not in stale_reads:
                     stale_reads.add((name, op.value, called))

@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 START_BELOW: Final = 1 / 2
 STOP_AT: Final = 2 / 3
-"""Fractions of an even share on the emptiest replica. The gap keeps a cluster from hovering at the limit."""
+"""The least loaded replica's fraction of the average load. The gap between the two prevents flapping."""
 
 MIN_SHARE: Final = 5
 """With fewer clients per replica, an uneven spread is mere chance and costs nothing."""
 
 PATIENCE: Final = 30.0
-"""Seconds that an imbalance must last. This outwaits a rolling restart and the update of a Service."""
+"""Seconds that an imbalance must last. This lets a rolling restart finish and a Service be updated."""
 
 BATCH_FRACTION: Final = 0.2
 MAX_BATCH: Final = 750
@@ -113,7 +113,7 @@ class ClientBalance:
         if now < self._next_round_at and self._least_shortfall == math.inf:
             return 0
 
-        # Step 2: Only a new best counts as progress, so that clients that come and go cannot fake it.
+        # Step 2: Only a new minimum counts as progress, so that ordinary churn does not reset the backoff.
         shortfall = sum(max(0.0, STOP_AT - count / share) for count in counts)
         if shortfall < self._least_shortfall:
             self._least_shortfall, self._fruitless_rounds = shortfall, 0

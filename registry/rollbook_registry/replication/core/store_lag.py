@@ -1,7 +1,8 @@
-"""Tells a replica that has lost etcd from one that is living through an outage of etcd as a whole.
+"""Detects whether only this replica has lost access to etcd, or etcd is down for all replicas.
 
-Both look the same from inside. In an outage, every replica should serve its last known records. A replica
-that alone has lost etcd must stop, because it would serve old content and accept revoked credentials.
+A replica cannot distinguish these cases on its own. In an outage, every replica should serve its last known
+records. A replica that alone has lost etcd must stop, because it would serve old content and accept revoked
+credentials.
 
 A peer with a higher revision does not settle the question, because replicas can stop at slightly different
 revisions when etcd goes down. A replica that lags therefore asks for a *witness*: a peer that reaches etcd
@@ -105,7 +106,8 @@ class StoreLag:
         if lag.witnessed_at is None and any(lag.request in report.witnessed for report in reports):
             lag.witnessed_at = now
 
-        # Step 3: etcd works, so give up on catching up in time. A local copy is not worth waiting for.
+        # Step 3: A witness has reached etcd, so this replica is outdated unless it catches up in time. A
+        # replica that has loaded only its local copy gets no grace period.
         if lag.witnessed_at is not None and (now - lag.witnessed_at >= CATCH_UP_TIME or not self._has_loaded):
             self.is_outdated, self._lag = True, None
             self.on_change()

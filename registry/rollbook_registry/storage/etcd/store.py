@@ -175,7 +175,8 @@ class EtcdStore(RecordStore):
     def read_position(self) -> StorePosition | None:
         watcher = self._watcher
         if watcher.has_lost_records:
-            # A replica that has restarted without its records is current, but it must not get the clients.
+            # This replica still has records that etcd has lost. A peer that has restarted without them must
+            # not appear to be ahead and take over this replica's clients.
             return None
         return StorePosition(watcher.synced_records.cluster, self.synced_store_revision, self.failure or "")
 

@@ -130,7 +130,9 @@ class Exporter:
             if error.errno is None:
                 raise  # This is an error of the store, which explains itself.
             is_full = error.errno in {errno.ENOSPC, errno.EDQUOT}
-            advice = "; expand the volume, or delete the oldest backups and keep fewer" if is_full else ""
+            advice = (
+                "; expand the volume, or delete the oldest backups and lower --backup-keep" if is_full else ""
+            )
             raise Problem(
                 "store_unavailable", f"cannot write to {path.parent}: {error.strerror}{advice}"
             ) from None

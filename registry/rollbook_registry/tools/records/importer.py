@@ -262,7 +262,7 @@ class Importer:
                 "intact. Run the same command again to finish the import."
             )
             if isinstance(error, Problem):
-                raise error.replace(detail=f"the last commit failed: {error.detail}") from None
+                raise error.replace(detail=f"a commit failed: {error.detail}") from None
             raise
         if others and not self.replace:
             self.report(

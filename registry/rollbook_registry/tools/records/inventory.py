@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 MAX_LISTED: Final = 10
 MIN_LOST_OF_KIND: Final = 3
-"""Deleting the only role, or two of three users, is an ordinary change."""
+"""The fewest missing records of one kind that can indicate a loss. Deleting the only role is normal."""
 
 _UNKNOWN_HASH: Final = "unknown"
 """Stands for the hash of content that a newer version wrote, which this version cannot check."""

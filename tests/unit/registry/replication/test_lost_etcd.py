@@ -219,7 +219,10 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         )
         await nacos.over()
         status, found = await run_doctor(healthy)
-        assert (status, found["replicas"]) == (1, ("error", "cut off from etcd and rejecting clients: 0"))
+        assert (status, found["replicas"]) == (
+            1,
+            ("error", "these replicas cannot reach etcd and are rejecting clients: 0"),
+        )
         status, found = await run_doctor(cut)
         assert (status, "lost contact with etcd" in found[cut.url][1], found["store"][0]) == (
             1,

@@ -236,7 +236,7 @@ class NacosStream:
         return [self.connection.config_listener] if self.connection is not None else []
 
     def ask_to_move(self) -> None:
-        """Ask the client to reconnect, and insist if it stays. Its instances are kept in the meantime."""
+        """Ask the client to reconnect, and terminate its stream if it stays. Its instances are kept."""
 
         def terminate_if_open() -> None:
             if self.connection is not None:
