@@ -27,9 +27,9 @@ def check_security(checks: Sequence[SecurityCheck]) -> Iterator[ClusterFinding]:
 
 def check_replicas(peers: Sequence[MemberView]) -> ClusterFinding:
     missing = [str(p.ordinal) for p in peers if not p.linked or p.rank not in {"provisional", "ready"}]
-    etcd_advice = "Check the connection from these replicas to etcd. They recover without a restart."
+    etcd_advice = "Check that they can reach etcd, and that etcd has its data. No restart is needed."
     if outdated := ", ".join(str(peer.ordinal) for peer in peers if peer.is_outdated):
-        detail = f"these replicas cannot reach etcd and are rejecting clients: {outdated}"
+        detail = f"these replicas lack current records and are rejecting clients: {outdated}"
         also = f"; missing or not serving: {', '.join(missing)}" if missing else ""
         return "error", "replicas", detail + also, etcd_advice
     if not missing:

@@ -24,7 +24,7 @@ _ADVICE_BY_REASON: Final = {
     "refused": "Check the credentials and permissions that the registry uses for etcd.",
     "unreachable": _CHECK_ETCD,
     "uncertain": _CHECK_ETCD,
-    "not_loaded": _CHECK_ETCD,
+    "not_loaded": f"{_CHECK_ETCD} If it has lost its data, see docs/guides/repair-storage.md.",
 }
 
 

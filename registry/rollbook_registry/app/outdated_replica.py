@@ -14,6 +14,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.program.waiting import wait_for_event
+from rollbook_registry.storage.unfinished_imports import REFILL_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,11 +22,22 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
     from rollbook_registry.app.components import RegistryComponents
     from rollbook_registry.replication.core.store_lag import StoreLag
+    from rollbook_registry.storage.core.interface import StorePosition
 
 log = structlog.get_logger("rollbook.cluster")
 
 CHECK_INTERVAL: Final = 0.25
-UNAVAILABLE_REASON: Final = "has lost contact with etcd and is behind the other replicas"
+UNAVAILABLE_REASON: Final = "cannot get the records of the other replicas from etcd"
+
+
+def read_position(parts: RegistryComponents) -> StorePosition | None:
+    """Return the store's position. The records of an unfinished restore are not worth trusting yet."""
+    position = parts.record_store.read_position()
+    if position is not None and any(
+        id_.startswith(REFILL_PREFIX) for id_ in parts.unfinished_imports.start_times
+    ):
+        return position._replace(has_records=False)
+    return position
 
 
 async def probe_store(parts: RegistryComponents, lag: StoreLag) -> None:
@@ -69,7 +81,7 @@ async def turn_clients_away(
             log.error(
                 "replica_outdated",
                 effect="this replica sends its clients to the others until it has caught up",
-                remedy="check its connection to etcd",
+                remedy="check its connection to etcd, or restore etcd if it has lost its data",
             )
             parts.long_polls.end_all()
             parts.sessions.redirect_sessions(f"this replica {UNAVAILABLE_REASON}")

@@ -106,17 +106,24 @@ class Refusal(PeerMessage, frozen=True, kw_only=True):
 class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A replica's position in etcd, and its part in the exchange that `store_lag` describes.
 
+    `StorePosition` describes the first six fields.
+
     Attributes:
         request: A random number if the sender lags and is asking for a witness, and otherwise 0.
         witnessed: The requests that the sender had received before it last reached etcd.
+        outdated_peers: The replicas that were outdated and have not caught up, even if they have restarted.
     """
 
     cluster: str = ""
     revision: int = 0
+    changed_at: int = 0
     failure: str = ""
+    has_records: bool = False
+    is_lost: bool = False
     request: int = 0
     witnessed: list[int] = []
     is_outdated: bool = False
+    outdated_peers: list[int] = []
 
 
 class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -9,6 +9,10 @@ revisions when etcd goes down. A replica that lags therefore asks for a *witness
 after it has received the request. The replica is *outdated* if it still lags some time after that. It stays
 outdated until it has confirmed with etcd that it is current, even if etcd then goes down for everyone.
 
+The opposite case also occurs. If etcd has lost its data, a replica that starts without a local copy is
+current but empty. It counts as outdated for as long as a peer has the records, because it would tell clients
+that their configurations are gone, and its first write would make the peers discard their copies too.
+
 The requests and their answers travel in pings. Older replicas send neither, so they are never witnesses.
 """
 
@@ -35,9 +39,9 @@ CATCH_UP_TIME: Final = 3.0
 
 @dataclass
 class _Lag:
-    """A revision that a peer has and this replica lacks."""
+    """A revision that a peer has and this replica lacks, or ``None`` if etcd was restored or replaced."""
 
-    revision: int
+    revision: int | None
     since: float
     request: int = 0
     witnessed_at: float | None = None
@@ -47,7 +51,7 @@ class StoreLag:
     """One replica's side of the exchange. Its owner probes etcd whenever `needs_probe` says so.
 
     Attributes:
-        read_position: Returns this replica's position in etcd, or ``None`` if it has none to compare.
+        read_position: Returns this replica's position in etcd, or ``None`` if it does not use etcd.
         is_outdated: Whether this replica is known to have missed writes that its peers have.
         on_change: Called as soon as ``is_outdated`` has changed.
     """
@@ -58,8 +62,11 @@ class StoreLag:
         self.read_position: Callable[[], StorePosition | None] = lambda: None
         self.is_outdated = False
         self.on_change: Callable[[], None] = lambda: None
+        self._has_missed_writes = False
+        self._lacks_records = False
         self._lag: _Lag | None = None
         self._witnessed: list[int] = []
+        self._outdated_peers: set[int] = set()
         self._has_loaded = False
 
     def must_not_serve(self, now: float) -> bool:
@@ -72,33 +79,54 @@ class StoreLag:
         if (position := self.read_position()) is None:
             return None
         return StoreReport(
-            cluster=position.cluster,
-            revision=position.revision,
-            failure=position.failure,
+            **position._asdict(),
             request=self._lag.request if self._lag is not None else 0,
             witnessed=self._witnessed,
             is_outdated=self.is_outdated,
+            outdated_peers=sorted(self._outdated_peers),
         )
 
     def update_lag(self, now: float) -> None:
         """Compare this replica with its peers. Call this after each ping, and periodically."""
-        own = self.read_position()
-        if own is None or self.is_outdated:
-            self._lag = None
+        if (own := self.read_position()) is None:
             return
         self._has_loaded |= bool(own.cluster)
-        reports = self._list_reports(now)
+        reports = self._collect_reports(now)
 
-        # Step 1: Follow one revision at a time, so that a busy replica that keeps up never counts as lagging.
-        if self._lag is not None and own.revision >= self._lag.revision:
+        # An outdated replica forgets its state when it restarts, so its peers remember it.
+        for ordinal, report in reports.items():
+            if report.is_outdated:
+                self._outdated_peers.add(ordinal)
+            elif report.cluster and not report.failure:
+                self._outdated_peers.discard(ordinal)
+        if not self._has_loaded and any(
+            self._membership.ordinal in r.outdated_peers for r in reports.values()
+        ):
+            self._has_missed_writes = True
+
+        self._lacks_records = not own.has_records and any(
+            r.is_lost and r.has_records for r in reports.values()
+        )
+        if self._has_missed_writes:
             self._lag = None
-        if self._lag is None:
-            # Revisions of different etcd clusters are not comparable. The other cluster may even be empty.
-            ahead = [r.revision for r in reports if r.cluster and own.cluster in {"", r.cluster}]
-            if max(ahead, default=0) <= own.revision:
-                return
-            self._lag = _Lag(max(ahead), since=now)
-        lag = self._lag
+        else:
+            self._follow_lag(own, list(reports.values()), now)
+        self._announce_change()
+
+    def _follow_lag(self, own: StorePosition, reports: list[StoreReport], now: float) -> None:
+        # Step 1: Follow one revision at a time, so that a busy replica that keeps up never counts as lagging.
+        lag, has_diverged = self._lag, any(_has_diverged(own, report) for report in reports)
+        if lag is not None and (not has_diverged if lag.revision is None else own.revision >= lag.revision):
+            lag = None
+        if lag is None:
+            newest = max((r.changed_at for r in reports if _is_comparable(own, r)), default=0)
+            if newest > own.revision:
+                lag = _Lag(newest, since=now)
+            elif has_diverged:
+                lag = _Lag(None, since=now)
+        self._lag = lag
+        if lag is None:
+            return
 
         # Step 2: Ask for a witness. The request is random, so that an old answer cannot match it.
         if not lag.request and now - lag.since >= ASK_AFTER:
@@ -109,27 +137,44 @@ class StoreLag:
         # Step 3: A witness has reached etcd, so this replica is outdated unless it catches up in time. A
         # replica that has loaded only its local copy gets no grace period.
         if lag.witnessed_at is not None and (now - lag.witnessed_at >= CATCH_UP_TIME or not self._has_loaded):
-            self.is_outdated, self._lag = True, None
-            self.on_change()
+            self._has_missed_writes, self._lag = True, None
 
     def list_requests(self, now: float) -> list[int]:
-        return [report.request for report in self._list_reports(now) if report.request]
+        return [report.request for report in self._collect_reports(now).values() if report.request]
 
     def needs_probe(self, now: float) -> bool:
         """Return whether this replica has to find out if it is current, for itself or as a witness."""
-        if self.read_position() is None:
-            return False
         is_lagging = self._lag is not None and bool(self._lag.request)
-        return self.is_outdated or is_lagging or not set(self.list_requests(now)) <= set(self._witnessed)
+        return (
+            self._has_missed_writes or is_lagging or not set(self.list_requests(now)) <= set(self._witnessed)
+        )
 
     def record_success(self, requests: list[int]) -> None:
         """Record a successful probe. ``requests`` is what `list_requests` returned before the probe began."""
-        self._witnessed, self._lag = requests, None
-        if self.is_outdated:
-            self.is_outdated = False
+        self._witnessed, self._lag, self._has_missed_writes = requests, None, False
+        self._announce_change()
+
+    def _announce_change(self) -> None:
+        is_outdated = self._has_missed_writes or self._lacks_records
+        if is_outdated != self.is_outdated:
+            self.is_outdated = is_outdated
             self.on_change()
 
-    def _list_reports(self, now: float) -> list[StoreReport]:
+    def _collect_reports(self, now: float) -> dict[int, StoreReport]:
         membership = self._membership
         heard = (peer for peer in membership.peers.values() if membership.hears_peer(peer.ordinal, now))
-        return [peer.store for peer in heard if peer.store is not None]
+        return {peer.ordinal: peer.store for peer in heard if peer.store is not None}
+
+
+def _is_comparable(own: StorePosition, peer: StoreReport) -> bool:
+    """Return whether a higher revision on the peer means newer records, rather than an etcd that is empty."""
+    if own.is_lost or not peer.cluster or own.cluster not in {"", peer.cluster}:
+        return False
+    return peer.has_records or peer.cluster == own.cluster
+
+
+def _has_diverged(own: StorePosition, peer: StoreReport) -> bool:
+    """Return whether the peer seems to follow an etcd that was restored while this replica was cut off."""
+    if not own.failure or peer.failure or not peer.has_records:
+        return False
+    return own.is_lost or peer.cluster != own.cluster or peer.revision < own.changed_at

@@ -87,12 +87,19 @@ class StorePosition(NamedTuple):
     Attributes:
         cluster: The ID of the etcd cluster. Empty until the records have been loaded.
         revision: The revision up to which the sink has all changes.
+        changed_at: The revision of the last change to the records, or of the last load. It is lower than
+            ``revision`` if other applications write to the same etcd.
         failure: Why the store is failing, or an empty string.
+        has_records: Whether the sink has records other than generated ones.
+        is_lost: Whether etcd has lost the records that the sink has.
     """
 
     cluster: str
     revision: int
+    changed_at: int
     failure: str = ""
+    has_records: bool = True
+    is_lost: bool = False
 
 
 class StoreOpenError(OSError):
@@ -154,7 +161,7 @@ class RecordStore(ABC):
         return False
 
     def read_position(self) -> StorePosition | None:
-        """Return the position to compare with other replicas, or ``None`` if there is nothing to compare."""
+        """Return the position to compare with other replicas, or ``None`` if the store is not etcd."""
         return None
 
     def summarize_known_records(self) -> KnownRecords:

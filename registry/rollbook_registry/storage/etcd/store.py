@@ -172,20 +172,23 @@ class EtcdStore(RecordStore):
     def is_etcd(self) -> bool:
         return True
 
-    def read_position(self) -> StorePosition | None:
-        watcher = self._watcher
-        if watcher.has_lost_records:
-            # This replica still has records that etcd has lost. A peer that has restarted without them must
-            # not appear to be ahead and take over this replica's clients.
-            return None
-        return StorePosition(watcher.synced_records.cluster, self.synced_store_revision, self.failure or "")
+    def read_position(self) -> StorePosition:
+        synced, revision = self._watcher.synced_records, self.synced_store_revision
+        return StorePosition(
+            cluster=synced.cluster,
+            revision=revision,
+            changed_at=min(synced.revision, revision),
+            failure=self.failure or "",
+            has_records=not self.summarize_known_records().is_unused,
+            is_lost=self._watcher.has_lost_records,
+        )
 
     def summarize_known_records(self) -> KnownRecords:
         if self.state is StoreState.UNKNOWN:
             return KnownRecords()
-        keys = self._watcher.synced_records.copy_keys()
-        is_unused = are_all_generated(key.decode(errors="replace") for key in keys)
-        return KnownRecords(self._prefix.decode(), len(keys), is_unused)
+        synced = self._watcher.synced_records
+        is_unused = are_all_generated(key.decode(errors="replace") for key in synced)
+        return KnownRecords(self._prefix.decode(), len(synced), is_unused)
 
     async def check_etcd_quorum(self) -> EtcdQuorum | None:
         return None if self._space_monitor is None else await self._space_monitor.check_quorum()
@@ -448,6 +451,8 @@ class EtcdStore(RecordStore):
                 StoreOutcome.OVERLOADED, f"too many pending reads and writes (limit: {MAX_WAITING_REQUESTS})"
             )
         if watcher.last_error is not None:
+            if watcher.last_error.outcome is StoreOutcome.NOT_LOADED:
+                raise watcher.last_error.copy_error()  # etcd responds, but it has lost the records.
             refused = watcher.last_error.outcome is StoreOutcome.REFUSED
             raise EtcdError(
                 StoreOutcome.REFUSED if refused else StoreOutcome.UNREACHABLE,

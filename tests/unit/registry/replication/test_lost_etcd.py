@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import random
 
 import pytest
@@ -14,7 +15,7 @@ from tests.support.network.ports import free_port
 from tests.support.registry.logins import SECRET, start_with_users
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
-from tests.support.storage.backup_sites import publish, run_doctor
+from tests.support.storage.backup_sites import BackupSite, publish, run_doctor
 from tests.support.storage.fake_etcd import ScriptedEtcd
 
 from rollbook.client import Client
@@ -64,20 +65,24 @@ class Trio:
                 if lag.needs_probe(self.now):
                     self.probes += 1
                     if self.reaches_etcd[n]:
-                        self.positions[n] = max(filter(None, self.positions))
+                        self.positions[n] = max(itertools.compress(self.positions, self.reaches_etcd))
                         lag.record_success(lag.list_requests(self.now))
         return [n for n, lag in enumerate(self.lags) if lag.must_not_serve(self.now)]
 
 
+def position(revision, *, cluster="c", **fields):
+    return StorePosition(cluster, revision, revision, **fields)
+
+
 def at(*revisions):
-    return Trio(*(StorePosition("c", revision) for revision in revisions))
+    return Trio(*(position(revision) for revision in revisions))
 
 
 def test_a_replica_is_outdated_from_a_missed_write_until_it_has_caught_up():
     trio = at(5, 5, 5)
     trio.reaches_etcd[0] = False
     assert (trio.run(60), trio.probes) == ([], 0)
-    trio.positions[1:] = [StorePosition("c", 6)] * 2
+    trio.positions[1:] = [position(6)] * 2
     assert trio.run(CATCH_UP_TIME) == []
     assert trio.run(ASK_AFTER + 1) == [0]
     trio.reaches_etcd = [False, False, False]
@@ -101,23 +106,58 @@ def test_a_replica_that_trails_a_stream_of_writes_keeps_serving():
     trio.reaches_etcd[0] = False
 
     def write():
-        trio.positions = [StorePosition("c", position.revision + 1) for position in trio.positions]
+        trio.positions = [position(own.revision + 1) for own in trio.positions]
 
     assert all(trio.run(0.25, write) == [] for _ in range(400))
 
 
 @pytest.mark.parametrize(
-    "own", [None, StorePosition("another", 1)], ids=["etcd has lost its data", "other cluster"]
+    ("own", "others"),
+    [
+        (position(9, failure="timeout"), position(4)),
+        (position(9, failure="timeout"), position(4, cluster="new")),
+        (position(9, cluster="", failure="timeout", is_lost=True), position(4, cluster="new")),
+    ],
+    ids=["rolled back", "replaced", "seen empty"],
 )
-def test_positions_that_cannot_be_compared_stop_no_replica(own):
-    trio = Trio(own, StorePosition("c", 9), StorePosition("c", 9))
+def test_a_replica_that_is_cut_off_during_a_restore_is_outdated(own, others):
+    trio = Trio(own, others, others)
+    trio.reaches_etcd[0] = False
+    assert trio.run(10) == [0]
+
+
+def test_writes_by_other_applications_make_no_replica_outdated():
+    trio = Trio(position(5, failure="timeout"), *[position(5)._replace(revision=99)] * 2)
     trio.reaches_etcd[0] = False
     assert trio.run(60) == []
 
 
+def test_an_empty_replica_yields_to_those_that_have_the_records_that_etcd_lost():
+    lost = position(0, cluster="", failure="not_loaded", is_lost=True)
+    trio = Trio(lost, lost, position(3, cluster="new", has_records=False))
+    trio.reaches_etcd = [False, False, True]
+    assert trio.run(0.25) == trio.run(60) == [2]
+    trio.positions, trio.reaches_etcd = [position(8, cluster="new")] * 3, [True] * 3
+    assert trio.run(0.5) == []
+
+
+def test_an_outdated_replica_stays_outdated_if_it_restarts_during_an_outage():
+    trio = at(5, 6, 6)
+    trio.reaches_etcd[0] = False
+    assert trio.run(10) == [0]
+    trio.reaches_etcd = [False] * 3
+    trio.positions[0] = position(0, cluster="", failure="timeout")
+    trio.lags[0] = StoreLag(trio.members[0], random.Random(9))
+    trio.lags[0].read_position = lambda: trio.positions[0]
+    assert trio.run(60) == [0]
+    trio.reaches_etcd = [True] * 3
+    assert trio.run(1) == []
+    assert trio.lags[1].make_report().outdated_peers == []
+
+
 @pytest.mark.parametrize(("is_outage", "stopped"), [(False, [0]), (True, [])])
 def test_a_replica_that_starts_from_its_copy_serves_only_in_an_outage(is_outage, stopped):
-    trio = Trio(StorePosition("", 0), StorePosition("c", 9), StorePosition("c", 9))
+    trio = Trio(position(0, cluster=""), position(9), position(9))
     trio.reaches_etcd = [False, not is_outage, not is_outage]
     assert all(trio.run(0.25) == [0] for _ in range(8))
     assert trio.run(60) == stopped
@@ -130,13 +170,13 @@ class EtcdLink:
     """One replica's connection to a shared fake etcd."""
 
     def __init__(self, etcd):
-        self._etcd = etcd
+        self.etcd = etcd
         self._port = free_port()
         self._runner = None
         self.url = f"http://127.0.0.1:{self._port}"
 
     async def connect(self):
-        self._runner = web.AppRunner(self._etcd.application(), shutdown_timeout=0.01)
+        self._runner = web.AppRunner(self.etcd.application(), shutdown_timeout=0.01)
         await self._runner.setup()
         await web.TCPSite(self._runner, "127.0.0.1", self._port).start()
 
@@ -214,17 +254,17 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         await until(lambda: not watched.confirmed and not len(cut.server.sessions), WAIT)
         await nacos.hear("ConnectResetRequest")
         assert (
-            "lost contact with etcd"
+            "cannot get the records"
             in (await nacos.ask("ConfigQueryRequest", dataId="a", group="DEFAULT_GROUP"))[1]["message"]
         )
         await nacos.over()
         status, found = await run_doctor(healthy)
         assert (status, found["replicas"]) == (
             1,
-            ("error", "these replicas cannot reach etcd and are rejecting clients: 0"),
+            ("error", "these replicas lack current records and are rejecting clients: 0"),
         )
         status, found = await run_doctor(cut)
-        assert (status, "lost contact with etcd" in found[cut.url][1], found["store"][0]) == (
+        assert (status, "cannot get the records" in found[cut.url][1], found["store"][0]) == (
             1,
             True,
             "error",
@@ -238,6 +278,32 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
                 "content"
             ] == "new"
         await until(lambda: healthy.ports() == [80], WAIT)
+
+
+@pytest.mark.slow
+async def test_a_replica_that_starts_on_an_emptied_etcd_waits_for_the_restore(tmp_path, links):
+    etcd, site = links[0].etcd, BackupSite(tmp_path / "tool", url=links[0].url)
+    async with replicas(tmp_path, etcd_endpoints=(links[0].url,)) as cluster:
+        first, second, third = await cluster.ready()
+        await publish(first, "a", "content")
+        await second.server.record_service.require_current()
+        backup = await site.export()
+        await third.stop()
+        etcd.cluster, etcd.revision, etcd.history = "78", 1, []
+        etcd.cut_watches()
+        await until(
+            lambda: all(one.server.record_store.read_position().is_lost for one in (first, second)), WAIT
+        )
+        failed = await first.problem("PUT", "/configs/b", data="new")
+        assert failed["detail"].startswith("nothing was written (not_loaded): etcd has no records")
+
+        empty = await cluster.start(2, data_dir=tmp_path / "new")
+        await until(lambda: empty.replication.store_lag.is_outdated, WAIT)
+        assert not empty.replication.ready.is_set()
+        assert [await get_status(one, "/configs/a") for one in (first, second, empty)] == [200, 200, 503]
+        await site.run("import", "--replace", given=backup)
+        await until(lambda: not is_outdated(empty), WAIT)
+        assert await empty.text("/configs/a") == "content"
 
 
 @pytest.mark.slow

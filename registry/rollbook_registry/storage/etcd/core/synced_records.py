@@ -42,6 +42,9 @@ class SyncedRecords:
     def __len__(self) -> int:
         return len(self._digests)
 
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._digests)
+
     @property
     def has_partial_commit(self) -> bool:
         return bool(self._partial_commit)
