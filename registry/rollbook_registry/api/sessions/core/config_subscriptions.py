@@ -269,14 +269,15 @@ class TaggedConfigs(ConfigListener):
             # The client's content may be newer than ours. Compare them again when the store recovers.
             subscriptions.set_notified(self, key, request.md5)
             return
-        elif not is_current and self._transport.blocked:
-            md5 = _NOT_ANSWERED
         elif not is_current:
-            # The client has no content, but it may know of a deletion that this replica has missed.
-            frame = make_config_frame(key, self.client.tag, config, with_text=True)
-            self._transport.send_response(msgspec.structs.replace(frame, unconfirmed=True))
+            # The client has no content, but it may know of a deletion that this replica has missed. It then
+            # ignores this frame, so the content is sent again when the store recovers.
+            md5 = _NOT_ANSWERED
+            if not self._transport.blocked:
+                frame = make_config_frame(key, self.client.tag, config, with_text=True)
+                self._transport.send_response(msgspec.structs.replace(frame, unconfirmed=True))
         elif self._transport.blocked:
-            self._delay(key, request.md5)
+            self._delay(key, _NOT_ANSWERED)
         else:
             self._send_config(key, config)
         subscriptions.set_notified(self, key, md5)

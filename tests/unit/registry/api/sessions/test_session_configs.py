@@ -223,7 +223,11 @@ async def test_client_content_is_not_replaced_during_a_store_outage(harness, mon
     harness.center.subscriptions.notify_all_changes()
     await settle()
     assert [frame.text for frame in returning.take()] == ["a: 1"]
-    assert [(frame.data_id, frame.md5) for frame in new.take()] == [("other.yaml", "")]
+    # The new client may have ignored the unconfirmed content, so it receives that content again.
+    assert [(frame.data_id, frame.text, frame.unconfirmed) for frame in new.take()] == [
+        ("app.yaml", "a: 1", False),
+        ("other.yaml", None, False),
+    ]
 
 
 async def test_nothing_is_sent_before_the_store_has_confirmed(harness, monkeypatch):
