@@ -68,7 +68,7 @@ async def turn_clients_away(
             availability.unavailable_reason = UNAVAILABLE_REASON if lag.is_outdated else ""
         changed.set()
 
-    lag.on_change = update_availability
+    lag.listeners.append(update_availability)
     has_turned_away = False
     while True:
         # The timeout covers a replica that became outdated in the last moment of its startup.
@@ -90,6 +90,6 @@ async def turn_clients_away(
         elif not availability.unavailable_reason and has_turned_away:
             has_turned_away = False
             log.info("replica_caught_up")
-            parts.long_polls.ended = False
+            parts.long_polls.resume_waiting()
             if grpc is not None:
                 grpc.accept_clients()

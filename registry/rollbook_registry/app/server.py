@@ -471,7 +471,6 @@ class RegistryServer(RegistryComponents):
         from rollbook_registry.app import outdated_replica  # noqa: PLC0415  # only replicas need it
 
         lag = replication.store_lag
-        lag.read_position = lambda: outdated_replica.read_position(self)
         self._start_task(outdated_replica.probe_store(self, lag), "store probes", stack)
         self._start_task(
             outdated_replica.turn_clients_away(self, lag, lambda: self.nacos_grpc), "outdated replica", stack

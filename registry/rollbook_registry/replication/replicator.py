@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.messages import LoadReport, RefusalReason, StreamPosition
     from rollbook_registry.replication.peer_connections import PeerConnections
+    from rollbook_registry.storage.core.interface import StorePosition
 
 log = structlog.get_logger("rollbook.cluster")
 
@@ -129,6 +130,7 @@ class Replication:
         describe_deliveries: Callable[[], PodDeliveries],
         list_rejections: Callable[[], list[Rejection]],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
+        read_store_position: Callable[[], StorePosition | None],
         on_isolated: Callable[[], None],
     ) -> None:
         self._registry = registry
@@ -159,6 +161,7 @@ class Replication:
             )
         )
         self.store_lag = self._protocol.store_lag
+        self.store_lag.read_position = read_store_position
         self.membership = self._protocol.membership
         self._protocol.on_peer_time = clock.merge_peer_time
         self._protocol.anti_entropy.hybrid_time = highest_time

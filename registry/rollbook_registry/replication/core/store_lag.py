@@ -53,7 +53,7 @@ class StoreLag:
     Attributes:
         read_position: Returns this replica's position in etcd, or ``None`` if it does not use etcd.
         is_outdated: Whether this replica is known to have missed writes that its peers have.
-        on_change: Called as soon as ``is_outdated`` has changed.
+        listeners: Functions to call as soon as ``is_outdated`` has changed.
     """
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:
@@ -61,7 +61,7 @@ class StoreLag:
         self._rng = rng
         self.read_position: Callable[[], StorePosition | None] = lambda: None
         self.is_outdated = False
-        self.on_change: Callable[[], None] = lambda: None
+        self.listeners: list[Callable[[], None]] = []
         self._has_missed_writes = False
         self._lacks_records = False
         self._lag: _Lag | None = None
@@ -158,7 +158,8 @@ class StoreLag:
         is_outdated = self._has_missed_writes or self._lacks_records
         if is_outdated != self.is_outdated:
             self.is_outdated = is_outdated
-            self.on_change()
+            for listener in self.listeners:
+                listener()
 
     def _collect_reports(self, now: float) -> dict[int, StoreReport]:
         membership = self._membership

@@ -33,6 +33,9 @@ class LongPolls:
         for event in self._events:
             event.set()
 
+    def resume_waiting(self) -> None:
+        self.ended = False
+
     async def wait_for_event(self, request: web.Request, changed: asyncio.Event, timeout: float) -> None:
         """Wait until the event is set, ``timeout`` seconds have passed, or the client disconnects.
 
