@@ -17,7 +17,7 @@
     "faq.html#how-do-i-separate-environments-or-teams": ["Multi-tenancy", "Isolation"],
     "getting-started/local.html": ["Quickstart", "Quick start", "Tutorial", "Standalone mode"],
     "guides/audit-trail.html": ["Audit log"],
-    "guides/backup-and-restore.html": ["Backup", "Disaster recovery"],
+    "guides/backup-and-restore.html#recover-from-the-loss-of-the-release-or-its-data": ["Disaster recovery"],
     "guides/canary-releases.html": ["Grayscale release", "Gray release", "Traffic split"],
     "guides/change-topology.html": ["Scaling", "Scale out", "Scale down"],
     "guides/configuration-files.html#reload-the-application-when-a-configuration-changes": ["Hot reload"],
