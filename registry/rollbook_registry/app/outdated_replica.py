@@ -31,7 +31,7 @@ UNAVAILABLE_REASON: Final = "cannot get the records of the other replicas from e
 
 
 def read_position(parts: RegistryComponents) -> StorePosition | None:
-    """Return the store's position. The records of an unfinished restore are not worth trusting yet."""
+    """Return the store's position, treating the store as empty until a restore has finished."""
     position = parts.record_store.read_position()
     if position is not None and any(
         id_.startswith(REFILL_PREFIX) for id_ in parts.unfinished_imports.start_times

@@ -32,7 +32,7 @@ MIN_SHARE: Final = 5
 """With fewer clients per replica, an uneven spread is mere chance and costs nothing."""
 
 PATIENCE: Final = 30.0
-"""Seconds that an imbalance must last. This lets a rolling restart finish and a Service be updated."""
+"""Seconds to wait before rebalancing, so that a rolling restart can finish and the Service can update."""
 
 BATCH_FRACTION: Final = 0.2
 MAX_BATCH: Final = 750
@@ -126,7 +126,7 @@ class ClientBalance:
         return max(0, min(surplus, math.ceil(own.clients * BATCH_FRACTION), MAX_BATCH))
 
     def start_round(self, names: Sequence[Hashable], *, own: LoadReport, now: float) -> list[int]:
-        """Return the indexes of the clients that may be moved, starting with the most promising."""
+        """Return the indexes of the clients that may be moved, with those that returned least often first."""
         self.is_moving = True
         self._clients_before = Counter(names)
         self._arrivals_before = {o: load.arrivals for o, load in self.list_loads(own, now).items()}
