@@ -18,6 +18,7 @@ import structlog
 from rollbook import Client
 from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host, make_service_key
+from rollbook.net.outage_causes import OutageCauses
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.application_health import HealthState
 from rollbook_common.net.tls import make_tls_context_factory
@@ -363,19 +364,23 @@ class Sidecar:
                 tasks.create_task(monitor.monitor_health())
 
     async def _warn_of_outages(self) -> None:
+        causes = OutageCauses()
         while True:
             try:
                 async with asyncio.timeout(OUTAGE_WARNING_DELAY):
                     await self.client.wait_connected()
             except TimeoutError:
-                log.warning(
-                    "registry_unreachable",
-                    registry=list(self.settings.registry),
-                    reason=self.client.last_error or "no response yet",
-                    then="retrying; lookups are served from the cache",
-                )
-                await self.client.wait_connected()
-            await self.client.wait_disconnected()
+                reason = self.cache.connection_error
+                if causes.should_report(reason, time.monotonic()):
+                    log.warning(
+                        "registry_unreachable",
+                        registry=list(self.settings.registry),
+                        reason=reason,
+                        then="retrying; lookups are served from the cache",
+                    )
+            else:
+                causes = OutageCauses()
+                await self.client.wait_disconnected()
 
     async def _refresh_lists_periodically(self) -> None:
         while True:

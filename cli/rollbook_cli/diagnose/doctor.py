@@ -118,13 +118,14 @@ class _OpenApi(msgspec.Struct):
 
 
 class _SidecarHealth(msgspec.Struct):
-    """A sidecar's response to ``GET /healthz``. Older sidecars do not report ``version``."""
+    """A sidecar's response to ``GET /healthz``. Older sidecars omit the fields that have defaults."""
 
     connected: bool
     registry: str
     age: int
     registration: str
     version: str = ""
+    connection_error: str = ""
 
 
 class _BridgeHealth(msgspec.Struct):
@@ -160,7 +161,7 @@ _port = option_type(int, minimum=1, maximum=MAX_PORT)
 @click.option(
     "--cluster",
     is_flag=True,
-    help="Also check Rollbook's workloads, webhook, bridge, sidecars and RBAC permissions in Kubernetes.",
+    help="Also check the workloads, webhook, bridge, sidecars, CAs and RBAC permissions in Kubernetes.",
 )
 @click.option(
     "--strict",
@@ -666,7 +667,8 @@ def _describe_sidecar(url: str, health: _SidecarHealth) -> Finding:
         "To check the registry from this machine, run: "
         f"rollbook doctor --at {urlsplit(health.registry).hostname}"
     )
-    detail = f"sidecar is not connected to a registry; its cache is {health.age} seconds old"
+    cause = f" ({health.connection_error})" if health.connection_error else ""
+    detail = f"sidecar is not connected to a registry{cause}; its cache is {health.age} seconds old"
     return Finding("error", url, detail, advice)
 
 

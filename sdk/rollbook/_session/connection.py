@@ -22,6 +22,7 @@ from rollbook.clock import StallAwareClock
 from rollbook.events import Connected, Disconnected, Event, Unreachable
 from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook.net import websocket
+from rollbook.net.outage_causes import OutageCauses
 from rollbook.net.registry_address import make_authorization_header
 from rollbook.protocol import CLIENT_HEADER, FOLLOWS_SPLITS_HEADER
 
@@ -92,6 +93,7 @@ class RegistryConnection:
         self._has_frames = asyncio.Event()
         self._fast_reconnect = asyncio.Event()
         self._is_running = False
+        self._outage_causes = OutageCauses()
         self.is_connected = False
         self.state_changes = ChangeNotifier()
         """Notifies waiters when the client connects or disconnects, or the lease attaches or detaches."""
@@ -121,9 +123,10 @@ class RegistryConnection:
                 except Exception as error:  # noqa: BLE001  # every failure is retried
                     failures += 1
                     refused = isinstance(error, websocket.RegistryUnavailableError)
-                    self._report_connect_failure(url, error, warn=failures == len(self._urls))
+                    self._report_connect_failure(url, error, is_outage=failures >= len(self._urls))
                 else:
                     failures = 0
+                    self._outage_causes = OutageCauses()
                     self.last_error, self.last_http_status = "", None
                     since = self._clock()
                     try:
@@ -214,12 +217,13 @@ class RegistryConnection:
             async with asyncio.timeout(seconds):
                 await self._fast_reconnect.wait()
 
-    def _report_connect_failure(self, url: str, error: Exception, *, warn: bool) -> None:
+    def _report_connect_failure(self, url: str, error: Exception, *, is_outage: bool) -> None:
         late = isinstance(error, TimeoutError) and not str(error)
         self.last_error = (
             f"no response within {timeouts.CONNECT_TIMEOUT:g} s" if late else str(error) or repr(error)
         )
         self.last_http_status = error.status if isinstance(error, websocket.WebSocketError) else None
+        warn = is_outage and self._outage_causes.should_report(self.last_error, self._clock())
         level = logging.WARNING if warn else logging.DEBUG
         log.log(
             level,

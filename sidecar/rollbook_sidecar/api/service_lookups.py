@@ -259,6 +259,7 @@ class LookupApi:
                 "status": "ok",
                 "version": __version__,
                 "connected": self._cache.connected,
+                "connection_error": self._cache.connection_error,
                 "registry": self._cache.registry_url,
                 "age": int(self._cache.cache_age),
                 "registration": self._registrar.state,

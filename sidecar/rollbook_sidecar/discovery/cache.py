@@ -170,6 +170,11 @@ class ServiceCache:
         return self._client.connected
 
     @property
+    def connection_error(self) -> str:
+        """Why the sidecar is not connected, or an empty string if it is."""
+        return "" if self.connected else self._client.last_error or "no response yet"
+
+    @property
     def registry_url(self) -> str:
         return self._client.peer
 

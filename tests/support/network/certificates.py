@@ -64,6 +64,10 @@ class Authority:
         certificate_file, key_file = self.issue(*names)
         return {"tls_certificate_file": certificate_file, "tls_key_file": key_file}
 
+    def secret_data(self, *names: str) -> dict[str, str]:
+        """Issue a certificate and return the contents of a Kubernetes TLS Secret."""
+        return {"ca.crt": self.pem} | {file.name: file.read_text() for file in self.issue(*names)}
+
     def trusted(self) -> ssl.SSLContext:
         """Return a client TLS context that trusts only this CA."""
         return strict_client_context(self.pem)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import ssl
 
 import pytest
 from structlog.testing import capture_logs
+from tests.support.network.certificates import Authority
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -203,9 +205,34 @@ async def test_outage_is_logged_once(absent_registry, run, eventually, monkeypat
     monkeypatch.setattr("rollbook_sidecar.app.OUTAGE_WARNING_DELAY", 0.02)
     with capture_logs() as logs:
         async with run(absent_registry):
-            await eventually(lambda: [line for line in logs if line["event"] == "registry_unreachable"])
+            await eventually(lambda: [line for line in logs if "Connect call" in line.get("reason", "")])
             await asyncio.sleep(0.1)
-    assert len([line for line in logs if line["event"] == "registry_unreachable"]) == 1
+    reasons = [line["reason"] for line in logs if line["event"] == "registry_unreachable"]
+    assert len([reason for reason in reasons if reason != "no response yet"]) == 1
+
+
+async def test_outage_is_logged_again_when_its_cause_changes(
+    free_port, run, eventually, monkeypatch, tmp_path, caplog
+):
+    monkeypatch.setattr("rollbook_sidecar.app.OUTAGE_WARNING_DELAY", 0.02)
+    port, untrusted = free_port(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    untrusted.load_cert_chain(*Authority(tmp_path).issue())
+    with capture_logs() as logs:
+
+        def latest_reason():
+            return ["", *(line["reason"] for line in logs if line["event"] == "registry_unreachable")][-1]
+
+        async with run(
+            f"rollbooks://127.0.0.1:{port}", registry_ca=Authority(tmp_path, "ours").pem
+        ) as caller:
+            await eventually(lambda: "Connect call failed" in latest_reason())
+            async with await asyncio.start_server(print, "127.0.0.1", port, ssl=untrusted):
+                await eventually(lambda: "certificate verify failed" in latest_reason())
+                _, health = await caller.get("/healthz")
+    assert "certificate verify failed" in health["connection_error"]
+    # The operator, the bridge, and applications have only the SDK's warning.
+    warnings = [record.getMessage() for record in caplog.records if record.name == "rollbook.client"]
+    assert ["certificate verify failed" in warning for warning in warnings] == [False, True]
 
 
 async def test_outage_log_has_a_reason_before_any_failure(run, eventually, monkeypatch):
