@@ -196,7 +196,7 @@ def production(request, cluster, images, kubectl, helm, tmp_path_factory):
         etcd.load_etcd_image(cluster)
         options += [f"--values={CHART / 'values-ha.yaml'}", *etcd.SLOW_DISK]
     authority = Authority(tmp_path_factory.mktemp("tls"))
-    files = {path.name: path.read_text() for path in authority.issue(HOST)} | {"ca.crt": authority.pem}
+    files = authority.secret_data(HOST)
     kubectl.apply(manifest("Namespace", RELEASE_NAMESPACE), manifest("Namespace", SHOP))
     kubectl.apply(
         manifest("Secret", "rollbook-admin", stringData={"password": PASSWORD}),
@@ -265,7 +265,9 @@ async def test_a_spring_application_works_as_the_guide_describes(production, tmp
     java = dict.fromkeys(NACOS_TIMEOUTS, 30000) | {
         "jdk.net.hosts.file": hosts,
         "nacos.remote.client.rpc.tls.enable": "true",
-        "nacos.remote.client.rpc.tls.trustCollectionChainPath": production.authority.file,
+        "nacos.remote.client.rpc.tls.trustAll": "false",
+        "nacos.remote.client.rpc.tls.trustCollectionChainPath": f"file:{production.authority.file}",
+        "tls.client.authServer": "true",
         "tls.enable": "true",
         "tls.client.trustCertPath": production.authority.file,
     }

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from tests.support.network.certificates import Authority
 
 from sdks import entry
+from sdks.registry_process import until
 
 
 def tls_settings(kind, authority):
@@ -13,13 +16,16 @@ def tls_settings(kind, authority):
     rpc = {"enable": "true", "trustCollectionChainPath": str(authority.file)}
     if kind == "go":
         return {f"nacos_remote_client_rpc_tls_{name}": value for name, value in rpc.items()}
+    # By default, the Java client ignores the CA and accepts any certificate.
+    rpc |= {"trustAll": "false", "trustCollectionChainPath": f"file:{authority.file}"}
     properties = {f"nacos.remote.client.rpc.tls.{name}": value for name, value in rpc.items()}
     # The Java client configures TLS separately for HTTP requests.
     properties |= {"tls.enable": "true", "tls.client.trustCertPath": str(authority.file)}
+    properties["tls.client.authServer"] = "true"
     return {"JAVA_TOOL_OPTIONS": " ".join(f"-D{name}={value}" for name, value in properties.items())}
 
 
-@pytest.mark.parametrize("secure_kind", ["go", "java", "java1"])
+@pytest.mark.parametrize("secure_kind", ["go", "java", "java1", "java3"])
 async def test_a_client_with_tls_can_register_and_subscribe(start_registry, tmp_path, service, secure_kind):
     authority = Authority(tmp_path)
     registry, client_pool = await start_registry(authority=authority)
@@ -32,6 +38,27 @@ async def test_a_client_with_tls_can_register_and_subscribe(start_registry, tmp_
     assert [i["port"] for i in await registry.native_instances(service)] == [8080]
     await publisher.deregister(service, entry(8080))
     await subscriber.sees_ports(service)
+
+
+@pytest.mark.parametrize("kind", ["go", "java", "java1", "java3"])
+async def test_a_client_that_trusts_another_ca_is_reported(start_registry, tmp_path, service, kind):
+    registry, client_pool = await start_registry(authority=Authority(tmp_path))
+
+    async def register():
+        client = await client_pool.start_client(
+            kind, environment=tls_settings(kind, Authority(tmp_path, "old"))
+        )
+        await client.register(service, entry(8080))
+
+    attempt = asyncio.create_task(register())
+    try:
+        _, report = await until(
+            lambda: registry.ask("GET", "/rejections"), lambda found: found[1]["rejections"]
+        )
+    finally:
+        attempt.cancel()
+        await asyncio.gather(attempt, return_exceptions=True)
+    assert [each["setting"] for each in report["rejections"]] == ["--tls-certificate-file"]
 
 
 async def test_clients_with_and_without_tls_discover_each_other(start_registry, tmp_path, service):

@@ -66,6 +66,13 @@ SETTINGS: Final = {
         "tls.required",
         gettext_noop("Enable TLS in these clients, or set it to false while you migrate them."),
     ),
+    "--tls-certificate-file": (
+        "tls",
+        gettext_noop(
+            "These clients do not trust the registry's certificate. Give them the current CA, and check "
+            "the certificate's host names and expiry date."
+        ),
+    ),
     "--kubernetes-namespaces": (
         "kubernetesNamespaces",
         gettext_noop(

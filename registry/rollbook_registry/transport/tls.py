@@ -39,6 +39,16 @@ ACCEPTED_TLS_FILES: Final = {
     KEY_FLAG: "a PEM file that contains the certificate's unencrypted private key",
 }
 
+_CERTIFICATE_ALERTS: Final = frozenset(
+    {
+        "TLSV1_ALERT_UNKNOWN_CA",  # OpenSSL and BoringSSL
+        "SSLV3_ALERT_CERTIFICATE_UNKNOWN",  # Java
+        "SSLV3_ALERT_BAD_CERTIFICATE",  # Go
+        "SSLV3_ALERT_CERTIFICATE_EXPIRED",
+    }
+)
+"""The alerts with which clients end a handshake if they do not trust the certificate."""
+
 
 class FingerprintedSSLContext(ssl.SSLContext):
     fingerprint: bytes = b""  # SHA-256 of the certificate
@@ -170,6 +180,12 @@ class TlsAcceptor:
             return
         try:
             await self._start_connection(accepted, connection)
+        except ssl.SSLError as error:
+            if error.reason in _CERTIFICATE_ALERTS:
+                detail = f"the client did not accept the registry's certificate ({error.reason})"
+                problem = Problem("tls_required", detail, setting=CERTIFICATE_FLAG)
+                connection.monitor.record_rejection(problem, connection.peer)
+            raise
         finally:
             connection.finish_handshake()
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import collections
 import json
+import socket
+import ssl
 from pathlib import Path
 
 import aiohttp
@@ -22,6 +24,7 @@ from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import read_metric_value
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
+from tests.support.registry.servers import until
 
 from rollbook import protocol
 from rollbook.errors import Problem, bad_value
@@ -205,6 +208,20 @@ async def test_plaintext_clients_are_counted_over_http_and_grpc(start, tmp_path)
         await client.ask("ServerCheckRequest")
     await client.close()
     assert count_rejections(registry) == {"--tls-required": 2}
+
+
+async def test_clients_that_do_not_trust_the_certificate_are_counted(start, tmp_path):
+    registry = await start(**Authority(tmp_path).settings())
+    address, other = ("127.0.0.1", registry.server.grpc_port), Authority(tmp_path, "other").trusted()
+
+    def connect():
+        socket.create_connection(address).close()  # A port probe is not a rejection.
+        with socket.create_connection(address) as raw, pytest.raises(ssl.SSLCertVerificationError):
+            other.wrap_socket(raw, server_hostname="localhost")
+
+    await asyncio.to_thread(connect)
+    await until(lambda: count_rejections(registry))
+    assert count_rejections(registry) == {"--tls-certificate-file": 1}
 
 
 @pytest.mark.slow
