@@ -108,6 +108,7 @@ nav:
       - guides/single-sign-on.md
       - guides/audit-trail.md
       - guides/tls.md
+      - guides/rotate-ca.md
       - guides/encryption.md
   - Operations:
       - guides/monitoring.md

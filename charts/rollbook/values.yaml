@@ -81,7 +81,7 @@ securityContext:
 tls:
   # -- Name of a Secret in the release namespace that contains the registry's certificate (`tls.crt` and `tls.key`), issued for `<full name>.<namespace>.svc`. Setting this enables TLS on all ports except UDP, and configures the replicas, the operator, and new sidecars to use it. The registry loads a renewed certificate without a restart.
   existingSecret: ""
-  # -- Key of the CA bundle in the registry's TLS Secret. Each sidecar receives a copy of the bundle when its pod is created. If empty, clients trust the system CAs in their images.
+  # -- Key of the CA bundle in the registry's TLS Secret. The operator delivers changes to the bundle to running sidecars. If empty, clients trust the system CAs in their images.
   caKey: ca.crt
   # -- Reject plaintext connections when TLS is enabled. Set this to `false` while you migrate to TLS, because existing sidecars keep using plaintext until their pods are recreated.
   required: true

@@ -49,6 +49,8 @@ from rollbook_operator.pods.reconciler import Reconciler
 from rollbook_operator.pods.silent_sidecars import report_silent_sidecars
 from rollbook_operator.pods.unmanaged_watch import UnmanagedPodWatch
 from rollbook_operator.registry_client import RegistryClient
+from rollbook_operator.trust.bundle import TrustedCas
+from rollbook_operator.trust.delivery import BundleDelivery
 
 if TYPE_CHECKING:
     import ssl
@@ -189,6 +191,13 @@ class OperatorApp:
         chosen, kube, metrics = self._settings, self._kube, self.metrics
         interval, rules = chosen.reconcile_interval, chosen.namespace_rules
         token = create_token_reader(chosen.token_file)
+        namespace = settings.read_pod_namespace(chosen.pod_namespace)
+        ca_delivery = BundleDelivery(kube, metrics, source=f"{namespace}/{chosen.ca_config_map}")
+        tasks: dict[str, Callable[[], Coroutine[Any, Any, Any]]] = {}
+        if chosen.ca_secret and tls is not None:
+            trusted = TrustedCas(kube, ca_delivery, metrics, chosen, initial_context=tls)
+            tls = trusted.get_tls_context
+            tasks["trusted CAs"] = trusted.keep_pods_updated
         lease = LeaseId(make_operator_lease_id(self._cluster_id, secrets.token_hex(8)))
         client = Client(
             *chosen.registry, token=token, ssl=tls, kind="operator", epoch=elector.epoch, lease=lease
@@ -260,7 +269,10 @@ class OperatorApp:
             on_pod_gap=on_gap,
             on_start=self._install_signal_handlers,
         )
-        unmanaged = UnmanagedPodWatch(kube, pod_controller, metrics, on_gap=on_gap)
+        unmanaged = UnmanagedPodWatch(
+            kube, pod_controller, metrics, on_gap=on_gap, on_pod_metadata=ca_delivery.observe_pod
+        )
+        memo = OperatorMemo(kopf_runner, pod_controller, trackers, ca_delivery.observe_pod)
         client.listen(resource_controller.handle_session_event)
         status_client.listen(resource_controller.handle_list_event)
         client.listen(pod_controller.handle_entry_event)
@@ -272,10 +284,10 @@ class OperatorApp:
             await resource_controller.wait_for_resources()
             await reconciler.reconcile_periodically()
 
-        tasks: dict[str, Callable[[], Coroutine[Any, Any, Any]]] = {
+        tasks |= {
             "claim": lambda: claim.guard_session(client.start),
             "pod controller": pod_controller.process_queue,
-            "kopf": lambda: kopf_runner.run_handlers(OperatorMemo(kopf_runner, pod_controller, trackers)),
+            "kopf": lambda: kopf_runner.run_handlers(memo),
             "unmanaged pod watch": unmanaged.follow_changes,
             "reconciler": reconcile_pods,
             "resource controller": resource_controller.reconcile_resources,
@@ -302,7 +314,7 @@ class OperatorApp:
                 event_recorder,
                 metrics,
                 fetch_map=functools.partial(fetch_config_map, kube=kube, namespace_rules=rules),
-                admin_namespace=settings.read_pod_namespace(chosen.pod_namespace),
+                admin_namespace=namespace,
                 interval=interval,
                 max_removal_share=chosen.max_removal_share,
                 pods_listed=reconciler.listed,

@@ -15,7 +15,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Registry connection",
         common="--registry --registry-ca --token-file",
-        advanced="--registry-http-port --local-registry",
+        advanced="--registry-http-port --local-registry --ca-* --registry-selector",
     ),
     OptionGroup(
         "Kubernetes",

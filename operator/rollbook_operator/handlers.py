@@ -19,7 +19,7 @@ from rollbook_operator.core.resource_kinds import API_GROUP, API_VERSION, Resour
 from rollbook_operator.pods.pod_and_node_reader import MANAGED_SELECTOR
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from rollbook_operator.custom_resources.tracker import ResourceTracker
     from rollbook_operator.kopf_runtime.runner import KopfRunner
@@ -34,6 +34,7 @@ class OperatorMemo:
     runner: KopfRunner
     pods: PodController
     resources: Mapping[ResourceKind, ResourceTracker]
+    on_pod_metadata: Callable[[Mapping[str, Any]], None] = lambda _: None
 
 
 @kopf.on.startup()
@@ -65,6 +66,7 @@ async def on_pod_event(event: kopf.RawEvent, memo: OperatorMemo, **_: Any) -> No
     if event["type"] == "DELETED":
         memo.pods.observe_pod_deletion(event["object"])
     else:
+        memo.on_pod_metadata(event["object"]["metadata"])
         memo.pods.observe_pod(event["object"])
 
 

@@ -48,6 +48,21 @@ class OperatorSettings:
         "CA certificates used to verify the registry at rollbooks:// addresses, given as a PEM file or as "
         "inline PEM. A file is reloaded when it changes. Defaults to the system's trusted CAs.",
     )
+    ca_secret: str = setting(
+        "",
+        "Name of the registry's TLS Secret in the operator's namespace. If set, the operator delivers the "
+        "CAs in the Secret to running pods. Requires --registry-ca, --ca-config-map, and "
+        "--registry-selector.",
+    )
+    ca_secret_key: str = setting("ca.crt", "Key of the CA bundle in --ca-secret.")
+    ca_config_map: str = setting(
+        "", "Name of an existing ConfigMap in the operator's namespace, in which it stores the trusted CAs."
+    )
+    registry_selector: str = setting(
+        "",
+        "Label selector for the registry's pods in the operator's namespace. A previous CA is trusted until "
+        "all of these pods serve the certificate in --ca-secret.",
+    )
     token_file: Path | None = setting(
         None,
         "File containing the token used to authenticate to the registry. It is reread for each connection. "
@@ -143,6 +158,13 @@ class OperatorSettings:
         if self.local_registry:
             check_registry_addresses(self.local_registry, "--local-registry")
         make_tls_context_factory(self.registry_ca, "--registry-ca")
+        if self.ca_secret:
+            check_object_name("--ca-secret", self.ca_secret)
+            check_object_name("--ca-config-map", self.ca_config_map)
+            if not self.registry_ca:
+                raise missing_value("--registry-ca", "a PEM file (required with --ca-secret)")
+            if not self.registry_selector:
+                raise missing_value("--registry-selector", "a label selector (required with --ca-secret)")
         check_object_name("--lease-name", self.lease_name)
         if self.pod_namespace:
             check_object_name("--pod-namespace", self.pod_namespace)

@@ -65,6 +65,7 @@ ORDER = {
     "test_frameworks.py": 2,
     "test_production.py": 2,
     "test_bridge.py": 2,
+    "test_ca_changes.py": 2,
     "test_endpoint_slices.py": 2,
     "test_uninstall.py": 4,
 }

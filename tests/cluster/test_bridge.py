@@ -29,18 +29,13 @@ def make_secret(name, data):
     return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data}
 
 
-def issue_certificate(authority, name):
-    files = authority.issue(name)
-    return {"ca.crt": authority.pem} | {file.name: file.read_text() for file in files}
-
-
 class RemoteRegistry:
     """A registry whose Nacos APIs require a login. Tests use its native API, which is open."""
 
     def __init__(self, stage, image, authority):
         stage.kubectl.require_routes()
         self.host = f"nacos.{stage.namespace}.svc"
-        files = {"password": PASSWORD} | issue_certificate(authority, self.host)
+        files = {"password": PASSWORD} | authority.secret_data(self.host)
         container = {
             "name": "registry",
             "image": image,
@@ -129,7 +124,7 @@ def install(cluster, kubectl, helm, release, remote, authority):
     secrets = {
         "nacos-login": {"credentials": f"nacos:{PASSWORD}"},
         "nacos-ca": {"ca.crt": authority.pem},
-        "registry-tls": issue_certificate(authority, f"rollbook.{RELEASE_NAMESPACE}.svc"),
+        "registry-tls": authority.secret_data(f"rollbook.{RELEASE_NAMESPACE}.svc"),
     }
     kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
     kubectl.apply(*(make_secret(*item) for item in secrets.items()), namespace=RELEASE_NAMESPACE)
@@ -289,3 +284,30 @@ def test_each_stage_of_a_migration_can_be_undone(install, stage, remote, release
     stage.wait_for_instances("caller", lambda seen: not seen, "that the copy is gone", TIMEOUT)
     wait_for_config(stage, "pool: 30\n")
     assert remote.read_config("app.yaml") == "pool: 30\n"
+
+
+@pytest.mark.thorough
+def test_bridge_follows_a_change_of_ca(install, stage, remote, release, authority, tmp_path):
+    install(CONFIGS, "--set=tls.existingSecret=registry-tls")
+    start_applications(stage, remote)
+    successor = Authority(tmp_path, "successor")
+    secret = make_secret("registry-tls", successor.secret_data(f"rollbook.{RELEASE_NAMESPACE}.svc"))
+    stage.kubectl.apply(secret, namespace=RELEASE_NAMESPACE)
+
+    # The registry still serves the old certificate, so new bridge pods need the previous CA.
+    file = ("exec", BRIDGE, "--", "cat", "/etc/rollbook/tls/ca.crt")
+    wait_until(lambda: successor.pem.strip() in release(*file), what="the bridge has the new CA", seconds=30)
+    release("rollout", "restart", BRIDGE)
+    release("rollout", "status", BRIDGE, "--timeout=120s")
+    remote.call("PUT", "/configs/app.yaml", "pool: 20\n")
+    wait_for_config(stage, "pool: 20\n")
+
+    release("delete", "pod", "rollbook-registry-0")
+    remote.call("PUT", "/configs/app.yaml", "pool: 30\n")
+    wait_for_config(stage, "pool: 30\n")
+    stage.kubectl("scale", "deployment/orders", "--replicas=2", namespace=stage.namespace)
+    stage.wait_for_rollout("orders")
+    remote.wait_for("orders", stage.ips("orders"))
+    wait_until(
+        lambda: authority.pem.strip() not in release(*file), what="the old CA is gone", seconds=TIMEOUT
+    )

@@ -173,7 +173,13 @@ labels:
   {{- with $values.podLabels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-{{- with $values.podAnnotations }}
+{{- $annotations := deepCopy ($values.podAnnotations | default dict) }}
+{{- /* The operator updates such pods when the CAs change, so their kubelets refresh the volumes immediately. */}}
+{{- if and (include "rollbook.tlsAuthority" .root) (has .component (list "operator" "bridge")) }}
+{{- $source := printf "%s/%s" .root.Release.Namespace (include "rollbook.trustedCas" .root) }}
+{{- $_ := set $annotations "trust.rollbook.io/source" $source }}
+{{- end }}
+{{- with $annotations }}
 annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}

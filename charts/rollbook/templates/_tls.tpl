@@ -55,6 +55,29 @@ Kubernetes does not update subPath mounts when the Secret changes.
         path: ca.crt
 {{- end -}}
 
+{{/* The name of the ConfigMap in which the operator stores the CAs that clients trust. */}}
+{{- define "rollbook.trustedCas" -}}
+{{ include "rollbook.fullname" . }}-trusted-cas
+{{- end -}}
+
+{{/*
+Like rollbook.tlsClientVolume, but for clients that must also trust the previous CA during a change. Once the
+operator has stored ca.crt in its ConfigMap, that file replaces the one from the Secret.
+*/}}
+{{- define "rollbook.trustedCasVolume" -}}
+- name: tls
+  projected:
+    sources:
+      - secret:
+          name: {{ include "rollbook.tlsSecret" . }}
+          items:
+            - key: {{ .Values.tls.caKey | quote }}
+              path: ca.crt
+      - configMap:
+          name: {{ include "rollbook.trustedCas" . }}
+          optional: true
+{{- end -}}
+
 {{/*
 The curl arguments for reaching the registry through `kubectl port-forward`. It is safe to skip certificate
 verification here, because kubectl has already authenticated the API server.

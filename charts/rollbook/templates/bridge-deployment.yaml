@@ -125,7 +125,7 @@ spec:
                   audience: {{ .Values.audience }}
                   expirationSeconds: 3600
         {{- if include "rollbook.tlsAuthority" . }}
-        {{- include "rollbook.tlsClientVolume" . | nindent 8 }}
+        {{- include "rollbook.trustedCasVolume" . | nindent 8 }}
         {{- end }}
         {{- range $name, $path := dict "credentials" "credentials" "tls" "ca.crt" }}
         {{- $secret := index $remote $name }}

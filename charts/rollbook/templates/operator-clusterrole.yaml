@@ -10,8 +10,8 @@ rules:
   - apiGroups: [""]
     resources: ["pods"]
     verbs: ["get", "list", "watch"]
-  # This rule is used only to set the rollbook.io/registered condition on pods that declare that readiness
-  # gate.
+  # The operator sets the rollbook.io/registered condition on pods that declare that readiness gate. With TLS,
+  # it also updates the annotation from which sidecars read their trusted CAs.
   - apiGroups: [""]
     resources: ["pods/status"]
     verbs: ["patch"]

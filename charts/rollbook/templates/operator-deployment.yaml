@@ -64,6 +64,20 @@ spec:
             {{- if include "rollbook.tlsAuthority" . }}
             - name: ROLLBOOK_REGISTRY_CA
               value: /etc/rollbook/tls/ca.crt
+            # These are variables because an older operator image would reject unknown flags.
+            - name: ROLLBOOK_CA_SECRET
+              value: {{ include "rollbook.tlsSecret" . | quote }}
+            - name: ROLLBOOK_CA_SECRET_KEY
+              value: {{ .Values.tls.caKey | quote }}
+            - name: ROLLBOOK_CA_CONFIG_MAP
+              value: {{ include "rollbook.trustedCas" . }}
+            - name: ROLLBOOK_REGISTRY_SELECTOR
+              {{- $labels := include "rollbook.selectorLabels" (dict "root" $ "component" "registry") | fromYaml }}
+              {{- $terms := list }}
+              {{- range $name, $value := $labels }}
+              {{- $terms = append $terms (printf "%s=%v" $name $value) }}
+              {{- end }}
+              value: {{ join "," $terms | quote }}
             {{- end }}
             {{- if not .Values.store.etcd.endpoints }}
             # No other cluster shares this registry's store, so the operator can take it over after a restore.
@@ -127,7 +141,7 @@ spec:
                   audience: {{ .Values.audience }}
                   expirationSeconds: 3600
         {{- if include "rollbook.tlsAuthority" . }}
-        {{- include "rollbook.tlsClientVolume" . | nindent 8 }}
+        {{- include "rollbook.trustedCasVolume" . | nindent 8 }}
         {{- end }}
         {{- with .Values.operator.extraVolumes }}
         {{- toYaml . | nindent 8 }}

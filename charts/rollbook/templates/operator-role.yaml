@@ -16,6 +16,17 @@ rules:
     resources: ["leases"]
     resourceNames: ["{{ include "rollbook.fullname" . }}-operator"]
     verbs: ["get", "update"]
+  {{- if include "rollbook.tlsAuthority" . }}
+  # The operator watches the registry's CAs, and stores the ones that clients should trust.
+  - apiGroups: [""]
+    resources: ["secrets"]
+    resourceNames: [{{ include "rollbook.tlsSecret" . | quote }}]
+    verbs: ["list", "watch"]
+  - apiGroups: [""]
+    resources: ["configmaps"]
+    resourceNames: [{{ include "rollbook.trustedCas" . | quote }}]
+    verbs: ["get", "update"]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

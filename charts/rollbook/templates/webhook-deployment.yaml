@@ -63,9 +63,16 @@ spec:
             {{- range .Values.webhook.extraArgs }}
             - {{ . | quote }}
             {{- end }}
-          {{- with .Values.webhook.extraEnv }}
+          {{- if or (include "rollbook.tlsAuthority" .) .Values.webhook.extraEnv }}
           env:
+            {{- if include "rollbook.tlsAuthority" . }}
+            # This is a variable because an older operator image would reject an unknown flag.
+            - name: ROLLBOOK_CA_CONFIG_MAP
+              value: {{ include "rollbook.trustedCas" . }}
+            {{- end }}
+            {{- with .Values.webhook.extraEnv }}
             {{- toYaml . | nindent 12 }}
+            {{- end }}
           {{- end }}
           ports:
             - name: https

@@ -21,6 +21,10 @@ webhooks:
           'rollbook.io/xds' in object.metadata.annotations ||
           ['rollbook.io/register', 'rollbook.io/inject'].exists(key,
           key in object.metadata.annotations && object.metadata.annotations[key] == 'true'))
+          {{- /* `kubectl debug --copy-to` keeps the sidecar, but drops the annotation that holds its CAs. */}}
+          {{- if include "rollbook.tlsAuthority" . }}
+          || object.spec.?initContainers.orValue([]).exists(container, container.name == 'rollbook-sidecar')
+          {{- end }}
   {{- if ne (.Values.webhook.configsFailurePolicy | default "Fail") "Ignore" }}
   # Entries are evaluated in order, so this one matches only if the call above did not inject a sidecar. It
   # calls the webhook again, and the pod is rejected if that fails. The rejection quotes the entry's name.

@@ -1,8 +1,8 @@
 """The Kubernetes checks of ``rollbook doctor --cluster``.
 
 They cover Rollbook's workloads, the webhook and its certificate, the operator's RBAC permissions, the bridge,
-the sidecar images, and pods that lack their configuration files. Objects are found by label in all Kubernetes
-namespaces, so the checks do not need to know the name of the Helm release.
+the sidecar images, the trusted CAs, and pods that lack their configuration files. Objects are found by label
+in all Kubernetes namespaces, so the checks do not need to know the name of the Helm release.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import click
 import msgspec
 
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
+from rollbook_cli.diagnose.doctor_trust import check_trust
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER, find_missing_configs
 from rollbook_common.program.wording import format_count
@@ -101,7 +102,7 @@ async def _list_items(kube: KubeApi, path: str, selector: str) -> list[dict[str,
 async def _check_component(kube: KubeApi, workload: dict[str, Any]) -> list[ClusterFinding]:
     component = workload["metadata"]["labels"].get("app.kubernetes.io/component")
     if component == "operator":
-        return [await _check_operator_permissions(kube, workload)]
+        return [await _check_operator_permissions(kube, workload), *await check_trust(kube, workload)]
     if component != "bridge":
         return []
     path = f"/api/v1/namespaces/{workload['metadata']['namespace']}/pods"

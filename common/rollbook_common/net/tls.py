@@ -38,7 +38,7 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
     inline = _CERTIFICATE_REGEX.findall(ca)
     if inline:
         try:
-            context = ssl.create_default_context(cadata="\n".join(inline))
+            context = make_client_context("\n".join(inline))
         except OSError as error:
             raise _unusable_ca_problem(field, "the inline PEM data", str(error)) from None
         return lambda: context
@@ -47,18 +47,31 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
         raise _unusable_ca_problem(field, "the inline PEM data", "it contains no certificates")
     path = Path(ca)
     return load_certificate_file(
-        path, field, load=lambda: ssl.create_default_context(cadata=read_certificates(path))
+        path, field, load=lambda: make_client_context(read_certificates(path))
     ).load_current
+
+
+def make_client_context(cas: str) -> ssl.SSLContext:
+    context = ssl.create_default_context(cadata=cas)
+    # Without this flag, OpenSSL accepts only one of several self-signed certificates that have the same
+    # subject, which is what a self-signed issuer produces at each renewal. It is the default in Python 3.13.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+def find_certificates(data: bytes) -> list[str]:
+    """Extract the certificates from PEM data. Each ends with a newline, so they can be concatenated."""
+    # Decode leniently, because comments between the certificates can be in any encoding.
+    text = data.decode(detect_encoding(data), "replace").replace("\r\n", "\n")
+    return [f"{one}\n" for one in _CERTIFICATE_REGEX.findall(text)]
 
 
 def read_certificates(path: Path) -> str:
     """Extract the certificates from a PEM file. Raises ``ValueError`` if there are none."""
-    data = path.read_bytes()
-    # Decode leniently, because comments between the certificates can be in any encoding.
-    found = _CERTIFICATE_REGEX.findall(data.decode(detect_encoding(data), "replace"))
+    found = find_certificates(path.read_bytes())
     if not found:
         raise ValueError("the file contains no certificates")
-    return "".join(f"{one}\n" for one in found)
+    return "".join(found)
 
 
 def load_certificate_file(path: Path, field: str, *, load: Callable[[], T]) -> FileReloader[T]:

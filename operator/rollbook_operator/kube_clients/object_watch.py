@@ -7,6 +7,7 @@ Managed pods and custom resources are watched through kopf, in ``handlers``. ``O
   memory would grow with their content. The publisher also needs to know when a list is complete.
 - Services and EndpointSlices. Their controller may write only after both lists are complete, and needs the
   deletions that a watch has missed. kopf reports neither.
+- The registry's TLS Secret, which RBAC lets the operator watch only by name.
 - LimitRanges and ResourceQuotas in the webhook, which does not run kopf.
 
 Some API servers send no bookmarks while nothing changes, so a quiet watch looks the same as a broken one. All

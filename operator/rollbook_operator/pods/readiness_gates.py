@@ -1,7 +1,7 @@
 """Sets the ``rollbook.io/registered`` condition on pods that have the corresponding readiness gate.
 
 A rolling update waits for this condition, so an old pod is not terminated until its replacement is
-registered. This is the operator's only write to a pod. Until the condition is set, the operator uses the
+registered. Until the condition is set, the operator uses the
 readiness of the containers in place of the pod's, or the pod and the registry would wait for each other.
 """
 

@@ -12,7 +12,7 @@ from rollbook_operator.kube_clients.object_watch import ObjectWatch
 from rollbook_operator.pods.pod_and_node_reader import PODS_PATH, UNMANAGED_SELECTOR
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
     from rollbook_operator.metrics import OperatorMetrics
@@ -29,12 +29,16 @@ class UnmanagedPodWatch(ObjectWatch):
         metrics: OperatorMetrics,
         *,
         on_gap: Callable[[], None],
+        on_pod_metadata: Callable[[Mapping[str, Any]], None] = lambda _: None,
     ) -> None:
         super().__init__(kube, PODS_PATH, metrics, metadata_only=True, labelSelector=UNMANAGED_SELECTOR)
         self._pod_controller = pod_controller
         self._on_gap = on_gap
+        self._on_pod_metadata = on_pod_metadata
 
-    def handle_event(self, change: str, item: dict[str, Any]) -> None:  # noqa: ARG002  # any change triggers a lookup
+    def handle_event(self, change: str, item: dict[str, Any]) -> None:
+        if change != "DELETED":
+            self._on_pod_metadata(item["metadata"])
         if self._pod_controller.may_be_rollbook_pod(item["metadata"]):
             self._pod_controller.queue_pod_lookup(item["metadata"])
 

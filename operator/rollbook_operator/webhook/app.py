@@ -37,12 +37,13 @@ class WebhookApp:
     ) -> None:
         self._settings = webhook_settings
         self._host = host
+        self._namespace = read_pod_namespace(webhook_settings.pod_namespace)
         self._stop = asyncio.Event()
         self.metrics = admission_review.WebhookMetrics()
         self.policies = NamespacePolicies(kube)
         self.certificate_manager = CertificateManager(
             kube,
-            namespace=read_pod_namespace(webhook_settings.pod_namespace),
+            namespace=self._namespace,
             service=webhook_settings.service_name,
             secret=webhook_settings.secret_name,
             configuration=webhook_settings.configuration_name,
@@ -66,7 +67,7 @@ class WebhookApp:
         chosen = self._settings
         read_ca = chosen.create_ca_reader()
         app = admission_review.create_webhook_app(
-            lambda: chosen.create_sidecar_settings(read_ca()),
+            lambda: chosen.create_sidecar_settings(read_ca(), self._namespace),
             self.metrics,
             lambda: secrets.token_hex(16),
             self.policies.get_policies,

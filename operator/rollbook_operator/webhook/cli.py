@@ -14,7 +14,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Injected sidecar",
         common="--sidecar-image --sidecar-registry --sidecar-resources",
-        advanced="--sidecar-* --kubernetes-namespaces --audience --configs",
+        advanced="--sidecar-* --ca-config-map --kubernetes-namespaces --audience --configs",
     ),
     OptionGroup(
         "Admission webhook",

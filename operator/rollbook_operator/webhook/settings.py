@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import json
 from pathlib import Path  # noqa: TC003  # the settings parser evaluates type annotations at runtime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from rollbook.errors import Problem, bad_value, missing_value
 from rollbook.model.identifiers import MAX_PORT
 from rollbook.net.registry_address import parse_session_url
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
+from rollbook_common.kubernetes.trusted_cas import MAX_BUNDLE_CHARS
 from rollbook_common.net import tls
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting
@@ -26,9 +27,6 @@ from rollbook_operator.webhook.core.sidecar_resources import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-MAX_CA_CHARS: Final = 32 * 1024
-"""Maximum size of the CA bundle. It is passed in an environment variable, which Linux limits to 128 KiB."""
-
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class WebhookSettings:
@@ -43,8 +41,13 @@ class WebhookSettings:
         None,
         "PEM file containing the CA certificates that sidecars use to verify the registry at rollbooks:// "
         "addresses. It is reloaded when it changes. Defaults to the CAs in the sidecar image.",
-        danger="A sidecar keeps the CAs that it received when its pod was created, so add a new CA well "
-        "before you remove the old one.",
+    )
+    ca_config_map: str = setting(
+        "",
+        "Name of the ConfigMap in the webhook's namespace from which the operator updates the CAs of running "
+        "sidecars.",
+        formula="Use the same value as the operator's --ca-config-map.",
+        danger="If this is not set, a sidecar keeps the CAs that it received when its pod was created.",
     )
     sidecar_image_pull_policy: str = setting(
         "IfNotPresent", "Pull policy for the sidecar image.", choices=("Always", "IfNotPresent", "Never")
@@ -151,6 +154,8 @@ class WebhookSettings:
             check_object_name(flag, name)
         for name in self.sidecar_image_pull_secrets:
             check_object_name("--sidecar-image-pull-secrets", name)
+        if self.ca_config_map:
+            check_object_name("--ca-config-map", self.ca_config_map)
         if self.pod_namespace:
             check_object_name("--pod-namespace", self.pod_namespace)
         self.parse_sidecar_resources()
@@ -195,20 +200,21 @@ class WebhookSettings:
 
         def read() -> str:
             found = tls.read_certificates(path)
-            if len(found) > MAX_CA_CHARS:
+            if len(found) > MAX_BUNDLE_CHARS:
                 raise ValueError(
-                    f"the certificates total {len(found)} characters; the limit is {MAX_CA_CHARS}"
+                    f"the certificates total {len(found)} characters; the limit is {MAX_BUNDLE_CHARS}"
                 )
             return found
 
         return tls.load_certificate_file(path, "--sidecar-registry-ca", load=read).load_current
 
-    def create_sidecar_settings(self, registry_ca: str = "") -> InjectedSidecarSettings:
+    def create_sidecar_settings(self, registry_ca: str = "", namespace: str = "") -> InjectedSidecarSettings:
         return InjectedSidecarSettings(
             image=self.sidecar_image,
             pull_policy=self.sidecar_image_pull_policy,
             registry=self.sidecar_registry,
             registry_ca=registry_ca,
+            ca_source=f"{namespace}/{self.ca_config_map}" if registry_ca and self.ca_config_map else "",
             audience=self.audience,
             resources=self.parse_sidecar_resources(),
             pull_secrets=self.sidecar_image_pull_secrets,

@@ -108,6 +108,13 @@ class FakeKube:
         old, self.config_maps[key] = self.config_maps.get(key), new
         self._notify_watchers(old, new)
 
+    def put_secret(self, secret):
+        metadata = secret["metadata"]
+        path = f"/api/v1/namespaces/{metadata['namespace']}/secrets/{metadata['name']}"
+        old = self.objects.get(path)
+        self._store(path, {**secret, "kind": "Secret"}, 200)
+        self._notify_watchers(old, self.objects[path])
+
     def delete_config_map(self, namespace, name):
         self.version += 1
         old = self.config_maps.pop((namespace, name))
@@ -174,6 +181,8 @@ class FakeKube:
             return lambda item: PUBLISH in item["metadata"].get("labels", {})
         if text == f"{MANAGED}=true":
             return lambda pod: pod["metadata"].get("labels", {}).get(MANAGED) == "true"
+        if text.startswith("app="):
+            return lambda pod: pod["metadata"].get("labels", {}).get("app") == text.removeprefix("app=")
         assert text == f"{MANAGED}!=true", text
         return lambda pod: pod["metadata"].get("labels", {}).get(MANAGED) != "true"
 
@@ -220,11 +229,16 @@ class FakeKube:
         accept = request.headers.get("Accept", "")
         if self.custom.handles(path):
             return self.custom.respond(request, body)
-        if path == "/api/v1/pods":
+        if path.endswith("/pods"):
             wants = self._selector(request.query.get("labelSelector"))
             return self._list([p for p in self.pods.values() if wants(p)], request, accept)
         if path.endswith("/configmaps"):
             return self._list(self._select_config_maps(request), request, accept)
+        if path.endswith("/secrets") and request.method == "GET":
+            found = self.objects.get(
+                f"{path}/{request.query['fieldSelector'].removeprefix('metadata.name=')}"
+            )
+            return self._list([found] if found else [], request, accept)
         if path == "/api/v1/nodes":
             return self._list(list(self.nodes.values()), request, accept)
         parts = path.strip("/").split("/")
@@ -234,10 +248,18 @@ class FakeKube:
         if parts[-2:-1] == ["pods"]:
             found = self.pods.get((parts[3], parts[5]))
             return web.json_response(found) if found else self._missing(path)
+        if parts[-3:-2] == ["pods"] and "annotations" in body["metadata"]:
+            return self._annotate_pod(path, self.pods.get((parts[3], parts[5])), body["metadata"])
         if path.endswith("/events") and request.method == "POST":
             self.events.append(body)
             return web.json_response(body, status=201)
         return self._object(request, path, body)
+
+    def _annotate_pod(self, path, pod, patch):
+        if pod is None or pod["metadata"]["uid"] != patch["uid"]:
+            return self._missing(path)
+        metadata = pod["metadata"] | {"annotations": pod["metadata"]["annotations"] | patch["annotations"]}
+        return web.json_response(self.put(pod | {"metadata": metadata}))
 
     def _select_config_maps(self, request):
         wants = self._selector(request.query.get("labelSelector"))
@@ -288,8 +310,8 @@ class FakeKube:
 
     def _watch_filter(self, request):
         selects = self._selector(request.query.get("labelSelector"))
-        is_for_config_maps = request.path == CONFIG_MAPS
-        return lambda item: (item.get("kind") == "ConfigMap") is is_for_config_maps and selects(item)
+        kind = {"configmaps": "ConfigMap", "secrets": "Secret"}.get(request.path.rpartition("/")[2], "Pod")
+        return lambda item: item.get("kind", "Pod") == kind and selects(item)
 
     async def _watch(self, request):
         accept = request.headers.get("Accept", "")

@@ -56,5 +56,5 @@ spec:
       {{- end }}
   {{- if include "rollbook.tlsAuthority" . }}
   volumes:
-    {{- include "rollbook.tlsClientVolume" . | nindent 4 }}
+    {{- include "rollbook.trustedCasVolume" . | nindent 4 }}
   {{- end }}

@@ -19,6 +19,7 @@ from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
+from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, BUNDLE_KEY, MAX_BUNDLE_CHARS
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.injection_obstacles import (
     DRAIN_SECRET_VARIABLE,
@@ -29,7 +30,7 @@ from rollbook_operator.core.injection_obstacles import (
 )
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
-from rollbook_operator.webhook.core import config_volume, startup_order, xds_bootstrap
+from rollbook_operator.webhook.core import ca_bundle, config_volume, startup_order, xds_bootstrap
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
@@ -80,6 +81,8 @@ class InjectedSidecarSettings:
     Attributes:
         registry: Comma-separated registry addresses, each as ``HOST[:PORT]``.
         registry_ca: CA certificates in PEM format. If empty, the sidecar trusts the CAs in its image.
+        ca_source: The ConfigMap from which the operator updates these CAs, as ``NAMESPACE/NAME``. If empty,
+            the CAs are passed in an environment variable and never change.
         tuning: Values of sidecar settings, keyed by field name. A pod's annotation takes precedence.
         metrics: Whether the sidecar serves metrics on the pod IP.
         configs: Whether configurations are enabled in the registry.
@@ -89,6 +92,7 @@ class InjectedSidecarSettings:
     pull_policy: str
     registry: str
     registry_ca: str = ""
+    ca_source: str = ""
     audience: str
     resources: Mapping[str, Any]
     pull_secrets: tuple[str, ...] = ()
@@ -136,6 +140,28 @@ def inject_sidecar(
     Raises:
         MountConflictError: One of the pod's mounts collides with its configuration files.
     """
+    metadata, spec = pod.get("metadata") or {}, pod.get("spec") or {}
+    # Leave room for the largest bundle and for the other annotations that the patch can add.
+    if settings.ca_source and not _has_room_for_annotation(metadata, BUNDLE_ANNOTATION, 2 * MAX_BUNDLE_CHARS):
+        settings = dataclasses.replace(settings, ca_source="")
+    result = _inject_if_requested(pod, settings, drain_secret, kubernetes_namespace, policies)
+    # A copy of another pod already has the sidecar, but its annotations can be outdated or missing.
+    is_new = result.reason == "injected" and find_sidecar(spec) is None
+    if not settings.ca_source or not (is_new or ca_bundle.has_projection(spec)):
+        return result
+    patch = ca_bundle.create_annotation_patch(
+        metadata, source=settings.ca_source, bundle=settings.registry_ca
+    )
+    return dataclasses.replace(result, patch=result.patch + patch)
+
+
+def _inject_if_requested(
+    pod: Mapping[str, Any],
+    settings: InjectedSidecarSettings,
+    drain_secret: str,
+    kubernetes_namespace: str,
+    policies: ResourcePolicies,
+) -> Injection:
     metadata, spec = pod.get("metadata") or {}, pod.get("spec") or {}
     if not pod_annotations.has_rollbook_annotations(metadata.get("annotations") or {}):
         return Injection(patch=[], warnings=[], reason="not_asked_for")
@@ -202,7 +228,7 @@ def _inject_without_configs(
     metadata = pod["metadata"]
     ignored = {*pod_annotations.CONFIG_ANNOTATIONS, pod_annotations.NO_CONFIGS}
     others = {name: value for name, value in metadata["annotations"].items() if name not in ignored}
-    result = inject_sidecar({**pod, "metadata": {**metadata, "annotations": others}}, settings, *more)
+    result = _inject_if_requested({**pod, "metadata": {**metadata, "annotations": others}}, settings, *more)
     text = f"{pod_annotations.CONFIGS} has no effect because {CONFIGS_OFF}"
     is_noted = metadata["annotations"].get(pod_annotations.NO_CONFIGS) == text
     note = [] if is_noted else _create_annotation_patch(metadata, pod_annotations.NO_CONFIGS, text)
@@ -251,7 +277,7 @@ def make_sidecar_environment(
     texts = {
         **{name.upper(): value for name, value in config.sidecar_settings.items()},
         "REGISTRY": settings.registry,
-        "REGISTRY_CA": settings.registry_ca,
+        "REGISTRY_CA": f"{TOKEN_DIR}/{BUNDLE_KEY}" if settings.ca_source else settings.registry_ca,
         "TOKEN_FILE": f"{TOKEN_DIR}/token",
         "CACHE_DIR": CACHE_DIR,
         "DRAIN_TIMEOUT": _format_duration(times.drain),
@@ -431,11 +457,13 @@ def _annotation_path(name: str) -> str:
 
 
 def _create_annotation_patch(metadata: Mapping[str, Any], name: str, text: str) -> list[PatchOperation]:
-    annotations = {**(metadata.get("annotations") or {}), name: text}
-    size = sum(len(f"{key}{value}".encode()) for key, value in annotations.items())
-    return (
-        [{"op": "add", "path": _annotation_path(name), "value": text}] if size <= MAX_ANNOTATION_BYTES else []
-    )
+    has_room = _has_room_for_annotation(metadata, name, len(text.encode()))
+    return [{"op": "add", "path": _annotation_path(name), "value": text}] if has_room else []
+
+
+def _has_room_for_annotation(metadata: Mapping[str, Any], name: str, size: int) -> bool:
+    others = {**(metadata.get("annotations") or {}), name: ""}
+    return size + sum(len(f"{key}{value}".encode()) for key, value in others.items()) <= MAX_ANNOTATION_BYTES
 
 
 def _create_gate_patch(spec: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
@@ -455,7 +483,10 @@ def _append_to_list(
 
 def _make_token_volume(name: str, settings: InjectedSidecarSettings) -> dict[str, Any]:
     token = {"path": "token", "audience": settings.audience, "expirationSeconds": TOKEN_LIFETIME}
-    return {"name": name, "projected": {"sources": [{"serviceAccountToken": token}]}}
+    sources: list[dict[str, Any]] = [{"serviceAccountToken": token}]
+    if settings.ca_source:
+        sources.append(ca_bundle.PROJECTION)
+    return {"name": name, "projected": {"sources": sources}}
 
 
 def _variable_from_field(name: str, path: str) -> dict[str, Any]:

@@ -1,0 +1,189 @@
+"""The checks of ``rollbook doctor --cluster`` that find pods that would not trust the registry's certificate.
+
+Each pod's CAs are compared with the TLS Secret itself, not with the operator's copy, so the checks also
+notice when the operator is not delivering them.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rollbook_common.kubernetes import trusted_cas
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.net.tls import find_certificates
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding, Level
+    from rollbook_common.kubernetes.kubernetes_api import KubeApi
+
+SUBJECT: Final = "trusted CAs"
+MAX_NAMED_PODS: Final = 50
+
+_NACOS_CA_OPTION: Final = re.compile(r"trustCollectionChainPath|trustCertPath")
+
+
+class _Problem(enum.Enum):
+    """What can be wrong with a pod, starting with the most urgent. The names of the pods follow the text."""
+
+    DISTRUSTS_CURRENT = "the certificate in the registry's Secret is not trusted by"
+    DISTRUSTS_NEXT = "another CA in the registry's Secret is not trusted by"
+    TRUSTS_REMOVED = "a CA that has been removed is still trusted by"
+    FIXED = "the CAs cannot be updated in"
+    UNKNOWN = "a CA file that cannot be checked or updated is used by"
+
+
+class Installation(NamedTuple):
+    """The certificates of one installation. ``source`` is its ConfigMap, as ``NAMESPACE/NAME``."""
+
+    registry: str
+    source: str
+    chain: list[str]
+    secret_cas: list[str]
+    stored_cas: list[str]
+    is_managed_by_cert_manager: bool
+
+
+class PodTrust(NamedTuple):
+    """The CAs that a pod trusts. ``cas`` is ``None`` if they are in a file that cannot be inspected."""
+
+    name: str
+    cas: frozenset[str] | None
+    receives_updates: bool = False
+
+
+async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[ClusterFinding]:
+    """Check the installation that an operator belongs to. There are no findings if it has no private CA."""
+    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
+
+    containers = operator["spec"]["template"]["spec"].get("containers") or [{}]
+    env = _read_environment(containers[0])
+    if "ROLLBOOK_CA_SECRET" not in env:
+        return []
+    namespace, name = operator["metadata"]["namespace"], env["ROLLBOOK_CA_CONFIG_MAP"]
+    try:
+        secret = await kube.get(f"/api/v1/namespaces/{namespace}/secrets/{env['ROLLBOOK_CA_SECRET']}")
+        config_map = await kube.get(f"/api/v1/namespaces/{namespace}/configmaps/{name}")
+    except KubeError as error:
+        advice = "This check reads the registry's TLS Secret and the operator's ConfigMap of trusted CAs."
+        return [("unchecked", SUBJECT, f"could not be checked: {error}", advice)]
+    arguments = dict(argument.partition("=")[::2] for argument in containers[0].get("args", ()))
+    installation = Installation(
+        registry=arguments.get("--registry", ""),
+        source=f"{namespace}/{name}",
+        chain=trusted_cas.read_secret_certificates(secret, "tls.crt"),
+        secret_cas=trusted_cas.read_secret_certificates(secret, env["ROLLBOOK_CA_SECRET_KEY"]),
+        stored_cas=trusted_cas.read_bundle(config_map),
+        is_managed_by_cert_manager="cert-manager.io/issuer-name" in secret["metadata"].get("annotations", {}),
+    )
+    pods = [
+        trust
+        async for page in kube.list_pages("/api/v1/pods")
+        for pod in page["items"]
+        if (trust := read_pod_trust(pod, installation))
+    ]
+    findings = [*check_bundle(installation), *check_pods(installation, pods)]
+    if findings:
+        return findings
+    detail = f"the current CAs are trusted by {format_count(len(pods), 'pod')}, and updates are automatic"
+    return [("ok", SUBJECT, detail, "")]
+
+
+def read_pod_trust(pod: Mapping[str, Any], installation: Installation) -> PodTrust | None:
+    """Return ``None`` if the pod has finished or shows no sign of connecting to this registry with TLS."""
+    metadata, spec = pod["metadata"], pod["spec"]
+    if pod.get("status", {}).get("phase") in {"Succeeded", "Failed"} or metadata.get("deletionTimestamp"):
+        return None
+    name = f"{metadata['namespace']}/{metadata['name']}"
+    containers = [*spec.get("initContainers", ()), *spec.get("containers", ())]
+    annotations = metadata.get("annotations") or {}
+    receives_updates = annotations.get(trusted_cas.SOURCE_ANNOTATION) == installation.source
+    bundle = annotations.get(trusted_cas.BUNDLE_ANNOTATION, "")
+
+    sidecar: Mapping[str, Any] = next((each for each in containers if each["name"] == SIDECAR_CONTAINER), {})
+    env = _read_environment(sidecar)
+    if env.get("ROLLBOOK_REGISTRY") == installation.registry:
+        # A pod that was created by an older webhook has its CAs in the variable itself.
+        if inline := find_certificates(env.get("ROLLBOOK_REGISTRY_CA", "").encode()):
+            return PodTrust(name, frozenset(inline))
+        if not bundle and not receives_updates:
+            return PodTrust(name, None)
+    elif not receives_updates:
+        return PodTrust(name, None) if _NACOS_CA_OPTION.search(json.dumps(containers)) else None
+    return PodTrust(name, frozenset(find_certificates(bundle.encode())), receives_updates)
+
+
+def check_bundle(installation: Installation) -> Iterator[ClusterFinding]:
+    if not trusted_cas.is_issued_by(installation.chain, installation.secret_cas):
+        detail = "the registry's certificate was not issued by any CA in its Secret"
+        yield "error", SUBJECT, detail, "Add the certificate's CA to the Secret, or replace the certificate."
+    if previous := set(installation.stored_cas) - set(installation.secret_cas):
+        namespace, name = installation.source.split("/")
+        advice = (
+            "The operator removes previous CAs when all replicas serve the new certificate, which normally "
+            "takes up to two minutes. To remove a compromised CA now, run: "
+            f"kubectl -n {namespace} patch configmap {name} -p '{{\"data\":null}}'"
+        )
+        yield "warning", SUBJECT, f"pods still trust {format_count(len(previous), 'previous CA')}", advice
+
+
+def check_pods(installation: Installation, pods: Sequence[PodTrust]) -> Iterator[ClusterFinding]:
+    # With a self-signed issuer, the certificate is its own CA.
+    is_self_signed = bool(set(installation.secret_cas).intersection(installation.chain[:1]))
+    deadline = "before the CA changes"
+    if installation.is_managed_by_cert_manager and is_self_signed:
+        deadline = "before the next renewal, which changes the CA because the issuer is self-signed"
+
+    for problem, group in _group_by_problem(installation, pods).items():
+        if problem is _Problem.FIXED:
+            advice = f"Recreate these pods {deadline}."
+        elif problem is _Problem.UNKNOWN:
+            advice = f"These clients must be given the new CA and restarted {deadline}."
+        else:
+            advice = _advise(group)
+        level: Level = "error" if problem is _Problem.DISTRUSTS_CURRENT else "warning"
+        yield level, SUBJECT, f"{problem.value} {_name_pods(group)}", advice
+
+
+def _group_by_problem(installation: Installation, pods: Sequence[PodTrust]) -> dict[_Problem, list[PodTrust]]:
+    # Most pods have the same bundle, so verify the signatures once for each bundle.
+    bundles = {pod.cas for pod in pods if pod.cas is not None}
+    sufficient = {cas for cas in bundles if trusted_cas.is_issued_by(installation.chain, list(cas))}
+    current = set(installation.secret_cas)
+    groups: dict[_Problem, list[PodTrust]] = {problem: [] for problem in _Problem}
+    for pod in pods:
+        if pod.cas is None:
+            groups[_Problem.UNKNOWN].append(pod)
+        elif pod.cas not in sufficient:
+            groups[_Problem.DISTRUSTS_CURRENT].append(pod)
+        elif not current <= pod.cas:
+            groups[_Problem.DISTRUSTS_NEXT].append(pod)
+        elif not pod.cas <= current.union(installation.stored_cas):
+            groups[_Problem.TRUSTS_REMOVED].append(pod)
+        elif not pod.receives_updates:
+            groups[_Problem.FIXED].append(pod)
+    return {problem: group for problem, group in groups.items() if group}
+
+
+def _advise(pods: Sequence[PodTrust]) -> str:
+    advice = []
+    if fixed := [pod for pod in pods if not pod.receives_updates]:
+        which = "these pods" if len(fixed) == len(pods) else _name_pods(fixed)
+        advice.append(f"The CAs cannot be updated in {which}. Recreate them with `kubectl rollout restart`.")
+    if len(fixed) < len(pods):
+        advice.append("The operator normally delivers CAs within seconds. If this persists, check its logs.")
+    return " ".join(advice)
+
+
+def _name_pods(pods: Sequence[PodTrust]) -> str:
+    names = ", ".join(pod.name for pod in pods[:MAX_NAMED_PODS])
+    return f"{format_count(len(pods), 'pod')}: {names}{', ...' if len(pods) > MAX_NAMED_PODS else ''}"
+
+
+def _read_environment(container: Mapping[str, Any]) -> dict[str, str]:
+    return {item["name"]: item.get("value", "") for item in container.get("env") or ()}

@@ -1,0 +1,64 @@
+"""Describes how pods receive the CAs that verify the registry. The operator, webhook and CLI share this.
+
+The operator keeps the trusted CAs in a ConfigMap, and copies them into an annotation of every pod that names
+that ConfigMap. The kubelet projects the annotation into a file, which the sidecar rereads before it connects.
+
+The annotations have their own prefix, because older operators reject a pod that has an unknown
+``rollbook.io/`` annotation.
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING, Any, Final
+
+from rollbook_common.net.tls import find_certificates
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+SOURCE_ANNOTATION: Final = "trust.rollbook.io/source"
+"""The ConfigMap that a pod follows, as ``NAMESPACE/NAME``. It keeps two installations apart."""
+
+BUNDLE_ANNOTATION: Final = "trust.rollbook.io/ca-bundle"
+
+BUNDLE_KEY: Final = "ca.crt"
+
+MAX_BUNDLE_CHARS: Final = 32 * 1024
+"""Maximum size of the CA bundle, which must fit in a pod's annotations or in an environment variable."""
+
+
+def read_secret_certificates(secret: Mapping[str, Any], key: str) -> list[str]:
+    return find_certificates(base64.b64decode((secret.get("data") or {}).get(key) or ""))
+
+
+def read_bundle(config_map: Mapping[str, Any]) -> list[str]:
+    return find_certificates((config_map.get("data") or {}).get(BUNDLE_KEY, "").encode())
+
+
+def is_issued_by(chain: Sequence[str], cas: Sequence[str]) -> bool:
+    """Return whether the signatures of a server's certificate chain lead to one of the CAs.
+
+    Expiry and host names are not checked, because a different CA bundle would not fix them.
+    """
+    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm  # noqa: PLC0415
+
+    def is_signed_by(certificate: str, issuer: str) -> bool:
+        try:
+            own, other = (x509.load_pem_x509_certificate(pem.encode()) for pem in (certificate, issuer))
+            if own != other:
+                own.verify_directly_issued_by(other)
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            return False
+        return True
+
+    reached, intermediates = list(chain[:1]), list(chain[1:])
+    while reached:
+        certificate = reached.pop()
+        if any(is_signed_by(certificate, ca) for ca in cas):
+            return True
+        issuers = [other for other in intermediates if is_signed_by(certificate, other)]
+        intermediates = [other for other in intermediates if other not in issuers]
+        reached += issuers
+    return False

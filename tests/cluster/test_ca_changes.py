@@ -1,0 +1,220 @@
+"""The registry's CA can change while pods are running, without a recreated pod or a failed call."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from tests.support.network.certificates import Authority
+
+from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION
+from scenes import etcd
+from scenes.callers import failed_requests, start_traffic
+from scenes.config_center import PASSWORD
+from scenes.release import CHART, RELEASE_NAMESPACE, installed, upgrade
+from scenes.stage import Stage, wait_until
+from scenes.volumes import volumes
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+
+HOST = f"rollbook.{RELEASE_NAMESPACE}.svc"
+OWN_SECRET = "--set=tls.existingSecret=rollbook-tls"
+REGISTRY = "statefulset/rollbook-registry"
+OPERATOR = "deployment/rollbook-operator"
+SIDECAR_CA = "/var/run/secrets/rollbook/ca.crt"
+
+PROMPTLY = 30
+"""Less than a kubelet's periodic sync, so a wait this short shows that the operator caused the update."""
+
+
+class Shop:
+    """A release with TLS, and a namespace in which two pods call the service `orders` continuously."""
+
+    def __init__(self, cluster, kubectl, helm, namespace, stack):
+        self.cluster, self.kubectl, self.helm, self.stack = cluster, kubectl, helm, stack
+        self.release, self.here = kubectl.within(RELEASE_NAMESPACE), kubectl.within(namespace)
+        self.stage = Stage(kubectl, namespace)
+        self.secrets = set()
+        kubectl.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
+
+    def put_secret(self, name, data):
+        if name not in self.secrets:
+            self.secrets.add(name)
+            self.stack.callback(self.release, "delete", "secret", name)
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data}
+        self.kubectl.apply(secret, namespace=RELEASE_NAMESPACE)
+
+    def start(self, *options):
+        self.stack.enter_context(installed(self.helm, *options))
+        self.stack.callback(self.here, "delete", "deployments,pods", "--all", "--grace-period=1")
+        self.stage.wait_for_webhook()
+        self.stage.orders("orders", replicas=1, script="shop.py")
+        self.stage.wait_for_rollout("orders")
+        self.callers = start_traffic(self.stage)
+        self.first_pods = [*self.callers, self.stage.pods("orders")[0]["metadata"]["name"]]
+
+    def stored_cas(self):
+        return self.release.json("get", "configmap", "rollbook-trusted-cas").get("data", {}).get("ca.crt", "")
+
+    def wait_for_cas(self, *pems, seconds=PROMPTLY):
+        """Wait until the sidecars' files contain exactly these CAs."""
+        for pod in self.first_pods:
+            read = ("exec", pod, "-c", "rollbook-sidecar", "--", "cat", SIDECAR_CA)
+            wait_until(
+                lambda read=read: self.here(*read).split() == "".join(pems).split(),
+                what=f"{pod} trusts {len(pems)} CAs",
+                seconds=seconds,
+            )
+
+    def health(self, pod):
+        return self.stage.request(pod, "http://localhost:8849/healthz")[1]
+
+    def restart(self, workload):
+        self.release("rollout", "restart", workload)
+        self.release("rollout", "status", workload, "--timeout=300s", timeout=330)
+
+    def assert_working(self):
+        """Check that a new pod can register, and that the original sidecars are notified of it."""
+        replicas = len(self.stage.pods("orders")) + 1
+        self.here("scale", "deployment/orders", f"--replicas={replicas}")
+        self.stage.wait_for_rollout("orders")
+        ips = self.stage.ips("orders")
+
+        def sees_all_instances(pod):
+            _, found = self.stage.request(pod, "http://localhost:8849/services/orders")
+            return {each["ip"] for each in found.get("instances", ()) if each["healthy"]} == ips
+
+        for pod in {*self.first_pods, *(pod["metadata"]["name"] for pod in self.stage.pods("orders"))}:
+            wait_until(lambda pod=pod: sees_all_instances(pod), what=f"{pod} sees {ips}", seconds=PROMPTLY)
+            assert self.health(pod)["connected"]
+        self.release("exec", OPERATOR, "--", "rollbook", "get")
+        assert failed_requests(self.stage, self.callers) == []
+        for name in self.first_pods:
+            statuses = self.here.json("get", "pod", name)["status"]["initContainerStatuses"]
+            assert [status["restartCount"] for status in statuses] == [0]
+
+    def doctor(self):
+        """Return the findings of `rollbook doctor --cluster` about the trusted CAs."""
+        ip = self.release.json("get", "service", "rollbook")["spec"]["clusterIP"]
+        command = [sys.executable, "-m", "rollbook.cli", "doctor", f"--at=https://{ip}:8848", "-o", "json"]
+        command += ["--cluster", f"--kubeconfig={self.cluster.kubeconfig}"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        return [each for each in json.loads(done.stdout) if each["subject"] == "trusted CAs"]
+
+    def start_older_pod(self, name, ca):
+        """Start a pod as older webhooks injected it, with its CAs in an environment variable."""
+        spec = self.here.json("get", "pod", self.callers[0])["spec"]
+        for variable in spec["initContainers"][0]["env"]:
+            if variable["name"] == "ROLLBOOK_REGISTRY_CA":
+                variable["value"] = ca
+        (token,) = (volume for volume in spec["volumes"] if volume["name"] == "rollbook-token")
+        del token["projected"]["sources"][1:]
+        self.stage.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+        self.here("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=120s")
+
+
+@pytest.fixture
+def shop(cluster, images, kubectl, helm, namespace):
+    kubectl.require_routes()
+    with contextlib.ExitStack() as stack:
+        yield Shop(cluster, kubectl, helm, namespace, stack)
+
+
+@pytest.fixture
+def authorities(tmp_path):
+    return [Authority(tmp_path, name) for name in ("first", "second", "third")]
+
+
+def test_running_pods_follow_a_change_of_ca(shop, authorities):
+    first, second, third = authorities
+    shop.put_secret("rollbook-tls", first.secret_data(HOST))
+    shop.start(OWN_SECRET)
+    assert [finding["level"] for finding in shop.doctor()] == ["ok"]
+    shop.start_older_pod("older", first.pem)
+    older = f"1 pod: {shop.stage.namespace}/older"
+    assert [each["detail"] for each in shop.doctor()] == [f"the CAs cannot be updated in {older}"]
+
+    # Replace the certificate and its CA together, and restart the registry without a pause.
+    shop.put_secret("rollbook-tls", second.secret_data(HOST))
+    shop.restart(REGISTRY)
+    shop.assert_working()
+    shop.wait_for_cas(second.pem)
+
+    # The pod that cannot be updated is named, and it reports the cause.
+    (finding,) = shop.doctor()
+    assert (finding["level"], finding["detail"].endswith(f"not trusted by {older}")) == ("error", True)
+    assert "certificate verify failed" in shop.health("older")["connection_error"]
+    wait_until(
+        lambda: any(
+            line["event"] == "registry_unreachable" and "certificate verify failed" in line["reason"]
+            for line in shop.stage.lines("older", "rollbook-sidecar")
+        ),
+        what="the sidecar logs the cause",
+        seconds=PROMPTLY,
+    )
+    shop.here("delete", "pod", "older", "--wait=false")
+
+    # The registry cannot load a certificate with the wrong key, so it still depends on the previous CA.
+    wrong_key = first.secret_data(HOST)["tls.key"]
+    shop.put_secret("rollbook-tls", third.secret_data(HOST) | {"tls.key": wrong_key})
+    shop.wait_for_cas(third.pem, second.pem)
+    shop.restart(OPERATOR)
+    shop.assert_working()
+
+    # The command that doctor suggests removes the previous CA anyway.
+    (finding,) = shop.doctor()
+    assert finding["advice"].endswith("""patch configmap rollbook-trusted-cas -p '{"data":null}'""")
+    shop.release("patch", "configmap", "rollbook-trusted-cas", "-p", '{"data":null}')
+    shop.wait_for_cas(third.pem)
+
+
+@pytest.mark.thorough
+def test_pods_cannot_choose_cas_and_debug_copies_receive_them(shop, authorities):
+    first, planted, _ = authorities
+    shop.put_secret("rollbook-tls", first.secret_data(HOST))
+    shop.start(OWN_SECRET)
+    caller = shop.callers[0]
+
+    def annotations(pod):
+        return shop.here.json("get", "pod", pod)["metadata"]["annotations"]
+
+    shop.here("annotate", "--overwrite", "pod", caller, f"{BUNDLE_ANNOTATION}={planted.pem}")
+    wait_until(lambda: annotations(caller)[BUNDLE_ANNOTATION] == first.pem, what="a revert", seconds=PROMPTLY)
+    assert shop.stored_cas() == first.pem
+
+    shop.here("debug", caller, "--copy-to=copy", f"--set-image=app={shop.stage.image}")
+    shop.here("wait", "--for=condition=Ready", "pod/copy", "--timeout=120s")
+    assert annotations("copy")[SOURCE_ANNOTATION] == f"{RELEASE_NAMESPACE}/rollbook-trusted-cas"
+    wait_until(lambda: shop.health("copy")["connected"], what="the copy connects", seconds=PROMPTLY)
+
+
+@pytest.mark.thorough
+def test_production_values_with_three_replicas_follow_a_change_of_ca(shop, authorities):
+    first, second, third = authorities
+    etcd.load_etcd_image(shop.cluster)
+    shop.put_secret("rollbook-admin", {"password": PASSWORD})
+    shop.put_secret("rollbook-keys", {"keys": base64.b64encode(os.urandom(32)).decode()})
+    shop.put_secret("rollbook-tls", first.secret_data(HOST))
+    shop.put_secret("other-tls", third.secret_data(HOST))
+    shop.stack.enter_context(volumes(shop.cluster, shop.kubectl))
+    values = [*(f"--values={CHART}/values-{name}.yaml" for name in ("production", "ha")), *etcd.SLOW_DISK]
+    shop.start(*values, OWN_SECRET)
+
+    # One replica restarts with the new certificate, while the others reload it when their kubelet gets to it.
+    shop.put_secret("rollbook-tls", second.secret_data(HOST))
+    shop.release("delete", "pod", "rollbook-registry-1")
+    shop.assert_working()
+    shop.wait_for_cas(second.pem, seconds=180)
+
+    # Switching to another Secret replaces the operator and every replica.
+    upgrade(shop.helm, *values, "--set=tls.existingSecret=other-tls")
+    shop.release("rollout", "status", REGISTRY, "--timeout=300s", timeout=330)
+    shop.assert_working()
+    shop.wait_for_cas(third.pem)
+    assert [finding["level"] for finding in shop.doctor()] == ["ok"]
+    shop.helm("test", "rollbook", namespace=RELEASE_NAMESPACE)
