@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import datetime as dt
 import os
 import ssl
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from tests.support.network.certificates import Authority
 
 from rollbook.errors import Problem
@@ -154,3 +160,36 @@ def test_invalid_ca_error_names_the_flag(tmp_path, content):
     if content is not None:
         with pytest.raises(Problem):
             make_tls_context_factory(content, "--registry-ca")
+
+
+def make_self_signed(directory):
+    """Return a server context and its certificate, which has no subject or key ID, like cert-manager's."""
+    key, now, nobody = ec.generate_private_key(ec.SECP256R1()), dt.datetime.now(dt.UTC), x509.Name([])
+    day = dt.timedelta(days=1)
+    builder = x509.CertificateBuilder(
+        nobody, nobody, key.public_key(), x509.random_serial_number(), now - day, now + day
+    ).add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=True)
+    pem = builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
+    (directory / "own").write_bytes(
+        pem + key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    )
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(directory / "own")
+    return context, pem.decode()
+
+
+async def test_all_self_signed_certificates_in_a_bundle_are_trusted_and_no_others(tmp_path):
+    servers = [make_self_signed(tmp_path) for _ in range(3)]
+    client = make_tls_context_factory(servers[0][1] + servers[1][1], "--registry-ca")()
+
+    async def is_trusted(context):
+        async with await asyncio.start_server(lambda _, w: w.close(), "127.0.0.1", 0, ssl=context) as server:
+            address = server.sockets[0].getsockname()
+            try:
+                _, writer = await asyncio.open_connection(*address, ssl=client, server_hostname="localhost")
+            except ssl.SSLCertVerificationError:
+                return False
+            writer.close()
+            return True
+
+    assert [await is_trusted(context) for context, _ in servers] == [True, True, False]
