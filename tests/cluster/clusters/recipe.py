@@ -1,8 +1,8 @@
 """Installs the programs and builds the base images that the testbed needs.
 
 Kubernetes, its etcd, CoreDNS and Helm come from conda-forge, and the container runtime comes from Debian.
-Only two programs have no suitable package and are compiled with Go when a test first needs them: kwok, and
-etcd at the version that the chart installs.
+Three programs have no suitable package and are compiled with Go when a test first needs them: kwok,
+cert-manager, and etcd at the version that the chart installs.
 
 Every step works in a temporary directory and moves its result into place when it is complete, so an
 interrupted installation resumes at the step that was running. The results are kept in a directory named after
@@ -12,6 +12,7 @@ a digest of all inputs, so changing a version never reuses outdated programs.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import platform
 import shutil
@@ -117,6 +118,18 @@ class Recipe:
         """Traefik. Its version is in its name rather than in `key`, because no cluster depends on it."""
         return self.bin / f"traefik-{TRAEFIK}"
 
+    @cached_property
+    def cert_manager(self) -> Path:
+        """cert-manager's controller. Like Traefik, it is versioned by its name rather than by `key`."""
+        sources = sorted((self.sources / "cert-manager").iterdir())
+        digest = hashlib.sha256(b"".join(path.read_bytes() for path in sources))
+        return self.bin / f"cert-manager-{digest.hexdigest()[:12]}"
+
+    @property
+    def cert_manager_crds(self) -> Path:
+        """A manifest of the CRDs that belong to `cert_manager`."""
+        return self.home / f"{self.cert_manager.name}-crds.yaml"
+
     @property
     def log(self) -> Path:
         return self.home / "build.log"
@@ -161,6 +174,20 @@ class Recipe:
             ClusterError: the installation failed; the message contains the end of its output.
         """
         self._make([self._conda_step([f"traefik={TRAEFIK}"], {"traefik": self.traefik.name})], lock)
+
+    def build_cert_manager(self, *, lock: int) -> None:
+        """Compile `cert_manager` and extract its CRDs unless they exist. This needs no cluster.
+
+        Raises:
+            ClusterError: the build failed; the message contains the end of its output.
+        """
+        steps = [
+            self._go_step(
+                self.cert_manager, ".", module=self.sources / "cert-manager", estimated_time="3 minutes"
+            ),
+            Step("cert-manager's CRDs", "seconds", self.cert_manager_crds.exists, self._extract_crds),
+        ]
+        self._make(steps, lock)
 
     def _make(self, steps: Sequence[Step], lock: int) -> None:
         self._lock = lock
@@ -259,7 +286,9 @@ class Recipe:
 
     # Go
 
-    def _go_step(self, program: Path, package: str, *, module: Path | None = None) -> Step:
+    def _go_step(
+        self, program: Path, package: str, *, module: Path | None = None, estimated_time: str = "2 minutes"
+    ) -> Step:
         def install() -> None:
             go = _require("go", "https://go.dev/doc/install")
             # The user's GOPROXY, GOMODCACHE, GOCACHE and GOTOOLCHAIN still apply.
@@ -269,7 +298,16 @@ class Recipe:
             (built,) = self._temporary.iterdir()
             built.replace(program)
 
-        return Step(f"{program.name}, compiled with Go", "2 minutes", program.exists, install)
+        return Step(f"{program.name}, compiled with Go", estimated_time, program.exists, install)
+
+    def _extract_crds(self) -> None:
+        go = _require("go", "https://go.dev/doc/install")
+        argv = [go, "mod", "download", "-json", "github.com/cert-manager/cert-manager"]
+        done = run(argv, env=os.environ | {"GOWORK": "off"}, cwd=self.sources / "cert-manager", timeout=300)
+        files = sorted(Path(json.loads(done.stdout)["Dir"]).glob("deploy/crds/cert-manager.io_*.yaml"))
+        manifest = self._temporary / "crds.yaml"
+        manifest.write_text("\n---\n".join(file.read_text() for file in files))
+        manifest.replace(self.cert_manager_crds)
 
     # Images
 

@@ -139,6 +139,14 @@ class Testbed:
                 self.recipe.install_traefik(lock=lock)
         return self.recipe.traefik
 
+    def cert_manager(self) -> tuple[Path, Path]:
+        """Return cert-manager's controller and the manifest of its CRDs, and build them on first use."""
+        files = self.recipe.cert_manager, self.recipe.cert_manager_crds
+        if not all(file.exists() for file in files):
+            with self._exclusive("building cert-manager") as lock:
+                self.recipe.build_cert_manager(lock=lock)
+        return files
+
     # Startup
 
     def up(self, level: Level, *, kwok: bool = False) -> None:
