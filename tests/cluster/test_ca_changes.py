@@ -6,15 +6,17 @@ import base64
 import contextlib
 import json
 import os
+import ssl
 import subprocess
 import sys
 
 import pytest
 from tests.support.network.certificates import Authority
 
-from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION
+from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION, is_issued_by
 from scenes import etcd
 from scenes.callers import failed_requests, start_traffic
+from scenes.cert_manager import cert_manager
 from scenes.config_center import PASSWORD
 from scenes.release import CHART, RELEASE_NAMESPACE, installed, upgrade
 from scenes.stage import Stage, wait_until
@@ -218,3 +220,34 @@ def test_production_values_with_three_replicas_follow_a_change_of_ca(shop, autho
     shop.wait_for_cas(third.pem)
     assert [finding["level"] for finding in shop.doctor()] == ["ok"]
     shop.helm("test", "rollbook", namespace=RELEASE_NAMESPACE)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("issuer", ["self-signed", "ca"])
+def test_cert_manager_renews_both_certificates_and_their_ca(shop, issuer):
+    manager = shop.stack.enter_context(cert_manager(shop.cluster, RELEASE_NAMESPACE))
+    (manager.ca_issuer if issuer == "ca" else manager.self_signed_issuer)(issuer)
+    shop.start(f"--set=tls.certManager.issuer={issuer},webhook.tls.certManager.issuer={issuer}")
+    assert [finding["level"] for finding in shop.doctor()] == ["ok"]
+    before = manager.secret("rollbook-registry")["ca.crt"]
+    if issuer == "ca":
+        manager.renew(issuer)
+    renewed, webhook = manager.renew("rollbook-registry"), manager.renew("rollbook-webhook")
+    assert not is_issued_by([renewed["tls.crt"]], [before])
+
+    # Unless its kubelet has just synced, the registry still serves the old certificate to this new pod.
+    shop.assert_working()
+    shop.restart(REGISTRY)
+    shop.assert_working()
+    shop.wait_for_cas(renewed["ca.crt"])
+
+    ip = shop.release.json("get", "service", "rollbook-webhook")["spec"]["clusterIP"]
+
+    def injects_with_the_new_certificate():
+        served = ssl.get_server_certificate((ip, 443), timeout=10)
+        assert shop.stage.is_injecting()
+        return served.split() == webhook["tls.crt"].split()
+
+    wait_until(injects_with_the_new_certificate, what="the webhook serves its new certificate", seconds=120)
+    shop.assert_working()
+    assert [finding["level"] for finding in shop.doctor()] == ["ok"]

@@ -203,14 +203,13 @@ class Stage:
 
         When Helm reports a ready webhook, the API server may not have its CA or a route to it yet.
         """
+        wait_until(self.is_injecting, what="the webhook injects a sidecar", seconds=120)
+
+    def is_injecting(self) -> bool:
         metadata = {"name": "probe", "annotations": {"rollbook.io/inject": "true"}}
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": self._pod_spec("", "")}
         command = ("-n", self.namespace, "create", "--dry-run=server", "-o", "json", "-f", "-")
-        wait_until(
-            lambda: '"rollbook-sidecar"' in self.kubectl(*command, input=json.dumps(pod)),
-            what="the webhook injects a sidecar",
-            seconds=120,
-        )
+        return '"rollbook-sidecar"' in self.kubectl(*command, input=json.dumps(pod))
 
     def wait_for_rollout(self, service: str, seconds: int = 180) -> None:
         """Wait for a Deployment's rollout."""
