@@ -1,4 +1,4 @@
-"""The registry's CA can change while pods are running, without a recreated pod or a failed call."""
+"""Tests that the registry's CA can change without recreating pods or causing calls to fail."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ labels:
   {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- $annotations := deepCopy ($values.podAnnotations | default dict) }}
-{{- /* The operator updates such pods when the CAs change, so their kubelets refresh the volumes immediately. */}}
+{{- /* When the CAs change, the operator patches pods with this annotation, so the kubelet refreshes their volumes. */}}
 {{- if and (include "rollbook.tlsAuthority" .root) (has .component (list "operator" "bridge")) }}
 {{- $source := printf "%s/%s" .root.Release.Namespace (include "rollbook.trustedCas" .root) }}
 {{- $_ := set $annotations "trust.rollbook.io/source" $source }}

@@ -29,13 +29,13 @@ _NACOS_CA_OPTION: Final = re.compile(r"trustCollectionChainPath|trustCertPath")
 
 
 class _Problem(enum.Enum):
-    """What can be wrong with a pod, starting with the most urgent. The names of the pods follow the text."""
+    """The possible problems of a pod, most urgent first. Each value is a prefix for a list of pods."""
 
     DISTRUSTS_CURRENT = "the certificate in the registry's Secret is not trusted by"
-    DISTRUSTS_NEXT = "another CA in the registry's Secret is not trusted by"
+    DISTRUSTS_NEXT = "a CA in the registry's Secret is missing from"
     TRUSTS_REMOVED = "a CA that has been removed is still trusted by"
     FIXED = "the CAs cannot be updated in"
-    UNKNOWN = "a CA file that cannot be checked or updated is used by"
+    UNKNOWN = "Rollbook cannot check or update the CA file of"
 
 
 class Installation(NamedTuple):
@@ -58,7 +58,7 @@ class PodTrust(NamedTuple):
 
 
 async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[ClusterFinding]:
-    """Check the installation that an operator belongs to. There are no findings if it has no private CA."""
+    """Check the installation that an operator belongs to. Return no findings if it delivers no CAs."""
     from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
 
     containers = operator["spec"]["template"]["spec"].get("containers") or [{}]
@@ -135,15 +135,18 @@ def check_bundle(installation: Installation) -> Iterator[ClusterFinding]:
 def check_pods(installation: Installation, pods: Sequence[PodTrust]) -> Iterator[ClusterFinding]:
     # With a self-signed issuer, the certificate is its own CA.
     is_self_signed = bool(set(installation.secret_cas).intersection(installation.chain[:1]))
-    deadline = "before the CA changes"
-    if installation.is_managed_by_cert_manager and is_self_signed:
-        deadline = "before the next renewal, which changes the CA because the issuer is self-signed"
+    renewal_changes_ca = installation.is_managed_by_cert_manager and is_self_signed
 
     for problem, group in _group_by_problem(installation, pods).items():
         if problem is _Problem.FIXED:
-            advice = f"Recreate these pods {deadline}."
+            advice = "Recreate these pods before the CA changes, which a renewal can cause."
+        elif problem is _Problem.UNKNOWN and renewal_changes_ca:
+            advice = (
+                "The issuer is self-signed, so these clients will fail to reconnect after the next renewal. "
+                "Switch to an issuer that keeps its CA."
+            )
         elif problem is _Problem.UNKNOWN:
-            advice = f"These clients must be given the new CA and restarted {deadline}."
+            advice = "Before the CA changes, add the new CA to these clients and restart them."
         else:
             advice = _advise(group)
         level: Level = "error" if problem is _Problem.DISTRUSTS_CURRENT else "warning"
@@ -174,7 +177,7 @@ def _advise(pods: Sequence[PodTrust]) -> str:
     advice = []
     if fixed := [pod for pod in pods if not pod.receives_updates]:
         which = "these pods" if len(fixed) == len(pods) else _name_pods(fixed)
-        advice.append(f"The CAs cannot be updated in {which}. Recreate them with `kubectl rollout restart`.")
+        advice.append(f"The CAs cannot be updated in {which}. Recreate the pods to fix this.")
     if len(fixed) < len(pods):
         advice.append("The operator normally delivers CAs within seconds. If this persists, check its logs.")
     return " ".join(advice)

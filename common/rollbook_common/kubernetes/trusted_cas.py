@@ -1,4 +1,4 @@
-"""Describes how pods receive the CAs that verify the registry. The operator, webhook and CLI share this.
+"""Describes how pods receive the CAs that verify the registry.
 
 The operator keeps the trusted CAs in a ConfigMap, and copies them into an annotation of every pod that names
 that ConfigMap. The kubelet projects the annotation into a file, which the sidecar rereads before it connects.
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 SOURCE_ANNOTATION: Final = "trust.rollbook.io/source"
-"""The ConfigMap that a pod follows, as ``NAMESPACE/NAME``. It keeps two installations apart."""
+"""The ConfigMap from which a pod receives its CAs, as ``NAMESPACE/NAME``. Other operators ignore the pod."""
 
 BUNDLE_ANNOTATION: Final = "trust.rollbook.io/ca-bundle"
 

@@ -1,9 +1,9 @@
 """Decides which CAs the registry's clients trust, and stores them in a ConfigMap.
 
 The bundle contains the CAs in the registry's TLS Secret. A CA that has been removed from the Secret stays in
-the bundle until every replica serves a certificate that the remaining CAs have issued, because each replica
-sees the new Secret at a different time. The ConfigMap is the only record of these previous CAs, so they
-survive a restart, and an administrator can remove them by clearing it.
+the bundle until the Secret's certificate is issued by one of the remaining CAs and every running replica
+serves it. Each replica sees the new Secret at a different time. The ConfigMap is the only record of these
+previous CAs, so they survive a restart, and an administrator can remove them by clearing it.
 
 The Secret is watched rather than mounted. A mount can lag by more than a minute, whereas a replica that
 restarts serves the new certificate immediately.
@@ -124,8 +124,8 @@ class TrustedCas(ObjectWatch):
             trusted = trusted[:-1]  # the oldest CA comes last
         bundle = "".join(trusted)
 
-        # Store the bundle first. Rollbook's own pods mount the ConfigMap, and the delivery makes their
-        # kubelets refresh it.
+        # Store the bundle before delivering it. The operator and the bridge mount the ConfigMap, so it must
+        # be current when the patch makes their kubelets refresh the volume.
         is_stored = config_map is not None and await self._store_bundle(path, config_map, bundle)
         if bundle != self._delivery.bundle:
             log.info("ca_bundle_changed", current=len(cas), previous=len(trusted) - len(cas))

@@ -2,8 +2,8 @@
 
 A change to a pod makes its kubelet refresh the pod's volumes immediately, so the sidecar sees the new bundle
 within seconds. The annotation is written through ``pods/status``, which accepts changes to metadata but
-cannot change what a pod runs. Annotations are never read as a source of CAs, so a pod cannot influence what
-another pod trusts.
+cannot change what a pod runs. The operator never adds CAs from a pod's annotation to the bundle, so one pod
+cannot influence what another pod trusts.
 """
 
 from __future__ import annotations

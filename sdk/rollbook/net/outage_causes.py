@@ -6,14 +6,17 @@ import re
 from typing import Final
 
 REPEAT_INTERVAL: Final = 60.0
-"""Minimum seconds between two reports of the same cause, in case replicas take turns failing differently."""
+"""Minimum seconds between two reports of the same cause, which limits logging when errors alternate."""
 
 # Shorter runs of letters can be part of an IPv6 address, which may differ on every attempt.
 _WORD: Final = re.compile(r"[A-Za-z]{5,}")
 
 
 class OutageCauses:
-    """The causes that have been reported during one outage. Errors that differ only in numbers are alike."""
+    """The causes that have been reported during one outage.
+
+    Two errors have the same cause if they differ only in numbers and short words, as addresses do.
+    """
 
     def __init__(self) -> None:
         self._reported_at: dict[frozenset[str], float] = {}

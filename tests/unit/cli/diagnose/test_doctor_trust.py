@@ -93,9 +93,9 @@ async def test_pods_that_would_not_trust_the_next_ca_are_named(old, new):
     pods = older("behind", old.pem), older("ready", both), follower("fine", both), nacos_client("java")
     findings = await check(old.secret_data() | {"ca.crt": both}, *pods)
     assert [(level, detail) for level, _, detail, _ in findings] == [
-        ("warning", "another CA in the registry's Secret is not trusted by 1 pod: shop/behind"),
+        ("warning", "a CA in the registry's Secret is missing from 1 pod: shop/behind"),
         ("warning", "the CAs cannot be updated in 1 pod: shop/ready"),
-        ("warning", "a CA file that cannot be checked or updated is used by 1 pod: shop/java"),
+        ("warning", "Rollbook cannot check or update the CA file of 1 pod: shop/java"),
     ]
 
 
@@ -117,7 +117,7 @@ async def test_secret_with_the_wrong_ca_is_an_error(old, new):
 async def test_advice_says_that_a_self_signed_issuer_changes_the_ca_at_renewal(old):
     secret, issued = {"ca.crt": old.pem, "tls.crt": old.pem}, {"cert-manager.io/issuer-name": "own"}
     ((*_, advice),) = await check(secret, nacos_client("java"), annotations=issued)
-    assert "before the next renewal" in advice
+    assert "after the next renewal. Switch" in advice
 
 
 async def test_unreadable_secret_is_not_reported_as_ok():

@@ -176,7 +176,7 @@ async def test_unusable_bundle_is_logged_and_not_delivered(release, operator, fa
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-async def test_bundle_that_was_saved_on_windows_is_delivered_clean(release, operator, encoding):
+async def test_bundle_saved_on_windows_is_normalized_before_delivery(release, operator, encoding):
     content = f"# Café\n{release.new.pem}".replace("\n", "\r\n").encode(encoding)
     data = release.new.secret_data() | {"ca.crt": content}
     release.reload_replica()
