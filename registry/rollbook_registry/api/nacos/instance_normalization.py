@@ -17,6 +17,7 @@ from rollbook.model import (
     TIMING_KEYS,
     UNHEALTHY_AFTER_KEY,
     Entry,
+    EntryRef,
     check_entry,
     identifiers,
 )
@@ -43,6 +44,23 @@ def normalize_ip(text: str) -> str:
     Spring Cloud Alibaba encloses IPv6 addresses in brackets, and Java does not compress runs of zeros.
     """
     return identifiers.check_ip(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+
+
+def parse_existing_ref(key: ServiceKey, ip: str, port: int, cluster: str) -> EntryRef | None:
+    """Parse a reference to an instance that a request skips if it does not exist, as in a deregistration.
+
+    Nacos does not apply the rules for registrations to these requests, so the cluster name can contain
+    underscores. Return ``None`` if the address is invalid, because no instance can have it.
+    """
+    cluster = parse_cluster_name(cluster, allow_underscores=True)
+    identifiers.check_port(port, least=NO_PORT)
+    try:
+        ip = normalize_ip(ip)
+    except Problem:
+        return None
+    return EntryRef(
+        service=key.name, namespace=key.namespace, group=key.group, ip=ip, port=port, cluster=cluster
+    )
 
 
 def client_spelled_ip(instance: Instance) -> str:

@@ -99,9 +99,11 @@ def check_cluster_filter(text: str) -> str:
     return text
 
 
-def parse_cluster_name(text: str) -> str:
+def parse_cluster_name(text: str, *, allow_underscores: bool = False) -> str:
     if "_" in text and len(text) <= identifiers.MAX_CLUSTER_LENGTH and _WITH_UNDERSCORES.fullmatch(text):
-        # In Nacos, underscores pass the parameter filter and are rejected later with this message.
+        if allow_underscores:
+            return text
+        # In Nacos, underscores pass the parameter filter, and a registration rejects them with this message.
         raise Problem(
             "bad_value",
             f"Instance 'clusterName' should be characters with only 0-9a-zA-Z-. (current: {text})",

@@ -17,7 +17,7 @@ from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
-from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight
+from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
@@ -83,13 +83,14 @@ class NamingRequestHandlers:
     ) -> messages.NacosResponse:
         permissions.check_can_write_record(identity, "write a persistent instance")
         key = self._read_allowed_service(identity, request)
-        entry = _to_instance_input(_read_instance(request), ephemeral=False).to_checked_entry(key)
+        instance = _to_instance_input(_read_instance(request), ephemeral=False)
         _check_instance_type(request)
         if request.type == REGISTER:
+            entry = instance.to_checked_entry(key)
             with self._context.service_persistence.reserve_service(key, ephemeral=False):
                 await self._context.record_writer.write_persistent_entry(entry)
-        else:
-            ref = self._find_persistent_ref(entry.ref)
+        elif named := parse_existing_ref(key, instance.ip, instance.port, instance.cluster):
+            ref = self._find_persistent_ref(named)
             if ref is not None:
                 await self._context.record_writer.delete_persistent_instance(ref)
         return messages.InstanceResponse(type=request.type or "")

@@ -27,7 +27,12 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_entry
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_metadata
 from rollbook_registry.api.nacos.http.response_formats import V1
-from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, normalize_ip
+from rollbook_registry.api.nacos.instance_normalization import (
+    InstanceInput,
+    clamp_weight,
+    normalize_ip,
+    parse_existing_ref,
+)
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.api.nacos.service_names import (
     GROUP_SEPARATOR,
@@ -174,8 +179,13 @@ class InstanceHandlers:
 
     async def deregister_instance(self, request: RequestContext) -> None:
         """Deregister an instance, whichever cluster it is in. Succeeds even if it does not exist."""
-        ref = self._read_instance_ref(request)
-        if not request.parameters.get_boolean("ephemeral", default=True):
+        parameters = request.parameters
+        request.codec.require_endpoint(parameters)
+        key, ip = parameters.get_target_service(), parameters.require_text("ip")
+        ref = parse_existing_ref(key, ip, parameters.get_port(), parameters.get_cluster_name())
+        if ref is None:
+            return
+        if not parameters.get_boolean("ephemeral", default=True):
             ref = self._find_cluster_ref(ref)
             if self._record_writer.find_persistent_instance(ref) is not None:
                 await self._record_writer.delete_persistent_instance(ref)
@@ -488,8 +498,8 @@ class InstanceHandlers:
         )
         if named:
             _check_batch_size(len(named))
-            refs = {_make_ref(key, one.ip, one.port, one.cluster_name or ""): one.ephemeral for one in named}
-            return {ref: ephemeral for ref, ephemeral in refs.items() if ref.key in instances}
+            refs = {parse_existing_ref(key, i.ip, i.port, i.cluster_name or ""): i.ephemeral for i in named}
+            return {ref: ephemeral for ref, ephemeral in refs.items() if ref and ref.key in instances}
         ownerless = [i for i in instances.values() if not i.owner]
         _check_batch_size(len(ownerless))
         return {_make_ref(key, i.ip, i.port, i.cluster): i.ephemeral for i in ownerless}

@@ -19,7 +19,12 @@ from rollbook.patterns import WILDCARD, compile_wildcards
 from rollbook_common.nacos.permission_resources import ADMINISTRATOR_ROLE, NAMING, parse_resource
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.users import make_page, make_success, translate_login_problems
+from rollbook_registry.api.nacos.http.users import (
+    ignore_unknown_names,
+    make_page,
+    make_success,
+    translate_login_problems,
+)
 from rollbook_registry.auth.core.role_records import (
     BUILT_IN_ROLES,
     READ,
@@ -116,9 +121,9 @@ class RoleHandlers:
             if role is None or not username:
                 return None
             users = tuple(user for user in role.users if user != username)
-            return _drop_if_empty(msgspec.structs.replace(role, users=users))
+            return _replace_or_drop(role, users=users)
 
-        with translate_login_problems():
+        with translate_login_problems(), ignore_unknown_names():
             self._roles.check_can_manage_roles(request.identity)
             if name != ADMINISTRATOR_ROLE:
                 await self._roles.update_role(name, remove_user, by=request.identity)
@@ -164,7 +169,8 @@ class RoleHandlers:
             grants = () if is_built_in(name, role) else _list_grants(role)
             return grants if grant in map(_as_seen_by_nacos, grants) else (*grants, grant)
 
-        await self._update_grants(request, add_grant)
+        with translate_login_problems():
+            await self._update_grants(request, add_grant)
         return make_success(request, "add permission ok!")
 
     async def delete_nacos_permission(self, request: RequestContext) -> Any:
@@ -178,14 +184,14 @@ class RoleHandlers:
                 similar.append(msgspec.structs.replace(grant, resource="", services=False))
             return [one for one in grants if strip_resource(_as_seen_by_nacos(one)) not in similar]
 
-        await self._update_grants(request, remove_grant)
+        with translate_login_problems(), ignore_unknown_names():
+            await self._update_grants(request, remove_grant)
         return make_success(request, "delete permission ok!")
 
     async def _update_grants(
         self, request: RequestContext, update: Callable[[str, RoleRecord, _Permission], Sequence[_Permission]]
     ) -> None:
-        with translate_login_problems():
-            self._roles.check_can_manage_roles(request.identity)
+        self._roles.check_can_manage_roles(request.identity)
         name, grant = _read_permission(request)
 
         def update_role(role: RoleRecord | None) -> RoleRecord | None:
@@ -194,10 +200,9 @@ class RoleHandlers:
             grants = update(name, role, grant)
             configs = tuple(one for one in grants if isinstance(one, Grant))
             services = tuple(one for one in grants if isinstance(one, ServiceGrant))
-            return _drop_if_empty(msgspec.structs.replace(role, grants=configs, service_grants=services))
+            return _replace_or_drop(role, grants=configs, service_grants=services)
 
-        with translate_login_problems():
-            await self._roles.update_role(name, update_role, by=request.identity)
+        await self._roles.update_role(name, update_role, by=request.identity)
 
 
 def _as_seen_by_nacos(grant: _Permission) -> _Permission:
@@ -251,9 +256,10 @@ def _refuse(text: str) -> NacosError:
     return NacosError(text, code=NacosErrorCode.INVALID)
 
 
-def _drop_if_empty(role: RoleRecord) -> RoleRecord | None:
-    # In Nacos, a role ceases to exist once it has no users or permissions.
-    return None if role == RoleRecord() else role
+def _replace_or_drop(role: RoleRecord, **changes: Any) -> RoleRecord | None:
+    """Return the changed role. As in Nacos, a role that loses its last user or permission is deleted."""
+    changed = msgspec.structs.replace(role, **changes)
+    return None if changed != role and changed == RoleRecord() else changed
 
 
 def _make_filter(request: RequestContext, parameter: str) -> Callable[[str], bool]:

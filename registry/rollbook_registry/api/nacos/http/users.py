@@ -81,7 +81,7 @@ class UserHandlers:
 
     async def delete_nacos_user(self, request: RequestContext) -> Any:
         username = request.parameters.require_spring("username")
-        with translate_login_problems():
+        with translate_login_problems(), ignore_unknown_names():
             await self._logins.users.delete_user(username, by=request.identity)
         return make_success(request, "delete user ok!")
 
@@ -123,6 +123,17 @@ def translate_login_problems() -> Iterator[None]:
         if problem.code in {"conflict", "not_found"}:
             raise NacosError(problem.detail) from None
         raise
+
+
+@contextlib.contextmanager
+def ignore_unknown_names() -> Iterator[None]:
+    """Let a removal succeed, as in Nacos, if its user or role does not exist or has an invalid name."""
+    try:
+        yield
+    except Problem as problem:
+        is_invalid_name = problem.code == "bad_value" and problem.field in {"username", "role"}
+        if problem.code != "not_found" and not is_invalid_name:
+            raise
 
 
 def make_success(request: RequestContext, text: str) -> Any:
