@@ -130,7 +130,7 @@ class ConfigArchive:
 
     Raises:
         Problem: 400 ``bad_value`` if the zip file or its metadata is unreadable; 413 ``too_large`` if it
-            exceeds a limit.
+            exceeds a limit. If the metadata is invalid, the problem's ``subject`` is the name of that file.
     """
 
     def __init__(
@@ -342,7 +342,7 @@ _Found = dict[tuple[str, str], tuple[ArchivedConfig, SourceFile]]
 def _make_metadata_problem(file: SourceFile, reason: str) -> Problem:
     # Importing without the metadata is not an option, because encrypted content is useless without its key.
     detail = f"cannot read {file.name}: {reason}. Correct the file, or remove it to import without metadata"
-    return Problem("bad_value", detail, field="file")
+    return Problem("bad_value", detail, field="file", subject=file.name)
 
 
 def _compose(name: str) -> str:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import base64
 import io
+import json
 import random
 import zipfile
 from urllib.parse import quote
 
 import aiohttp
 import pytest
+import structlog
 from tests.support.configs.config_center import ALICE
 from tests.support.configs.zip_files import make_zip, upload_zip
 from tests.support.console.html_client import visitor
@@ -93,6 +95,41 @@ async def test_an_archive_without_folders_is_rejected_with_a_remedy(registry):
     assert (result["code"], result["data"]["unrecognizedCount"]) == (100005, 1)
     status, text = await upload_zip(registry, data, "/v3/admin/cs/config/import")
     assert (status, "move it to a folder" in text) == (400, True)
+
+
+@pytest.mark.parametrize(
+    ("data", "code", "reason"),
+    [
+        (make_zip({"G/a": "1", ".metadata.yml": "metadata:\n- group: G"}), 100002, "a group and a dataId"),
+        (make_zip({"G/a": "1", ".metadata.yml": "metadata:\n- dataId: a"}), 100002, "a group and a dataId"),
+        (make_zip({"G/a": "1", ".metadata.yml": "metadata: ['"}), 100002, "not valid YAML"),
+        (make_zip({"G/a": "1", ".meta.yml": "G.a"}), 100002, "GROUP.DATAID.app=NAME"),
+        (b"a: 1", 100005, "cannot read the zip file"),
+    ],
+    ids=["no-data-id", "no-group", "not-yaml", "old-format", "not-a-zip"],
+)
+async def test_an_unreadable_archive_is_rejected_with_a_json_result(registry, data, code, reason):
+    with structlog.testing.capture_logs() as logged:
+        status, text = await upload_zip(registry, data)
+    result = json.loads(text)
+    assert (status, result["code"], result["data"]) == (400, code, {"succCount": 0})
+    assert reason in result["message"]
+    assert [event["result"] for event in logged if event["event"] == "audit"] == ["failed"]
+    status, text = await upload_zip(registry, data, "/v3/admin/cs/config/import")
+    assert (status, json.loads(text)["code"]) == (400, 20002)
+    assert list_names(registry) == []
+
+
+@pytest.mark.parametrize("path", ["/v1/cs/configs?import=true", "/v3/admin/cs/config/import"])
+async def test_an_import_accepts_unlisted_files_and_reports_missing_files_by_name(registry, path):
+    metadata = "metadata:\n- {group: G, dataId: listed}\n- {group: G, dataId: missing}"
+    data = make_zip({"G/listed": "1", "G/unlisted": "2", ".metadata.yml": metadata})
+    report = (await upload_zip(registry, data, path))[1]["data"]
+    assert list_names(registry) == ["public/G/listed", "public/G/unlisted"]
+    assert report["warnings"] == ["files that .metadata.yml does not list are imported without metadata"]
+    assert report["unrecognizedData"] == [
+        {"itemName": "G/missing", "reason": ".metadata.yml lists it, but the file is missing"}
+    ]
 
 
 async def test_an_inferred_type_does_not_replace_the_stored_type(registry):

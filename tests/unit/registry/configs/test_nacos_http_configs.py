@@ -680,7 +680,7 @@ async def test_invalid_uploads_are_rejected(registry, nacos, monkeypatch):
     monkeypatch.setattr(zip_uploads, "MAX_ARCHIVE_BYTES", 1000)
     assert (await upload(registry, bytes(2000)))[0] == 413
     answer = await nacos.ask("POST", "/cs/configs", form=APP, **{"import": "true"})
-    assert (answer.status, "curl -F file=@configs.zip" in answer.body) == (400, True)
+    assert (answer.status, "curl -F file=@configs.zip" in answer.body["message"]) == (400, True)
     form = aiohttp.FormData({"File": "x"}, default_to_multipart=True)
     async with aiohttp.ClientSession() as session:
         path = f"{registry.url}/nacos/v1/cs/configs"

@@ -20,6 +20,7 @@ from rollbook.patterns import WILDCARD
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.api.http.declarations.api_request import decode_json_body
+from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.http.serving.middleware import read_limited_body
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
@@ -37,8 +38,8 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     read_upload,
     split_into_batches,
 )
-from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
-from rollbook_registry.api.nacos.http.response_formats import V1_CONFIGS
+from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, problem_to_nacos_error
+from rollbook_registry.api.nacos.http.response_formats import JSON_UTF8, V1_CONFIGS, encode_json
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.search import ConfigFilter
@@ -64,6 +65,7 @@ MAX_CONCURRENT_WRITES: Final = 32
 POLICIES: Final = ("ABORT", "SKIP", "OVERWRITE")
 """How to handle a configuration that already exists: stop at that point, skip it, or overwrite it."""
 
+INVALID_METADATA: Final = 100002
 NOTHING_TO_IMPORT: Final = 100005
 NOTHING_SELECTED: Final = 100006
 
@@ -235,6 +237,18 @@ class ConfigTransferHandlers:
         report.unrecognized, report.warnings = archive.losses, sorted(archive.notes)
         await self._publish_all(request, _iter_new_configs(archive, namespace), policy, report)
         return report
+
+    async def import_configs_v1(self, request: RequestContext) -> dict[str, Any] | HttpReply:
+        try:
+            return await self.import_configs(request)
+        except Problem as problem:
+            if (problem.code, problem.field) != ("bad_value", "file"):
+                raise
+            # Nacos sends this result with status 200, which would hide the failure from `curl --fail`.
+            error = problem_to_nacos_error(problem)
+            code = INVALID_METADATA if problem.subject else NOTHING_TO_IMPORT
+            result = _make_result(code, error.text, {"succCount": 0})
+            return HttpReply(error.status, encode_json(result), content_type=JSON_UTF8)
 
     async def import_configs_v3(self, request: RequestContext) -> dict[str, Any]:
         result = await self.import_configs(request)

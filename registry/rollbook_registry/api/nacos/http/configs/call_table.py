@@ -61,7 +61,7 @@ def make_config_calls(
         "POST /v1/cs/configs": NacosCall(
             _choose_by_parameter(
                 configs.publish_config,
-                **{"import": transfer.import_configs, "clone": transfer.clone_configs},
+                **{"import": transfer.import_configs_v1, "clone": transfer.clone_configs},
             ),
             handle_form=configs.publish_form,
             max_form_bytes=MAX_PUBLISH_BYTES,
