@@ -21,7 +21,7 @@ from rollbook.model.configs import (
     make_precondition,
 )
 from rollbook.net.http_client import config_url_path, make_scope_query
-from rollbook.net.http_requests import choose_http_client
+from rollbook.net.http_requests import check_same_registry, choose_http_client
 from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN, MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
@@ -57,14 +57,25 @@ class LocalConfigs:
         self._client = client
         self._on_change = on_change
         self._watched: dict[ConfigKey, ConfigSubscription] = {}
-        self._http: tuple[str, HttpClient] | None = None
+        self._http: tuple[tuple[str, str], HttpClient] | None = None
         client.listen(self._on_event)
 
     async def _get_http(self) -> HttpClient:
         client = self._client
         await client.wait_connected()
-        if self._http is None or self._http[0] != client.peer:
-            self._http = client.peer, await choose_http_client(client._connection, client._get_http_urls())  # noqa: SLF001
+        connection, urls = client._connection, client._get_http_urls()  # noqa: SLF001  # internal to Rollbook
+        replica = connection.peer, connection.peer_boot
+        if self._http is None or self._http[0] != replica:
+            try:
+                http = await choose_http_client(connection, urls)
+                await check_same_registry(connection, http)
+            except Problem as problem:
+                if problem.field != "http_port":
+                    raise
+                # This is retried, because a replica that has just started may be unknown to the others.
+                flag = "--registry-http-port"
+                raise problem.replace(detail=problem.detail.replace("http_port", flag), field=flag) from None
+            self._http = replica, http
         return self._http[1]
 
     async def list_configs(self, namespace: str, group: str) -> list[ConfigInfo]:

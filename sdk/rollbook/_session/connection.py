@@ -24,7 +24,7 @@ from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook.net import websocket
 from rollbook.net.outage_causes import OutageCauses
 from rollbook.net.registry_address import make_authorization_header
-from rollbook.protocol import CLIENT_HEADER, FOLLOWS_SPLITS_HEADER
+from rollbook.protocol import BOOT_HEADER, CLIENT_HEADER, FOLLOWS_SPLITS_HEADER
 
 if TYPE_CHECKING:
     import random
@@ -99,6 +99,7 @@ class RegistryConnection:
         """Notifies waiters when the client connects or disconnects, or the lease attaches or detaches."""
         self.last_heard = 0.0
         self.peer = ""
+        self.peer_boot = ""
         self.last_error = ""
         self.last_http_status: int | None = None
 
@@ -237,6 +238,7 @@ class RegistryConnection:
     async def _run_session(self, ws: ClientWebSocket) -> None:
         self._session.on_connected(self._clock())
         self.last_heard = self._clock()
+        self.peer_boot = ws.response_headers.get(BOOT_HEADER.lower(), "")
         self.is_connected = True
         self._fast_reconnect.clear()
         log.info("connected to %s", self.peer)

@@ -9,6 +9,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Protocol
 
 import aiohttp
+import msgspec
 
 from rollbook import timeouts
 from rollbook.errors import Problem
@@ -35,6 +36,10 @@ if TYPE_CHECKING:
 
 class HttpSender(Protocol):
     """The part of a session's connection that sends an HTTP request with the session's credentials."""
+
+    peer: str
+    peer_boot: str
+    """The boot ID of the replica that serves the session. It is empty for older registries."""
 
     async def http_request(
         self,
@@ -146,4 +151,26 @@ async def choose_http_client(connection: HttpSender, urls: Sequence[str]) -> Htt
     for http in others:
         if (await http.send("GET", "/healthz", check_status=False)).status != HTTPStatus.NOT_FOUND:
             return http
+    if others:  # the default port is only a guess, and an unrelated registry may be listening on it
+        await check_same_registry(connection, last)
     return last
+
+
+class _Member(msgspec.Struct):
+    boot: str
+
+
+class _Cluster(_Member):
+    members: list[_Member] = []
+
+
+async def check_same_registry(connection: HttpSender, http: HttpClient) -> None:
+    """Raise ``bad_value`` if the HTTP API does not know the replica that serves the session."""
+    boot = connection.peer_boot
+    if not boot:
+        return
+    cluster = await http.get("/cluster", _Cluster)
+    if boot not in {replica.boot for replica in (cluster, *cluster.members)}:
+        accepted = "the HTTP port of the registry that serves the session"
+        detail = f"{http.url} and {connection.peer} belong to different registries"
+        raise Problem("bad_value", f"{detail}; set http_port", field="http_port", accepted=accepted)

@@ -71,6 +71,8 @@ class ClientWebSocket:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, protocol: ClientProtocol
     ) -> None:
         self.close_code = CLOSE_ABNORMAL
+        self.response_headers: dict[str, str] = {}
+        """The headers of the handshake response, with lowercase names."""
         self._reader = reader
         self._writer = writer
         self._protocol = protocol
@@ -101,6 +103,7 @@ class ClientWebSocket:
             raise WebSocketError(f"the server does not support the subprotocol {subprotocol}")
         if protocol.handshake_exc is not None:
             raise WebSocketError(f"the WebSocket handshake failed: {protocol.handshake_exc}")
+        self.response_headers = {name.lower(): value for name, value in response.headers.raw_items()}
 
     async def receive_websocket_message(self) -> bytes | None:
         """Return the next message, or ``None`` if the connection has closed.

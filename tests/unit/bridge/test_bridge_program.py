@@ -10,7 +10,9 @@ from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
 from tests.support.nacos.fake_server import FakeNacos
 
-from rollbook import Entry
+from rollbook import Client, Entry
+from rollbook.errors import Problem
+from rollbook.model.configs import ConfigKey
 
 pytestmark = pytest.mark.slow
 
@@ -136,6 +138,29 @@ async def test_a_remote_that_is_the_same_registry_is_rejected(local_only, monkey
     bridge = await local_only.bridge(remote, "--configs=public=import", ready=False)
     assert "the same one as --registry" in (await bridge.wait_for_log_event("cannot_start"))["detail"]
     assert await bridge.process.wait() == 2
+
+
+async def test_an_http_port_of_another_registry_is_never_written_to(sides):
+    async with FakeNacos() as nacos:
+        nacos.publish(ConfigKey("public", "DEFAULT_GROUP", "app.yaml"), "a")
+        flags = f"--remote={nacos.address}", f"--registry-http-port={sides.remote.http_port}"
+        flags += ("--configs=public=import",)
+        status, _, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+        assert (status, "belong to different registries; set --registry-http-port" in errors) == (2, True)
+        bridge = await sides.bridge(*flags, ready=False)
+        assert "belong to different registries" in str(await bridge.wait_for_log_event("link_down"))
+        assert (await bridge.get("/readyz"))[0] == 503
+    assert [(await side.get("/configs/app.yaml"))[0] for side in (sides.local, sides.remote)] == [404, 404]
+
+
+async def test_the_sdk_does_not_publish_to_another_registry_on_the_default_port(sides, monkeypatch):
+    async with Client(sides.local.address) as client:
+        monkeypatch.setattr("rollbook.net.registry_address.DEFAULT_HTTP_PORT", sides.remote.http_port)
+        with pytest.raises(Problem, match="belong to different registries; set http_port"):
+            await client.publish_config("app.yaml", "a")
+        monkeypatch.setattr("rollbook.net.registry_address.DEFAULT_HTTP_PORT", sides.local.http_port)
+        await client.publish_config("app.yaml", "a")
+    assert [(await side.get("/configs/app.yaml"))[0] for side in (sides.local, sides.remote)] == [200, 404]
 
 
 @pytest.mark.thorough

@@ -191,6 +191,7 @@ class SessionServer:
             subprotocols=protocol.SUBPROTOCOLS,
             max_message=MAX_FRAME_BYTES,
         )
+        upgrade.headers[protocol.BOOT_HEADER] = self._context.registry.boot
         await upgrade.prepare(request.http)
         connection = get_connection(request.http)
         if connection is not None:
