@@ -119,8 +119,11 @@ class RemoteList:
         Unhealthy instances are left out. They would count toward the service's protection threshold, and a
         side that reaches it sends traffic to all instances. With saved settings, even a threshold of 0 is
         reached when no instance is healthy.
+
+        Disabled persistent instances are left out too. During a migration, the remote side has the original,
+        but hides it from subscribers, and would reject an ephemeral copy in the same service.
         """
-        sources = (i for i in local if i.healthy and is_native(i))
+        sources = (i for i in local if i.healthy and (i.enabled or i.ephemeral) and is_native(i))
         return {key: mark_export(i) for key, i in _select_copies(sources, self.instances, name).items()}
 
 

@@ -28,11 +28,13 @@ class NacosClients:
         subscribers: The addresses of each service's subscribers.
         registered: The addresses that clients have registered in each service. Unlike an instance's metadata,
             this cannot be changed by an edit in the Nacos console.
+        versions: The Nacos versions that the nodes report.
     """
 
     def __init__(self, report: Report) -> None:
         self.subscribers: defaultdict[ServiceKey, set[str]] = defaultdict(set)
         self.registered: defaultdict[ServiceKey, set[tuple[str, int]]] = defaultdict(set)
+        self.versions: set[str] = set()
         self._report = report
         self._nodes: dict[str, NacosNode] = {}
         self._bridge_ips: set[str] = set()
@@ -95,7 +97,9 @@ class NacosClients:
     async def _find_nodes(self, nacos: NacosNode, addresses: Sequence[NacosNode]) -> None:
         for reader in addresses:
             with self._report.checking("", "nodes", reader.url):
-                first = self._nodes.setdefault(await reader.read_own_address(), reader)
+                address, version = await reader.read_own_address_and_version()
+                self.versions.add(version)
+                first = self._nodes.setdefault(address, reader)
                 if first is not reader:
                     detail = f"it reports the same address as {first.url}; list each node once in --remote"
                     self._report.add("", "nodes", reader.url, UNCHECKED, detail=detail)

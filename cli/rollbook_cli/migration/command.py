@@ -53,7 +53,8 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     "--remote-grpc-port",
     type=click.IntRange(0, 65535),
     default=0,
-    help="Accepted so that you can reuse the bridge's flags. This command uses only HTTP.",
+    help="gRPC port of Nacos, which is needed to read tag releases from Nacos 3. With 0, it is the HTTP "
+    "port plus 1000.",
 )
 @click.option(
     "--namespaces",

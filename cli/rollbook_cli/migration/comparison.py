@@ -22,6 +22,7 @@ from rollbook_cli.manifests.schema import (
     make_spec,
     record_id,
 )
+from rollbook_cli.migration import newer_features
 from rollbook_cli.migration.accounts import AccountComparison
 from rollbook_cli.migration.clients import NacosClients
 from rollbook_cli.migration.configs import ConfigComparison, name_of
@@ -97,6 +98,7 @@ class _Comparison:
         for kind in (Namespace, ServicePolicy, ExternalInstance):
             self._present |= {record_id(r.record): r.record for r in await fetch_records(self._api, kind)}
         await clients.read(NacosNode(self._nacos.api, nodes[0].url), nodes)
+        versions = newer_features.check_versions(clients.versions, report)
         # Clients can use a namespace that has never been created.
         configs = await self._search_configs()
         used = {
@@ -121,12 +123,19 @@ class _Comparison:
                 await map_in_parallel(self._compare_service, [*services], label="Comparing services")
             with report.checking(name, "configs"):
                 comparison = ConfigComparison(self._api, self._nacos, clients, report, tags)
-                await comparison.run(name, [key for key in configs if key.namespace == name])
+                await comparison.run(name, [key for key in configs if key.namespace == name], versions)
+            await newer_features.check_tables(self._nacos.api, name, versions, report)
 
     async def _search_configs(self) -> set[ConfigKey]:
         configs: set[ConfigKey] = set()
         with self._report.checking("", "configs"):
-            configs, literal = await self._nacos.search_all_configs()
+            configs, literal, unreadable = await self._nacos.search_all_configs()
+            for key in unreadable - configs:
+                detail = (
+                    "Nacos 3 keeps this configuration under the empty namespace ID, where no client can read "
+                    "it; it was either deleted or never migrated from Nacos 2"
+                )
+                self._report.note(key.namespace, "config", name_of(key), detail)
             for key in literal:
                 detail = (
                     'a client has published it under the literal tenant "public", which the console and the '

@@ -10,6 +10,7 @@ from rollbook.model.configs import ConfigKey, compute_md5
 from rollbook_cli.configs.content import fetch_formal_text
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrayRelease
+from rollbook_cli.migration.newer_features import explain_feature, find_feature
 from rollbook_cli.migration.report import UNCHECKED
 from rollbook_common.nacos_client.gray_releases import find_release_tags, read_beta_release, read_tag_release
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from rollbook_common.nacos_client.listings import RemoteServer
 
 _DUBBO_MAPPING_GROUP: Final = "mapping"
-_MCP_GROUP: Final = "mcp-server-versions"
 _BRIDGE_TAG_PREFIX: Final = "rollbook:"
 _DECRYPTED: Final = (
     "the encrypted content is identical, but Nacos decrypts it for HTTP readers if it has the encryption "
@@ -47,7 +47,9 @@ class ConfigComparison:
         self._configs: dict[ConfigKey, ConfigInfo] = {}
         self._releases: dict[ConfigKey, dict[str, GrayRelease]] = {}
 
-    async def run(self, namespace: str, searched: Collection[ConfigKey]) -> None:
+    async def run(
+        self, namespace: str, searched: Collection[ConfigKey], versions: Collection[tuple[int, int]]
+    ) -> None:
         """Compare the listed configurations, and those that the search of all namespaces has found."""
         local = self._report.namespaces[namespace]
         listed = await self._api.list_configs({"namespace": local})
@@ -64,6 +66,9 @@ class ConfigComparison:
             if listeners := await self._clients.read_listeners(key):
                 self._report.add(namespace, "config", name_of(key), "listeners", addresses=listeners)
             if key in keys:
+                if feature := find_feature(key.group, versions):
+                    detail = explain_feature(feature)
+                    self._report.add(namespace, "config", name_of(key), "unsupported", detail=detail)
                 with self._report.checking(namespace, "config", name_of(key)):
                     await self._compare_config(key)
                 with self._report.checking(namespace, "gray-release", name_of(key)):
@@ -77,8 +82,6 @@ class ConfigComparison:
     async def _compare_config(self, key: ConfigKey) -> None:
         where = key.namespace, "config", name_of(key)
         add = functools.partial(self._report.add, *where)
-        if key.group == _MCP_GROUP:
-            add("unsupported", detail="Rollbook has no MCP registry; delete this MCP server in Nacos")
         if (info := self._configs.get(key)) is None:
             add("missing")
             return
@@ -117,7 +120,7 @@ class ConfigComparison:
             self._compare_release(key, beta, present.get(""))
         running = await find_release_tags(api, key)
         for tag in sorted({*running, *self._tags, *present} - {""}):
-            if release := await read_tag_release(api, key, tag):
+            if release := await read_tag_release(self._nacos, key, tag):
                 self._compare_release(key, release, present.get(tag))
             elif tag in running:
                 detail = f"the history shows a release for the tag {tag!r} that Nacos does not serve; stop it"

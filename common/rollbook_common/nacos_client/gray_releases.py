@@ -18,6 +18,7 @@ from rollbook_common.nacos_client.json_endpoints import Response, convert, name_
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
+    from rollbook_common.nacos_client.listings import RemoteServer
 
 
 class NacosRelease(NamedTuple):
@@ -82,17 +83,36 @@ async def find_release_tags(api: RemoteHttpApi, key: ConfigKey) -> set[str]:
     return {name.removeprefix(TAG_PREFIX) for name in names}
 
 
-async def read_tag_release(api: RemoteHttpApi, key: ConfigKey, tag: str) -> NacosRelease | None:
-    """Read a release as a client does. Even in Nacos 3, only the v1 API accepts a tag."""
-    response = await api.get("/v1/cs/configs", name_config(key)[1] | {"tag": tag})
+async def read_tag_release(server: RemoteServer, key: ConfigKey, tag: str) -> NacosRelease | None:
+    """Read a release as a client does. Only the v1 API and gRPC accept a tag, and Nacos 3.2 has no v1 API."""
+    response = await server.api.get("/v1/cs/configs", name_config(key)[1] | {"tag": tag})
     if response.status == HTTPStatus.NOT_FOUND and b"config data not exist" in response.body:
         return None
     if response.status != HTTPStatus.OK:
-        detail = f"{response.url} responded with status {response.status}"
-        raise Problem("not_found", f"cannot read the release for the tag {tag!r}: {detail}")
+        return await _read_tag_release_over_grpc(server, key, tag)
     if "isBeta" in response.headers:
-        detail = "the beta release includes this machine, and takes precedence"
-        raise Problem("conflict", f"cannot read the release for the tag {tag!r}: {detail}")
+        raise _make_hidden_tag_error(tag)
     md5 = response.headers.get("Content-MD5") or compute_md5(response.body)
     data_key = response.headers.get(ENCRYPTED_DATA_KEY_HEADER, "")
     return NacosRelease(response.body.decode(errors="replace"), md5, data_key, tag=tag)
+
+
+async def _read_tag_release_over_grpc(server: RemoteServer, key: ConfigKey, tag: str) -> NacosRelease | None:
+    try:
+        connection = await server.get_shared_connection("config")
+    except ImportError:
+        advice = "install Rollbook with the `bridge` extra"
+        raise Problem(
+            "internal", f"reading the release for the tag {tag!r} requires gRPC; {advice}"
+        ) from None
+    found = await connection.read_config(key, tag=tag)
+    if found is not None and found.is_gray:
+        raise _make_hidden_tag_error(tag)
+    if found is None or not found.has_tag:
+        return None
+    return NacosRelease(found.content.decode(), found.md5, found.encrypted_data_key, tag=tag)
+
+
+def _make_hidden_tag_error(tag: str) -> Problem:
+    detail = "the beta release includes this machine, and takes precedence"
+    return Problem("conflict", f"cannot read the release for the tag {tag!r}: {detail}")

@@ -61,6 +61,7 @@ class RemoteConfig(NamedTuple):
     type: str = ""
     encrypted_data_key: str = ""
     is_gray: bool = False
+    has_tag: bool = False
 
     def __repr__(self) -> str:
         return f"RemoteConfig(md5={self.md5!r})"  # the content may contain secrets
@@ -93,6 +94,7 @@ class _Incoming(messages.ConfigRequest, kw_only=True):
     content_type: str | None = None
     encrypted_data_key: str | None = None
     beta: bool | None = None
+    tag: str | bool | None = None
     changed_configs: list[messages.ConfigListenContext] | None = None
     problem: ProblemDetails | None = None
 
@@ -276,10 +278,9 @@ class RemoteConnection:
 
     # --- configurations ----------------------------------------------------------------------------------
 
-    async def read_config(self, key: ConfigKey) -> RemoteConfig | None:
-        found = await self._request(
-            "ConfigQueryRequest", messages.ConfigQueryRequest(**_name_config(key)), key
-        )
+    async def read_config(self, key: ConfigKey, *, tag: str | None = None) -> RemoteConfig | None:
+        request = messages.ConfigQueryRequest(**_name_config(key), tag=tag)
+        found = await self._request("ConfigQueryRequest", request, key)
         if found.error_code == ErrorCode.CONFIG_NOT_FOUND:
             return None
         content = (found.content or "").encode()
@@ -289,6 +290,7 @@ class RemoteConnection:
             found.content_type or "",
             found.encrypted_data_key or "",
             bool(found.beta),
+            bool(found.tag),
         )
 
     async def publish_config(

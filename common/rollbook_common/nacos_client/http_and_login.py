@@ -65,6 +65,7 @@ class RemoteHttpApi:
         self._session: aiohttp.ClientSession | None = None
         self._login_lock = asyncio.Lock()
         self._login_failure: Problem | None = None
+        self._may_be_console = False
         self._token = ""
         self._log_in_at = self._trust_token_until = -math.inf
 
@@ -84,6 +85,13 @@ class RemoteHttpApi:
                 failures.append(problem.detail)
                 self.demote_address(address)
         raise Problem("registry_unreachable", "; ".join(sorted(failures)))
+
+    @property
+    def address_advice(self) -> str:
+        """What to check if the server has none of the endpoints for a request."""
+        if self._may_be_console:
+            return "--remote seems to be the Nacos 3 console; use the server's port, which is 8848 by default"
+        return "check the port and path in --remote"
 
     def demote_address(self, address: RemoteAddress) -> None:
         self._addresses.sort(key=lambda other: other == address)
@@ -120,6 +128,10 @@ class RemoteHttpApi:
                     response = HttpResponse(url, sent.status, await sent.read(), sent.headers)
             except (aiohttp.ClientError, OSError) as error:
                 raise explain_connection_error(address.url, error, "--remote") from None
+            # The Nacos 3 console responds to an unknown path with status 500.
+            if response.status == HTTPStatus.INTERNAL_SERVER_ERROR and b"No static resource" in response.body:
+                self._may_be_console = True
+                return response._replace(status=HTTPStatus.NOT_FOUND)
             # Some versions of Nacos respond to a login for an unknown user with status 500.
             if response.status > HTTPStatus.NOT_IMPLEMENTED or (method, response.status) == ("GET", 500):
                 raise Problem("registry_unreachable", self._describe_response(response))
@@ -144,6 +156,8 @@ class RemoteHttpApi:
     # --- logging in --------------------------------------------------------------------------------------
 
     def make_denial(self, detail: str) -> Problem:
+        if self._may_be_console and not self._token:
+            return Problem("forbidden", f"{detail}; {self.address_advice}")
         if self._credentials_file is None:
             return Problem("forbidden", f"{detail}; set --remote-credentials-file to log in")
         return Problem(
@@ -199,11 +213,10 @@ class RemoteHttpApi:
         try:
             return msgspec.json.decode(response.body, type=_Login, strict=False)
         except (msgspec.DecodeError, UnicodeError):
-            is_missing = response.status in UNSUPPORTED_STATUSES
-            hint = (
-                "the path in --remote" if is_missing else "the name and password in --remote-credentials-file"
-            )
-            detail = f"cannot log in: {self._describe_response(response)}; check {hint}"
+            advice = "check the name and password in --remote-credentials-file"
+            if response.status in UNSUPPORTED_STATUSES:
+                advice = self.address_advice
+            detail = f"cannot log in: {self._describe_response(response)}; {advice}"
             raise Problem("unauthenticated", detail) from None
 
 

@@ -48,7 +48,7 @@ class Response(msgspec.Struct, rename="camel", kw_only=True, frozen=True):
     """
 
 
-class _Page(Response, Generic[T], frozen=True):
+class Page(Response, Generic[T], frozen=True):
     page_items: list[T]
     total_count: int
 
@@ -78,7 +78,7 @@ async def read_list(api: RemoteHttpApi, type_: type[T], endpoints: Endpoints) ->
 
     async def read_page(paging: dict[str, int]) -> tuple[int, dict[T, None]]:
         paged = {path: {**query, **paging} for path, query in endpoints.items()}
-        page = await read(api, _Page[type_], paged)  # type: ignore[valid-type]
+        page = await read(api, Page[type_], paged)  # type: ignore[valid-type]
         return page.total_count, dict.fromkeys(page.page_items)
 
     return [*await read_pages(read_page, " or ".join(endpoints))]

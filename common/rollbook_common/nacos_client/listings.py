@@ -87,13 +87,27 @@ class _Page(msgspec.Struct, rename="camel"):
     total_count: int | None = None
     service_list: list[_Item] | None = None
     page_items: list[_Item] | None = None
-    data: _Page | None = None
+    data: _Page | list[_Item] | None = None
 
 
 class RemoteNamespace(Response, frozen=True):
     namespace: str = ""
     title: str = msgspec.field(name="namespaceShowName", default="")
     description: str = msgspec.field(name="namespaceDesc", default="")
+
+
+class FoundConfigs(NamedTuple):
+    """The result of searching all namespaces. Nacos 2 and 3 store the default namespace under different IDs.
+
+    Attributes:
+        literal: What Nacos 2 stores under the tenant ``public``. Only clients that send that ID can read it.
+        unreadable: What Nacos 3 stores under the empty ID. These are copies for Nacos 2, which remain after a
+            deletion if ``nacos.config.namespace.compatible.mode`` has been turned off.
+    """
+
+    regular: set[ConfigKey]
+    literal: set[ConfigKey]
+    unreadable: set[ConfigKey]
 
 
 class _NotAListError(Exception):
@@ -115,8 +129,8 @@ class RemoteServer:
         self._tls = tls or functools.cache(ssl.create_default_context)
         self._connections: weakref.WeakSet[RemoteConnection] = weakref.WeakSet()
         self._last_connected: dict[str, RemoteAddress] = {}
-        self._listing_connection: RemoteConnection | None = None
-        self._listing_lock = asyncio.Lock()
+        self._shared_connections: dict[str, RemoteConnection] = {}
+        self._shared_lock = asyncio.Lock()
         self._missing_paths: set[str] = set()
         self._groups = {DEFAULT_GROUP, *(g for g, _ in settings.service_patterns if WILDCARD not in g)}
 
@@ -181,23 +195,24 @@ class RemoteServer:
         found = await read(self._api, list[RemoteNamespace], {path: {} for path in paths})
         return {each.namespace or DEFAULT_NAMESPACE: each for each in found}
 
-    async def search_all_configs(self) -> tuple[set[ConfigKey], set[ConfigKey]]:
-        """List the configurations in all namespaces, including those that nobody has created.
-
-        The second result contains the configurations that Nacos 2 stores under the literal tenant ``public``,
-        apart from its default namespace. No other method can read them.
-        """
+    async def search_all_configs(self) -> FoundConfigs:
+        """List the configurations in all namespaces, including those that nobody has created."""
         search = {"search": "blur", "dataId": ""}
         endpoints = [
             _Endpoint("/v3/admin/cs/config/list", {**search, "namespaceId": WILDCARD, "groupName": ""}),
             _Endpoint("/v1/cs/configs", {**search, "tenant": WILDCARD, "group": ""}),
         ]
-        regular: set[ConfigKey] = set()
-        literal: set[ConfigKey] = set()
+        found = FoundConfigs(set(), set(), set())
         for (tenant, *names), item in (await self._list_items(endpoints, "configurations")).items():
-            keys = literal if item.tenant == DEFAULT_NAMESPACE else regular
-            keys.add(ConfigKey(tenant or DEFAULT_NAMESPACE, *names))
-        return regular, literal
+            key = ConfigKey(tenant or DEFAULT_NAMESPACE, *names)
+            is_from_nacos_3 = item.group_name is not None
+            if item.tenant == DEFAULT_NAMESPACE:
+                found.literal.add(key)
+            elif is_from_nacos_3 and not tenant:
+                found.unreadable.add(key)
+            else:
+                found.regular.add(key)
+        return found
 
     async def list_services(self, namespace: str, *, allow_partial: bool = True) -> list[ServiceKey]:
         """List the services in all groups. Falling back to only the known groups adds to ``warnings``."""
@@ -238,6 +253,8 @@ class RemoteServer:
         if not group and tenant.lower() not in {"null", DEFAULT_NAMESPACE}:
             # Unlike the v1 search, which is all that r-nacos offers, this list does not include the content.
             endpoints.insert(0, _Endpoint("/v1/cs/history/configs", {"tenant": tenant}))
+            # The v3 search has no modification time, so it would hide an edit of the description or tags.
+            endpoints.insert(2, _Endpoint("/v3/admin/cs/history/configs", {"namespaceId": namespace}))
         items = await self._list_items(endpoints, f"configurations in {namespace}")
         return {
             ConfigKey(namespace, *names): hash(item)
@@ -260,11 +277,16 @@ class RemoteServer:
                     return {name: str(value or "") for name, value in details.items()}
         return {}
 
-    async def _list_known_groups(self, namespace: str) -> list[ServiceKey]:
-        async with self._listing_lock:
-            connection = self._listing_connection
+    async def get_shared_connection(self, module: Literal["naming", "config"]) -> RemoteConnection:
+        """Return a connection for requests that neither register nor subscribe."""
+        async with self._shared_lock:
+            connection = self._shared_connections.get(module)
             if connection is None or connection.channel.closed.is_set():
-                connection = self._listing_connection = await self.connect("naming")
+                connection = self._shared_connections[module] = await self.connect(module)
+        return connection
+
+    async def _list_known_groups(self, namespace: str) -> list[ServiceKey]:
+        connection = await self.get_shared_connection("naming")
         return [
             key for group in sorted(self._groups) for key in await connection.list_group(namespace, group)
         ]
@@ -279,7 +301,7 @@ class RemoteServer:
             self._missing_paths.add(endpoint.path)
         paths = " or ".join(endpoint.path for endpoint in endpoints)
         detail = f"cannot list the {subject}: the server returned no list for {paths}"
-        raise Problem("registry_unreachable", f"{detail}; check the port and path in --remote")
+        raise Problem("registry_unreachable", f"{detail}; {self._api.address_advice}")
 
     async def _read_page(self, endpoint: _Endpoint, paging: dict[str, int]) -> tuple[int, _Items]:
         response = await self._api.get(endpoint.path, {**endpoint.query, **paging})
@@ -294,9 +316,10 @@ def _parse_page(body: bytes) -> tuple[int, _Items] | None:
         page: _Page | list[_Item] = msgspec.json.decode(body, type=_Page | list[_Item])
     except (msgspec.DecodeError, UnicodeError):
         return None
+    if isinstance(page, _Page) and page.data is not None:
+        page = page.data
     if isinstance(page, list):
         page = _Page(count=len(page), page_items=page)
-    page = page.data or page
     total = page.total_count if page.count is None else page.count
     items = page.service_list or page.page_items or ()
     names = {

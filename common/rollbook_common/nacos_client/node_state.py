@@ -41,9 +41,14 @@ class Usage(NamedTuple):
     port: int = 0
 
 
+class _NodeDetails(Response, frozen=True):
+    version: str = ""
+
+
 class _Node(Response, frozen=True):
     ip: str
     port: int
+    extend_info: _NodeDetails = field(default_factory=_NodeDetails)
 
 
 class _Connected(Response, frozen=True):
@@ -90,9 +95,9 @@ class NacosNode:
         found = await self._read(list[_Node], "/core/cluster/node/list", "/v1/core/cluster/nodes")
         return {f"{node.ip}:{node.port}" for node in found}
 
-    async def read_own_address(self) -> str:
+    async def read_own_address_and_version(self) -> tuple[str, str]:
         node = await self._read(_Node, "/core/cluster/node/self", "/v1/core/cluster/self")
-        return f"{node.ip}:{node.port}"
+        return f"{node.ip}:{node.port}", node.extend_info.version
 
     async def read_connections(self) -> dict[str, Connection]:
         """Return the gRPC connections by client ID, without those of the other nodes."""

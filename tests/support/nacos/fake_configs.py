@@ -78,6 +78,10 @@ class FakeConfigs:
     @rpc("ConfigQueryRequest")
     def _query_config(self, _, body):
         key = read_config_key(body)
+        if tag := body.get("tag"):
+            (content, _, data_key), is_beta = self._find_release(key, tag, missing=300)
+            found = {"content": content, "md5": _hash(content), "encryptedDataKey": data_key}
+            return found | ({"beta": True} if is_beta else {"tag": tag})
         if key not in self.configs:
             raise RejectedError(300, "config data not exist")
         details = self.details.get(key, {})
@@ -118,12 +122,20 @@ class FakeConfigs:
 
     # --- HTTP --------------------------------------------------------------------------------------------
 
-    @route("GET /v1/cs/history/configs")
+    @route("GET /v1/cs/history/configs", "GET /v3/admin/cs/history/configs")
     def _list_configs(self, query):
-        names = ("dataId", "group", "type", "appName")
-        return [{name: item[name] for name in names} for item in self._find_configs(query)]
+        names = {"dataId", "group", "groupName", "type", "appName", "modifyTime"}
+        return [{name: item[name] for name in names & item.keys()} for item in self._find_configs(query)]
 
-    @route("GET /v1/cs/configs", "GET /v3/admin/cs/config/list")
+    @route("GET /v3/admin/cs/config/list")
+    def _search_configs_v3(self, query):
+        names = ("namespaceId", "groupName", "dataId", "type", "appName", "md5")
+        items = [
+            {name: item[name] for name in names} | {"modifyTime": 0} for item in self._find_configs(query)
+        ]
+        return self.paginate(items, query)
+
+    @route("GET /v1/cs/configs")
     def _search_configs(self, query):
         if "show" in query:
             return self._show_config(query)
@@ -151,14 +163,17 @@ class FakeConfigs:
         shown = self._decrypt(key, content, data_key)
         return {"content": shown, "md5": _hash(content), "encryptedDataKey": data_key, **rule}
 
-    def _read_tag_release(self, query):
-        key = read_config_key(query)
+    def _find_release(self, key, tag, *, missing):
         beta = self.releases.get((key, "beta"))
         is_beta = beta is not None and "127.0.0.1" in beta[1].split(",")
-        found = beta if is_beta else self.releases.get((key, f"tag_{query['tag']}"))
+        found = beta if is_beta else self.releases.get((key, f"tag_{tag}"))
         if found is None:
-            raise RejectedError(404, "config data not exist\n")
-        content, _, data_key = found
+            raise RejectedError(missing, "config data not exist\n")
+        return found, is_beta
+
+    def _read_tag_release(self, query):
+        key = read_config_key(query)
+        (content, _, data_key), is_beta = self._find_release(key, query["tag"], missing=404)
         headers = {
             "Content-MD5": _hash(content),
             **({"isBeta": "true"} if is_beta else {"tag": query["tag"]}),

@@ -212,7 +212,7 @@ class FakeNaming:
         hosts = self.list_hosts(read_service_key(query))
         return {"code": 0, "data": {"count": len(hosts)} | ({"instances": hosts} if hosts else {})}
 
-    @route("POST /v1/ns/instance")
+    @route("POST /v1/ns/instance", "POST /v3/admin/ns/instance")
     def _register_over_http(self, query):
         service, host = read_service_key(query), _read_host(query)
         host["ephemeral"] = query.get("ephemeral") != "false"
@@ -223,12 +223,12 @@ class FakeNaming:
             self._heartbeats[service, client] = self._read_time()
         return "ok"
 
-    @route("DELETE /v1/ns/instance")
+    @route("DELETE /v1/ns/instance", "DELETE /v3/admin/ns/instance")
     def _deregister_over_http(self, query):
         self._deregister(read_service_key(query), (query["ip"], int(query["port"])))
         return "ok"
 
-    @route("PUT /v1/ns/instance")
+    @route("PUT /v1/ns/instance", "PUT /v3/admin/ns/instance")
     def _edit_instance(self, query):
         service, host = read_service_key(query), _read_host(query)
         if service not in self.batches:
@@ -238,7 +238,7 @@ class FakeNaming:
         self.push_service(service)
         return "ok"
 
-    @route("POST /v1/ns/service")
+    @route("POST /v1/ns/service", "POST /v3/admin/ns/service")
     def _create_service(self, query):
         service = read_service_key(query)
         if service in self.batches:
@@ -247,7 +247,7 @@ class FakeNaming:
         self.persistent.add(service)
         return self._update_service(query)
 
-    @route("PUT /v1/ns/service")
+    @route("PUT /v1/ns/service", "PUT /v3/admin/ns/service")
     def _update_service(self, query):
         service = read_service_key(query)
         if service not in self.batches:

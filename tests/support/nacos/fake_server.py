@@ -1,4 +1,4 @@
-"""An in-process Nacos server that has the behaviors in which Nacos 2.5 and 3.0 differ from Rollbook.
+"""An in-process Nacos server that has the behaviors in which Nacos 2.5 and 3.2 differ from Rollbook.
 
 Tests that use the ``nacos`` fixture also run against a real server. Correct this fake when the two differ.
 """
@@ -29,7 +29,7 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
     """A server on loopback, used as an async context manager. ``address`` is the value for ``--remote``.
 
     Args:
-        version: 3 responds to the v1 API with 410 and requires a login for its replacement.
+        version: 3 has no v1 or v2 API apart from the login.
         password: If set, every request needs a token of the user ``nacos``.
 
     Attributes:
@@ -38,7 +38,8 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
         throttled: The number of upcoming gRPC requests that exceed the rate limit.
         is_failing: Whether HTTP requests fail with status 500.
         is_silent: Whether gRPC messages are ignored.
-        serves_v1_clients: Whether Nacos 3 still serves tag releases through the v1 API, as 3.0 does.
+        release: The version that the server reports.
+        admin_api_needs_login: Whether the v3 API requires a login even without ``password``.
         max_page_size: The largest page that an HTTP listing returns.
         requests: Counts gRPC messages by type, and HTTP requests by path.
     """
@@ -48,7 +49,7 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
         self.version, self.password = version, password
         self.namespaces, self.denied = {}, set()
         self.throttled, self.is_silent, self.is_failing = 0, False, False
-        self.serves_v1_clients = True
+        self.release, self.admin_api_needs_login = "3.2.1" if version > 2 else "2.5.1", True
         self.token_ttl, self.max_page_size = 18_000, 1_000_000
         self.requests = collections.Counter()
         self.connections = []
@@ -108,12 +109,12 @@ class FakeNacos(FakeNaming, FakeConfigs, FakeUsage):
                 raise web.HTTPForbidden(text="user not found!")
             self.tokens.add(token := secrets.token_hex())
             return web.json_response({"accessToken": token, "tokenTtl": self.token_ttl})
-        is_client_read = path == "/v1/cs/configs" and "tag" in query and self.serves_v1_clients
-        if path.startswith("/v3") != (self.version > 2) and not is_client_read:
-            raise web.HTTPGone if self.version > 2 else web.HTTPNotFound
+        if path.startswith("/v3") != (self.version > 2):
+            raise web.HTTPNotImplemented if path.startswith("/v1/ns") else web.HTTPNotFound
         if (handle := ROUTES.get(f"{request.method} {path}")) is None:
             raise web.HTTPNotFound
-        if (self.password or self.version > 2) and request.headers.get("accessToken") not in self.tokens:
+        needs_login = self.password or (self.version > 2 and self.admin_api_needs_login)
+        if needs_login and request.headers.get("accessToken") not in self.tokens:
             raise web.HTTPForbidden(text="user not found!")
         if path in self.denied:
             raise web.HTTPForbidden(text="authorization failed!")

@@ -20,6 +20,7 @@ class FakeUsage:
         users: The names of the users.
         roles: Pairs of a role and a user.
         permissions: Triples of a role, a resource and an action.
+        ai_resources: The items in the tables of Nacos 3.2, by namespace and by their name in the API's path.
         other_nodes: The addresses of the cluster's other nodes.
         clusters: The settings of instance clusters, by service and name, as Nacos 3 returns them.
     """
@@ -27,7 +28,7 @@ class FakeUsage:
     def __init__(self):
         super().__init__()
         self.users, self.other_nodes, self.clusters = [], [], {}
-        self.roles, self.permissions = [], []
+        self.roles, self.permissions, self.ai_resources = [], [], {}
 
     def _wrap(self, data):
         return data if self.version > 2 else {"code": 0, "data": data}
@@ -45,6 +46,18 @@ class FakeUsage:
         fields = "role", "resource", "action"
         return self.paginate([dict(zip(fields, each, strict=True)) for each in self.permissions], query)
 
+    @route("GET /v3/admin/ai/prompt/list")
+    def _list_prompts(self, query):
+        return self.paginate(self.ai_resources.get((query["namespaceId"], "prompt"), []), query)
+
+    @route("GET /v3/admin/ai/skills/list")
+    def _list_skills(self, query):
+        return self.paginate(self.ai_resources.get((query["namespaceId"], "skills"), []), query)
+
+    @route("GET /v3/admin/ai/agentspecs/list")
+    def _list_agent_specs(self, query):
+        return self.paginate(self.ai_resources.get((query["namespaceId"], "agentspecs"), []), query)
+
     @route("GET /v1/ns/service/names")
     def _list_service_names(self, _):
         found = {}
@@ -58,7 +71,7 @@ class FakeUsage:
 
     @route("GET /v1/core/cluster/self", "GET /v3/admin/core/cluster/node/self")
     def _show_own_node(self, _):
-        return self._wrap(_describe_node(self.address))
+        return self._wrap(_describe_node(self.address) | {"extendInfo": {"version": self.release}})
 
     @route("GET /v2/core/loader/current", "GET /v3/admin/core/loader/current")
     def _list_connections(self, _):
@@ -122,7 +135,7 @@ class FakeUsage:
         found = {c.client_ip: "" for c in self.connections if read_config_key(query) in c.subscriptions}
         return {"listenersStatus" if self.version > 2 else "lisentersGroupkeyStatus": found}
 
-    @route("PUT /v1/ns/cluster")
+    @route("PUT /v1/ns/cluster", "PUT /v3/admin/ns/cluster")
     def _update_cluster(self, query):
         self.clusters[read_service_key(query), query["clusterName"]] = {
             "healthChecker": json.loads(query["healthChecker"]),

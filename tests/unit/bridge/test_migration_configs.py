@@ -10,6 +10,7 @@ from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.migration_cli import Cli
+from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 
 from rollbook.model.configs import ConfigKey
@@ -107,8 +108,8 @@ async def test_a_release_that_cannot_be_read_is_unchecked(cli, fake):
     fake.publish_release(KEY, "beta", None)
 
     if fake.version > 2:
-        fake.serves_v1_clients = False
-        assert await cli.findings(*fake.remote) == (2, {unchecked})
+        result = await cli.status(*fake.remote, f"--remote-grpc-port={free_port()}")
+        assert (result.exit_code, "check --remote and --remote-grpc-port" in result.stdout) == (2, True)
 
 
 async def test_namespaces_that_nobody_created_are_compared(cli, fake):
@@ -170,7 +171,10 @@ async def test_an_encrypted_release_is_never_printed_as_plaintext(cli, fake):
     for name in ("beta", "tag_blue"):
         fake.publish_release(secret, name, ciphertext, "127.0.0.9", "key")
     result = await cli.status(*fake.remote, "--manifests")
-    assert (result.exit_code, result.stdout, result.stderr.count("it is encrypted")) == (1, "", 2)
+    assert (result.exit_code, "hunter2" in result.output) == (1, False)
+    # gRPC returns the stored ciphertext of a tag release, which can be copied as it is.
+    uses_grpc = fake.version > 2
+    assert (ciphertext in result.stdout, result.stderr.count("it is encrypted")) == (uses_grpc, 2 - uses_grpc)
 
 
 async def test_attributes_that_only_nacos_has_are_reported(cli, fake):
@@ -189,6 +193,54 @@ async def test_an_mcp_server_is_unsupported_even_if_its_configuration_was_copied
         1,
         {("config", f"{server.group}/{server.data_id}", "unsupported")},
     )
+
+
+async def test_agents_prompts_and_skills_are_unsupported_only_in_nacos_3(cli, fake):
+    groups = ["agent", "agent-version", "nacos-ai-prompt", "skill_pdf__v1", "agentspec__helpdesk"]
+    for group in (*groups, "agents", "skills"):
+        fake.publish(KEY._replace(group=group), "{}")
+        await cli.publish(KEY._replace(group=group), "{}")
+    unsupported = {("config", f"{group}/{KEY.data_id}", "unsupported") for group in groups}
+    assert await cli.findings(*fake.remote) == ((1, unsupported) if fake.version > 2 else (0, set()))
+
+
+@pytest.mark.parametrize("fake", [3], indirect=True)
+async def test_the_tables_of_nacos_3_2_are_checked(cli, fake):
+    fake.ai_resources = {
+        ("public", "prompt"): [{"promptKey": "greeting"}],
+        ("public", "skills"): [{"name": f"skill-{number}"} for number in range(150)],
+        ("public", "agentspecs"): [{"name": "helpdesk"}],
+    }
+    expected = {("prompt", "greeting", "unsupported"), ("agent-spec", "helpdesk", "unsupported")}
+    expected |= {("skill", f"skill-{number}", "unsupported") for number in range(150)}
+    assert await cli.findings(*fake.remote) == (1, expected)
+    fake.ai_resources, fake.denied = {}, {"/v3/admin/ai/skills/list"}
+    assert await cli.findings(*fake.remote) == (2, {("skill", "", "unchecked")})
+
+
+@pytest.mark.parametrize("fake", [3], indirect=True)
+async def test_a_version_that_the_check_does_not_know_is_noted(cli, fake):
+    for fake.release, expected in (("3.2.9", 0), ("3.10.0-BETA", 1), ("4.0.0", 1), ("", 1)):
+        notes = await read_details(cli, fake, "notes")
+        assert ["only knows the features of Nacos 3.2" in note for note in notes] == [True] * expected
+    assert 'Review the items with the state "note" first' in (await cli.status(*fake.remote)).stdout
+
+
+@pytest.mark.parametrize("fake", [3], indirect=True)
+async def test_an_unreadable_copy_under_the_empty_namespace_id_is_only_noted(cli, fake, monkeypatch):
+    route = "GET /v3/admin/cs/config/list"
+    search = ROUTES[route]
+
+    def add_twins(server, query):
+        items = search(server, query)["pageItems"]
+        if query["namespaceId"] == "*":
+            items += [items[0] | {"namespaceId": "", "dataId": name} for name in (KEY.data_id, "deleted")]
+        return {"totalCount": len(items), "pageItems": items}
+
+    monkeypatch.setitem(ROUTES, route, add_twins)
+    assert await cli.findings(*fake.remote) == (0, set())
+    (note,) = await read_details(cli, fake, "notes")
+    assert "under the empty namespace ID" in note
 
 
 async def test_a_listener_of_a_configuration_that_only_rollbook_has_is_reported(cli, nacos):

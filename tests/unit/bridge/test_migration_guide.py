@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 import shlex
@@ -85,22 +86,23 @@ class Guide:
         ]
         await self._stack.aclose()
         if bridge["enabled"]:
-            process = await self._stack.enter_async_context(BridgeProcess(*flags, "--poll-interval=0.2"))
-            await process.wait_ready()
+            self.bridge = await self._stack.enter_async_context(BridgeProcess(*flags, "--poll-interval=0.2"))
+            await self.bridge.wait_ready()
 
     async def apply_values(self, stage):
         (block,) = self.blocks(stage, "yaml")
         await self.upgrade(yaml.safe_load(block.text))
 
 
-@pytest.fixture
-async def unused_nacos(tmp_path_factory):
+@pytest.fixture(params=["real"] if os.environ.get("NACOS_HOME") else [2, 3])
+async def unused_nacos(request, tmp_path_factory):
     """The address of a server that no other test uses, because the final check covers all of it."""
     if home := os.environ.get("NACOS_HOME"):
         with run_nacos(home, tmp_path_factory.mktemp("nacos")) as address:
             yield address
     else:
-        async with FakeNacos() as fake:
+        async with FakeNacos(request.param) as fake:
+            fake.admin_api_needs_login = False
             yield fake.address
 
 
@@ -215,3 +217,57 @@ async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
             assert (await guide.run(check.text))[0] == 0
             assert (await in_rollbook(ORDERS), await in_rollbook(DB)) == ([(8081, None)], [(db_port, None)])
             assert await publish(SETTINGS, "version: 3") == 200
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+async def test_instances_in_every_state_migrate_without_skipped_items(unused_nacos, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "nacos-admin").write_text("nacos:secret\n")
+    states = [
+        {"enabled": enabled, "healthy": healthy, "weight": weight}
+        for enabled, healthy, weight in itertools.product((True, False), (True, False), (0, 2.5))
+    ]
+    async with (
+        Sides(tmp_path, with_remote=False) as sides,
+        contextlib.AsyncExitStack() as bridges,
+        NacosDriver(unused_nacos) as nacos,
+        NacosDriver(sides.local.url.partition("//")[2]) as moved,
+        contextlib.AsyncExitStack() as servers,
+    ):
+        guide, application = Guide(sides, unused_nacos, bridges), await nacos.connect()
+        ephemeral = [GrpcInstance(ip="127.0.0.2", port=n + 1, **state) for n, state in enumerate(states)]
+        await application.register(ORDERS, ephemeral)
+        # Each state also has its own service, where no other instance reveals that it is persistent.
+        for number, state in enumerate(states):
+            port = free_port()
+            if state["healthy"]:
+                server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", port)
+                await servers.enter_async_context(server)
+            for service in (DB, DB._replace(name=f"db-{number}")):
+                await nacos.register_persistent(service, "127.0.0.1", port, clusterName="zone-a", **state)
+
+        await guide.apply_values(3)
+        await guide.apply_values(4)
+        await application.close()
+        await moved.register(ORDERS, ephemeral)
+        await guide.run(guide.command(6, "--manifests").text)
+        assert (tmp_path / "missing.yaml").read_text().count("kind: ExternalInstance") == 2 * len(states)
+        status, output = await guide.run("rollbook apply -f missing.yaml")
+        assert status == 0, output
+
+        async def count_healthy():
+            query = {"serviceName": DB.name, "clusterName": "zone-a", "pageNo": 1, "pageSize": 100}
+            found = await Nacos(sides.local).ok("GET", "/ns/catalog/instances", **query)
+            return sum(
+                each["healthy"] and "sourceClusterId" not in each["metadata"] for each in found["list"]
+            )
+
+        # A bridge is ready only after it has tried to copy everything.
+        await wait_for(count_healthy, len(states) // 2)
+        await guide.apply_values(7)
+        assert (await guide.bridge.status())["skipped"] == []
+        await nacos.application.close()
+        check = guide.command(8, "migration status").text
+        await until(lambda: guide.run(check), lambda seen: seen[0] == 0, "exit status 0")
+        assert (await guide.bridge.status())["skipped"] == []

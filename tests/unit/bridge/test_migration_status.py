@@ -7,6 +7,8 @@ import sys
 
 import pytest
 import yaml
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.driver import NacosDriver
@@ -248,3 +250,18 @@ async def test_the_command_needs_no_extra(cli, fake_nacos):
     status, output, errors = await run_to_completion(sys.executable, "-c", code, *words)
     assert (status, errors) == (0, "")
     assert output.startswith("Nacos can be switched off. Checked namespaces: public.\nNot checked:\n")
+
+
+@pytest.mark.parametrize("logs_in", [True, False])
+async def test_the_port_of_the_nacos_3_console_is_named_as_the_cause(cli, login, logs_in):
+    async def respond_like_the_console(request):
+        if "/v3/admin/" in request.path:
+            return web.Response(
+                status=403, text="User not found! Please check user exist or password is right!"
+            )
+        return web.Response(status=500, text=f"caused: No static resource {request.path[1:]}.;")
+
+    async with RawTestServer(respond_like_the_console, host="127.0.0.1") as console:
+        result = await cli.status(f"127.0.0.1:{console.port}", *([login] if logs_in else []))
+    assert (result.exit_code, "seems to be the Nacos 3 console" in result.stdout) == (2, True)
+    assert "--remote-credentials-file" not in result.stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import sys
 from pathlib import Path
@@ -11,9 +12,13 @@ import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
+from tests.support.nacos.driver import NacosDriver
 from tests.support.nacos.fake_server import FakeNacos
 
 from rollbook.model.configs import ConfigKey
+from rollbook_cli.migration.comparison import NacosSettings
+from rollbook_common.nacos_client.listings import RemoteServer
+from rollbook_common.nacos_client.remote_settings import parse_remote_address
 
 pytestmark = pytest.mark.slow
 
@@ -293,6 +298,32 @@ async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies
         nacos.publish(make_key("app"), None)
         await bridge.wait_for_metric("rollbook_bridge_connected", 0, link="remote-configs")
         assert await read(one_side.local, "app") == "2"
+
+
+@pytest.mark.parametrize("version", [2, 3])
+async def test_an_edit_of_only_the_description_and_tags_is_imported(one_side, real_nacos_address, version):
+    async with FakeNacos(version) as fake:
+        fake.admin_api_needs_login = False
+        async with NacosDriver(real_nacos_address or fake.address) as nacos:
+            key = nacos.config("app")
+            await nacos.publish(key, "1", desc="before", config_tags="a")
+            await one_side.bridge(
+                *IMPORT, f"--remote={nacos.address}", f"--namespaces=public={key.namespace}"
+            )
+            await wait_for_text(one_side.local, "app", "1")
+            server = RemoteServer(NacosSettings([parse_remote_address(nacos.address)], None, None))
+            async with server:
+                before = await server.list_configs(key.namespace)
+                await nacos.publish(key, "1", desc="after", config_tags="b")
+                # Nacos pushes only changes to the content, so the bridge depends on the listing.
+                assert await server.list_configs(key.namespace) != before
+
+            async def read_attributes():
+                _, body = await one_side.local.get("/configs/app/history")
+                latest = json.loads(body)["versions"][0]
+                return latest["description"], latest["tags"]
+
+            await until(read_attributes, lambda seen: seen == ("after", ["b"]), "the edit is imported")
 
 
 @pytest.mark.thorough
