@@ -73,7 +73,6 @@ NOT_RUN = {
     "sqlite3": "needs a damaged database; see tests/integration/test_rescue.py",
     "rollbook config rollout": "needs connected clients; see tests/unit/cli/configs/test_rollout.py",
     "rollbook config wait": "needs an operator; see tests/cluster/test_rollouts.py",
-    "rollbook doctor --cluster": "needs a cluster; see tests/cluster/test_ca_changes.py",
     "rollbook user logout": "needs an identity provider; see tests/console/test_single_sign_on.py",
 }
 """Commands that the reader skips, with the reason. Their commands are still validated."""
