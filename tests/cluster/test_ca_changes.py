@@ -9,6 +9,7 @@ import os
 import ssl
 import subprocess
 import sys
+import time
 
 import pytest
 from tests.support.network.certificates import Authority
@@ -167,10 +168,10 @@ def test_running_pods_follow_a_change_of_ca(shop, authorities):
     shop.wait_for_cas(third.pem, second.pem)
     shop.restart(OPERATOR)
     shop.assert_working()
-
-    # The command that doctor suggests removes the previous CA anyway.
     (finding,) = shop.doctor()
-    assert finding["advice"].endswith("""patch configmap rollbook-trusted-cas -p '{"data":null}'""")
+    assert (finding["level"], finding["detail"].endswith("does not match tls.key")) == ("error", True)
+
+    # The command from the guide removes the previous CA anyway.
     shop.release("patch", "configmap", "rollbook-trusted-cas", "-p", '{"data":null}')
     shop.wait_for_cas(third.pem)
 
@@ -233,7 +234,7 @@ def test_cert_manager_renews_both_certificates_and_their_ca(shop, issuer):
     if issuer == "ca":
         manager.renew(issuer)
     renewed, webhook = manager.renew("rollbook-registry"), manager.renew("rollbook-webhook")
-    assert not is_issued_by([renewed["tls.crt"]], [before])
+    assert not is_issued_by([renewed["tls.crt"]], [before], time.time())
 
     # Unless its kubelet has just synced, the registry still serves the old certificate to this new pod.
     shop.assert_working()

@@ -9,8 +9,11 @@ from __future__ import annotations
 import enum
 import json
 import re
+import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
+from rollbook_cli.diagnose.doctor_tls_secret import SUBJECT, check_tls_secret, describe_cas
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.net.tls import find_certificates
@@ -22,10 +25,10 @@ if TYPE_CHECKING:
     from rollbook_cli.diagnose.doctor_findings import ClusterFinding, Level
     from rollbook_common.kubernetes.kubernetes_api import KubeApi
 
-SUBJECT: Final = "trusted CAs"
 MAX_NAMED_PODS: Final = 50
 
 _NACOS_CA_OPTION: Final = re.compile(r"trustCollectionChainPath|trustCertPath")
+_ROLLBOOK_CA_OPTION: Final = re.compile(r"--registry-ca|ROLLBOOK_REGISTRY_CA")
 
 
 class _Problem(enum.Enum):
@@ -48,6 +51,10 @@ class Installation(NamedTuple):
     stored_cas: list[str]
     is_managed_by_cert_manager: bool
 
+    @property
+    def host(self) -> str:
+        return urlsplit(self.registry).hostname or ""
+
 
 class PodTrust(NamedTuple):
     """The CAs that a pod trusts. ``cas`` is ``None`` if they are in a file that cannot be inspected."""
@@ -58,13 +65,16 @@ class PodTrust(NamedTuple):
 
 
 async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[ClusterFinding]:
-    """Check the installation that an operator belongs to. Return no findings if it delivers no CAs."""
+    """Check the installation that an operator belongs to. Return no findings if it uses no CA file."""
     from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
 
     containers = operator["spec"]["template"]["spec"].get("containers") or [{}]
     env = _read_environment(containers[0])
+    arguments = dict(argument.partition("=")[::2] for argument in containers[0].get("args", ()))
     if "ROLLBOOK_CA_SECRET" not in env:
-        return []
+        detail = "could not be checked: this version of the chart does not update the CAs of running pods"
+        advice = "Upgrade the chart. Until then, recreate all pods with a sidecar whenever the CA changes."
+        return [("unchecked", SUBJECT, detail, advice)] if "--registry-ca" in arguments else []
     namespace, name = operator["metadata"]["namespace"], env["ROLLBOOK_CA_CONFIG_MAP"]
     try:
         secret = await kube.get(f"/api/v1/namespaces/{namespace}/secrets/{env['ROLLBOOK_CA_SECRET']}")
@@ -72,7 +82,6 @@ async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[Cluste
     except KubeError as error:
         advice = "This check reads the registry's TLS Secret and the operator's ConfigMap of trusted CAs."
         return [("unchecked", SUBJECT, f"could not be checked: {error}", advice)]
-    arguments = dict(argument.partition("=")[::2] for argument in containers[0].get("args", ()))
     installation = Installation(
         registry=arguments.get("--registry", ""),
         source=f"{namespace}/{name}",
@@ -81,16 +90,19 @@ async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[Cluste
         stored_cas=trusted_cas.read_bundle(config_map),
         is_managed_by_cert_manager="cert-manager.io/issuer-name" in secret["metadata"].get("annotations", {}),
     )
+    findings = list(check_tls_secret(secret, env["ROLLBOOK_CA_SECRET_KEY"], installation.host, time.time()))
+    if any(level == "error" for level, *_ in findings):
+        return findings  # Comparing the pods with an unusable Secret would only add misleading advice.
     pods = [
         trust
         async for page in kube.list_pages("/api/v1/pods")
         for pod in page["items"]
         if (trust := read_pod_trust(pod, installation))
     ]
-    findings = [*check_bundle(installation), *check_pods(installation, pods)]
+    findings += [*check_previous_cas(installation), *check_pods(installation, pods)]
     if findings:
         return findings
-    detail = f"the current CAs are trusted by {format_count(len(pods), 'pod')}, and updates are automatic"
+    detail = f"delivered to {format_count(len(pods), 'pod')}: {describe_cas(installation.secret_cas)}"
     return [("ok", SUBJECT, detail, "")]
 
 
@@ -114,19 +126,28 @@ def read_pod_trust(pod: Mapping[str, Any], installation: Installation) -> PodTru
         if not bundle and not receives_updates:
             return PodTrust(name, None)
     elif not receives_updates:
-        return PodTrust(name, None) if _NACOS_CA_OPTION.search(json.dumps(containers)) else None
+        is_own_pod = metadata.get("labels", {}).get("app.kubernetes.io/part-of") == "rollbook"
+        has_ca_file = not is_own_pod and _has_ca_file(json.dumps(containers), installation)
+        return PodTrust(name, None) if has_ca_file else None
     return PodTrust(name, frozenset(find_certificates(bundle.encode())), receives_updates)
 
 
-def check_bundle(installation: Installation) -> Iterator[ClusterFinding]:
-    if not trusted_cas.is_issued_by(installation.chain, installation.secret_cas):
-        detail = "the registry's certificate was not issued by any CA in its Secret"
-        yield "error", SUBJECT, detail, "Add the certificate's CA to the Secret, or replace the certificate."
+def _has_ca_file(spec: str, installation: Installation) -> bool:
+    """Recognize a Nacos Java client, or a Rollbook program that the webhook did not inject."""
+    if _NACOS_CA_OPTION.search(spec):
+        return True
+    service, _, domain = installation.host.partition(".")
+    address = rf"://{re.escape(service)}(\.{re.escape(domain.partition('.')[0])}\b|[:,\"])"
+    return bool(_ROLLBOOK_CA_OPTION.search(spec) and re.search(address, spec))
+
+
+def check_previous_cas(installation: Installation) -> Iterator[ClusterFinding]:
     if previous := set(installation.stored_cas) - set(installation.secret_cas):
         namespace, name = installation.source.split("/")
         advice = (
             "The operator removes previous CAs when all replicas serve the new certificate, which normally "
-            "takes up to two minutes. To remove a compromised CA now, run: "
+            "takes up to two minutes. Remove them sooner only if they are compromised, because clients will "
+            "reject the replicas that still depend on them: "
             f"kubectl -n {namespace} patch configmap {name} -p '{{\"data\":null}}'"
         )
         yield "warning", SUBJECT, f"pods still trust {format_count(len(previous), 'previous CA')}", advice
@@ -156,7 +177,9 @@ def check_pods(installation: Installation, pods: Sequence[PodTrust]) -> Iterator
 def _group_by_problem(installation: Installation, pods: Sequence[PodTrust]) -> dict[_Problem, list[PodTrust]]:
     # Most pods have the same bundle, so verify the signatures once for each bundle.
     bundles = {pod.cas for pod in pods if pod.cas is not None}
-    sufficient = {cas for cas in bundles if trusted_cas.is_issued_by(installation.chain, list(cas))}
+    sufficient = {
+        cas for cas in bundles if trusted_cas.is_issued_by(installation.chain, list(cas), time.time())
+    }
     current = set(installation.secret_cas)
     groups: dict[_Problem, list[PodTrust]] = {problem: [] for problem in _Problem}
     for pod in pods:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Any, Final
 
-from rollbook_common.net.tls import find_certificates
+from rollbook_common.net.tls import find_certificates, make_client_context
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,6 +27,9 @@ BUNDLE_KEY: Final = "ca.crt"
 MAX_BUNDLE_CHARS: Final = 32 * 1024
 """Maximum size of the CA bundle, which must fit in a pod's annotations or in an environment variable."""
 
+CLOCK_SKEW: Final = 60.0
+"""Seconds by which a new CA can appear to be from the future."""
+
 
 def read_secret_certificates(secret: Mapping[str, Any], key: str) -> list[str]:
     return find_certificates(base64.b64decode((secret.get("data") or {}).get(key) or ""))
@@ -36,10 +39,25 @@ def read_bundle(config_map: Mapping[str, Any]) -> list[str]:
     return find_certificates((config_map.get("data") or {}).get(BUNDLE_KEY, "").encode())
 
 
-def is_issued_by(chain: Sequence[str], cas: Sequence[str]) -> bool:
+def find_bundle_fault(cas: list[str]) -> str:
+    """Return why sidecars could not use these CAs, or an empty string if they could."""
+    bundle = "".join(cas)
+    if not bundle:
+        return "it contains no PEM certificates"
+    if len(bundle) > MAX_BUNDLE_CHARS:
+        return f"the certificates total {len(bundle)} characters; the limit is {MAX_BUNDLE_CHARS}"
+    try:
+        make_client_context(bundle)
+    except (OSError, ValueError, TypeError) as error:
+        return f"a certificate is damaged: {error}"
+    return ""
+
+
+def is_issued_by(chain: Sequence[str], cas: Sequence[str], now: float) -> bool:
     """Return whether the signatures of a server's certificate chain lead to one of the CAs.
 
-    Expiry and host names are not checked, because a different CA bundle would not fix them.
+    The issuers must be valid at the time ``now``. The server certificate's own dates and host names are not
+    checked, because a different CA bundle would not fix them.
     """
     from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
     from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm  # noqa: PLC0415
@@ -51,7 +69,9 @@ def is_issued_by(chain: Sequence[str], cas: Sequence[str]) -> bool:
                 own.verify_directly_issued_by(other)
         except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
             return False
-        return True
+        return (
+            other.not_valid_before_utc.timestamp() - CLOCK_SKEW <= now < other.not_valid_after_utc.timestamp()
+        )
 
     reached, intermediates = list(chain[:1]), list(chain[1:])
     while reached:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+import time
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -75,7 +76,7 @@ class TrustedCas(ObjectWatch):
         if change == "DELETED":  # the replicas keep serving their certificate
             return
         cas = trusted_cas.read_secret_certificates(item, self._settings.ca_secret_key)
-        if fault := _find_bundle_fault(cas):
+        if fault := trusted_cas.find_bundle_fault(cas):
             log.error(
                 "ca_bundle_unusable",
                 secret=self._settings.ca_secret,
@@ -114,7 +115,7 @@ class TrustedCas(ObjectWatch):
             self._report_storage_failure(error)
             config_map, known = None, tls.find_certificates(self._delivery.bundle.encode())
 
-        previous = [ca for ca in known if ca not in cas and not _find_bundle_fault([ca])]
+        previous = [ca for ca in known if ca not in cas and not trusted_cas.find_bundle_fault([ca])]
         reason = await self._explain_need_for_previous_cas(cas, chain) if previous else ""
         if reason and reason != self._kept_because:
             log.info("previous_cas_kept", count=len(previous), reason=reason)
@@ -154,8 +155,8 @@ class TrustedCas(ObjectWatch):
 
     async def _explain_need_for_previous_cas(self, cas: list[str], chain: list[str]) -> str:
         """Return an empty string only if there is evidence that no replica depends on a previous CA."""
-        if not trusted_cas.is_issued_by(chain, cas):
-            return "the certificate in the Secret was not issued by a CA in the Secret"
+        if not trusted_cas.is_issued_by(chain, cas, time.time()):
+            return "the certificate in the Secret was not issued by an unexpired CA in the Secret"
         try:
             path = f"{self._namespace_path}/pods"
             pods = (await self._kube.get(path, labelSelector=self._settings.registry_selector))["items"]
@@ -173,20 +174,6 @@ class TrustedCas(ObjectWatch):
             pod["metadata"]["name"] for pod, der in zip(running, served, strict=True) if der != expected
         ]
         return f"the new certificate is not yet served by {', '.join(behind)}" if behind else ""
-
-
-def _find_bundle_fault(cas: list[str]) -> str:
-    """Return why sidecars could not use these CAs, or an empty string if they could."""
-    bundle = "".join(cas)
-    if not bundle:
-        return "it contains no PEM certificates"
-    if len(bundle) > trusted_cas.MAX_BUNDLE_CHARS:
-        return f"the certificates total {len(bundle)} characters; the limit is {trusted_cas.MAX_BUNDLE_CHARS}"
-    try:
-        tls.make_client_context(bundle)
-    except (OSError, ValueError, TypeError) as error:
-        return f"a certificate is damaged: {error}"
-    return ""
 
 
 async def _fetch_certificate(ip: str, port: int | None) -> bytes | None:

@@ -64,6 +64,11 @@ class Authority:
         certificate_file, key_file = self.issue(*names)
         return {"tls_certificate_file": certificate_file, "tls_key_file": key_file}
 
+    def reissue(self, *, days: float) -> str:
+        """Return another certificate for this CA's key. A negative ``days`` produces an expired one."""
+        builder = self._make_builder(self._name, self._key.public_key(), days=days, ca=True)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
+
     def secret_data(self, *names: str) -> dict[str, str]:
         """Issue a certificate and return the contents of a Kubernetes TLS Secret."""
         return {"ca.crt": self.pem} | {file.name: file.read_text() for file in self.issue(*names)}

@@ -12,7 +12,8 @@ from rollbook_cli.diagnose.doctor_trust import check_trust
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION
 
-REGISTRY = "rollbooks://rollbook.rollbook.svc:7848"
+HOST = "rollbook.rollbook.svc"
+REGISTRY = f"rollbooks://{HOST}:7848"
 
 
 def container(name, *args, **env):
@@ -76,13 +77,13 @@ def new(tmp_path):
 async def test_pods_with_the_current_cas_are_counted_and_unrelated_pods_are_ignored(old, new):
     finished = older("finished", old.pem) | {"status": {"phase": "Succeeded"}}
     foreign = older("foreign", old.pem, registry="rollbooks://rollbook.other.svc:7848")
-    ((level, _, detail, _),) = await check(new.secret_data(), follower("a", new.pem), finished, foreign)
-    assert (level, "trusted by 1 pod" in detail) == ("ok", True)
+    ((level, _, detail, _),) = await check(new.secret_data(HOST), follower("a", new.pem), finished, foreign)
+    assert (level, detail.startswith("delivered to 1 pod: 'CN=authority' (SHA-256 ")) == ("ok", True)
 
 
 async def test_pods_that_do_not_trust_the_certificate_are_errors(old, new):
     pods = older("a", old.pem), follower("b", old.pem), follower("c", ""), follower("fine", new.pem)
-    ((level, _, detail, advice),) = await check(new.secret_data(), *pods)
+    ((level, _, detail, advice),) = await check(new.secret_data(HOST), *pods)
     assert (level, detail.endswith("not trusted by 3 pods: shop/a, shop/b, shop/c")) == ("error", True)
     assert "cannot be updated in 1 pod: shop/a. Recreate" in advice
     assert "operator" in advice
@@ -91,7 +92,7 @@ async def test_pods_that_do_not_trust_the_certificate_are_errors(old, new):
 async def test_pods_that_would_not_trust_the_next_ca_are_named(old, new):
     both = old.pem + new.pem
     pods = older("behind", old.pem), older("ready", both), follower("fine", both), nacos_client("java")
-    findings = await check(old.secret_data() | {"ca.crt": both}, *pods)
+    findings = await check(old.secret_data(HOST) | {"ca.crt": both}, *pods)
     assert [(level, detail) for level, _, detail, _ in findings] == [
         ("warning", "a CA in the registry's Secret is missing from 1 pod: shop/behind"),
         ("warning", "the CAs cannot be updated in 1 pod: shop/ready"),
@@ -101,21 +102,55 @@ async def test_pods_that_would_not_trust_the_next_ca_are_named(old, new):
 
 async def test_cas_that_were_removed_from_the_secret_are_reported(old, new):
     both = new.pem + old.pem
-    ((_, _, detail, advice),) = await check(new.secret_data(), follower("a", both), stored=both)
+    ((_, _, detail, advice),) = await check(new.secret_data(HOST), follower("a", both), stored=both)
     assert (detail, "-n rollbook patch configmap cas" in advice) == ("pods still trust 1 previous CA", True)
-    findings = await check(new.secret_data(), older("a", both), follower("b", both))
+    findings = await check(new.secret_data(HOST), older("a", both), follower("b", both))
     assert [each[2] for each in findings] == [
         "a CA that has been removed is still trusted by 2 pods: shop/a, shop/b"
     ]
 
 
-async def test_secret_with_the_wrong_ca_is_an_error(old, new):
-    ((level, _, detail, _),) = await check(old.secret_data() | {"ca.crt": new.pem})
-    assert (level, detail) == ("error", "the registry's certificate was not issued by any CA in its Secret")
+async def test_secret_that_would_fail_after_a_restart_is_an_error(old, new):
+    good = old.secret_data(HOST)
+    expired = {file.name: file.read_text() for file in old.issue(HOST, days=-1)}
+    for change, message in (
+        ({"ca.crt": new.pem}, "not issued by a currently valid CA in ca.crt, which contains 'CN=authority'"),
+        ({"ca.crt": old.reissue(days=-1)}, "not issued by a currently valid CA"),
+        ({"ca.crt": "junk"}, "contains no PEM certificates"),
+        ({"ca.crt": old.pem * 100}, "the limit is 32768"),
+        ({"tls.key": new.secret_data(HOST)["tls.key"]}, "does not match tls.key"),
+        ({"tls.crt": ""}, "cannot be loaded"),
+        (expired, "has expired"),
+        (old.secret_data("localhost"), f"is not valid for the host name {HOST}"),
+    ):
+        ((level, _, detail, _),) = await check(good | change, follower("a", old.pem), stored=old.pem)
+        assert (level, message in detail) == ("error", True), detail
+    assert [each[0] for each in await check(old.secret_data("*.Rollbook.svc"))] == ["ok"]
+
+
+async def test_ca_that_expires_soon_is_a_warning(old):
+    ((level, _, detail, _),) = await check(old.secret_data(HOST) | {"ca.crt": old.reissue(days=1)})
+    assert (level, "expires within 14 days" in detail) == ("warning", True)
+
+
+async def test_sidecars_that_were_added_by_hand_are_named(old):
+    def manual(name, address, **labels):
+        own = container("discovery", f"--registry=rollbooks://{address}", "--registry-ca=/ca/ca.crt")
+        metadata = {"namespace": "shop", "name": name, "labels": labels}
+        return {"metadata": metadata, "spec": {"containers": [own]}}
+
+    pods = [manual("a", HOST), manual("b", "rollbook.rollbook:7848"), manual("c", "rollbook")]
+    pods += [
+        manual("foreign", "rollbook.other"),
+        manual("own", HOST, **{"app.kubernetes.io/part-of": "rollbook"}),
+    ]
+    ((*_, detail, _),) = await check(old.secret_data(HOST), *pods)
+    assert detail.endswith("the CA file of 3 pods: shop/a, shop/b, shop/c")
 
 
 async def test_advice_says_that_a_self_signed_issuer_changes_the_ca_at_renewal(old):
-    secret, issued = {"ca.crt": old.pem, "tls.crt": old.pem}, {"cert-manager.io/issuer-name": "own"}
+    secret, issued = old.secret_data(HOST), {"cert-manager.io/issuer-name": "own"}
+    secret["ca.crt"] += secret["tls.crt"]
     ((*_, advice),) = await check(secret, nacos_client("java"), annotations=issued)
     assert "after the next renewal. Switch" in advice
 
@@ -123,3 +158,5 @@ async def test_advice_says_that_a_self_signed_issuer_changes_the_ca_at_renewal(o
 async def test_unreadable_secret_is_not_reported_as_ok():
     assert [each[0] for each in await check(None)] == ["unchecked"]
     assert await check(None, operator=container("operator")) == []
+    older_chart = container("operator", "--registry-ca=/etc/rollbook/tls/ca.crt")
+    assert [each[0] for each in await check(None, operator=older_chart)] == ["unchecked"]

@@ -147,6 +147,14 @@ async def test_previous_ca_is_kept_without_evidence_that_it_is_unused(release, o
     await release.assert_stays(release.new, release.old)
 
 
+async def test_previous_ca_is_kept_if_its_replacement_has_expired(release, operator):
+    expired = types.SimpleNamespace(pem=release.old.reissue(days=-1))
+    data = release.old.secret_data() | {"ca.crt": expired.pem}
+    release.reload_replica()
+    release.put_secret(data)
+    await release.assert_stays(expired, release.old)
+
+
 async def test_clearing_the_config_map_removes_a_previous_ca_that_is_still_in_use(release, operator):
     release.put_secret(release.new.secret_data())
     await release.wait_for(release.new, release.old)

@@ -1,0 +1,87 @@
+"""Checks that the registry's TLS Secret will still work after a restart.
+
+A running registry keeps its previous certificate and its open connections, so it hides most mistakes in a new
+Secret until it restarts.
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING, Any, Final
+
+from rollbook_common.kubernetes import trusted_cas
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+
+SUBJECT: Final = "trusted CAs"
+
+CA_WARNING_DAYS: Final = 14
+MAX_DESCRIBED_CAS: Final = 5
+
+
+def check_tls_secret(
+    secret: Mapping[str, Any], ca_key: str, host: str, now: float
+) -> Iterator[ClusterFinding]:
+    cas = trusted_cas.read_secret_certificates(secret, ca_key)
+    chain = trusted_cas.read_secret_certificates(secret, "tls.crt")
+    key = base64.b64decode((secret.get("data") or {}).get("tls.key") or "")
+    advice = "Correct the Secret before the registry restarts."
+    if fault := trusted_cas.find_bundle_fault(cas):
+        yield "error", SUBJECT, f"{ca_key} in the registry's Secret is unusable: {fault}", advice
+    elif fault := _find_certificate_fault(chain, key, host, now):
+        yield "error", SUBJECT, f"the certificate in the registry's Secret {fault}", advice
+    elif not trusted_cas.is_issued_by(chain, cas, now):
+        detail = f"the registry's certificate was not issued by a currently valid CA in {ca_key}"
+        yield "error", SUBJECT, f"{detail}, which contains {describe_cas(cas)}", advice
+    elif not trusted_cas.is_issued_by(chain, cas, now + CA_WARNING_DAYS * 86400):
+        detail = f"the CA of the registry's certificate expires within {CA_WARNING_DAYS} days"
+        yield "warning", SUBJECT, detail, "Renew or replace the CA. See docs/guides/rotate-ca.md."
+
+
+def _find_certificate_fault(chain: Sequence[str], key: bytes, host: str, now: float) -> str:
+    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
+    from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
+
+    try:
+        certificate = x509.load_pem_x509_certificate("".join(chain[:1]).encode())
+        public_key = load_pem_private_key(key, password=None).public_key()
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return "cannot be loaded: tls.crt and tls.key must be unencrypted PEM files"
+    if public_key != certificate.public_key():
+        return "does not match tls.key"
+    if now >= certificate.not_valid_after_utc.timestamp():
+        return "has expired"
+    try:
+        alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = alternatives.get_values_for_type(x509.DNSName)
+    except x509.ExtensionNotFound:
+        names = []
+    # OpenSSL falls back to the common name if there are no DNS names.
+    names = names or [
+        str(each.value) for each in certificate.subject.get_attributes_for_oid(x509.OID_COMMON_NAME)
+    ]
+    if {host, f"*.{host.partition('.')[2]}"}.isdisjoint(name.lower() for name in names):
+        return f"is not valid for the host name {host}"
+    return ""
+
+
+def describe_cas(cas: Sequence[str]) -> str:
+    """Name each CA with its fingerprint, because a replacement often has the same subject."""
+    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
+    from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
+
+    described = []
+    for pem in cas[:MAX_DESCRIBED_CAS]:
+        ca = x509.load_pem_x509_certificate(pem.encode())
+        name, fingerprint = (
+            ca.subject.rfc4514_string() or "self-signed",
+            ca.fingerprint(SHA256())[:4].hex(":"),
+        )
+        described.append(
+            f"{name!r} (SHA-256 {fingerprint.upper()}..., expires {ca.not_valid_after_utc:%Y-%m-%d})"
+        )
+    return ", ".join(described) + (", ..." if len(cas) > MAX_DESCRIBED_CAS else "")
