@@ -96,10 +96,12 @@ tls:
 networkPolicy:
   # -- Create a NetworkPolicy for each component. The policies allow ingress to the component's own ports, and egress to DNS, the Kubernetes API server, and the other Rollbook components.
   enabled: false
-  # -- NetworkPolicy peers that are allowed to connect to the registry. If empty, all clients can connect.
+  # -- NetworkPolicy peers that are allowed to connect to the registry. Include the pods that have a sidecar, Prometheus, and any Gateway or Ingress controller. If empty, all clients can connect.
   clients: []
   # -- Ports on which the Kubernetes API server listens.
   apiServerPorts: [443, 6443]
+  # -- Ports on which the cluster's DNS servers listen. Policies apply to the target port of the DNS Service, so add 5353 on OpenShift.
+  dnsPorts: [53]
   # -- Egress rules for the registry's health checks. Use `[{}]` to allow all destinations. The registry checks persistent instances and, while the operator is down, pods that have no sidecar. If empty, the checks are blocked, so any persistent instance that has a health check becomes unhealthy.
   checks: []
 
@@ -164,7 +166,7 @@ registry:
     format: auto
     # -- Audit actions to send, in which `*` matches any text. If empty, the registry sends `config.*`.
     actions: []
-    # -- Port of the receiver, or of the proxy in front of it. The registry's NetworkPolicy allows egress to this port.
+    # -- Port of the receiver, or of the proxy in front of it. The registry's NetworkPolicy allows egress to this port. For a receiver behind a Kubernetes Service, use the target port.
     port: 443
   # -- Interval at which sidecars and the operator send heartbeats.
   beatInterval: 5s

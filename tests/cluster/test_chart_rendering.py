@@ -348,7 +348,7 @@ def test_each_service_account_is_bound_to_its_own_roles(any_objects):
 
 def allowed_egress(objects, values, component):
     """Return the destinations that a component's network policy allows."""
-    policy = {"enabled": True, "checks": [{"ports": [{"port": 5432}]}]}
+    policy = {"enabled": True, "checks": [{"ports": [{"port": 5432}]}]} | values.get("networkPolicy", {})
     found = objects({**values, "networkPolicy": policy})[f"NetworkPolicy/rollbook-{component}"]
     return {
         (*(peer["podSelector"]["matchLabels"][COMPONENT] for peer in rule.get("to", [])), port["port"])
@@ -374,6 +374,13 @@ def test_operator_egress_is_limited_to_registries_dns_and_the_api_server(objects
     assert operator - common == {("registry", "session"), ("registry", "http")}
     # DNS and the API server are allowed by port, because no selector can match the API server.
     assert common == {(53,), (443,), (6443,)}
+
+
+@pytest.mark.parametrize(("ports", "expected"), [([5353], {(5353,)}), (None, {(53,)})])
+def test_every_network_policy_allows_the_dns_ports(objects, ports, expected):
+    values = HA | {"bridge": BRIDGE, "backups": {"enabled": True}, "networkPolicy": {"dnsPorts": ports}}
+    for component in ("registry", "operator", "webhook", "etcd", "bridge", "backups"):
+        assert allowed_egress(objects, values, component) & {(53,), (5353,)} == expected, component
 
 
 def test_the_chart_contains_neither_certificates_nor_secrets(render):

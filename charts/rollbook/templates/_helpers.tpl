@@ -264,13 +264,20 @@ upgrades a release that predates the feature.
 {{- if (.Values.endpointSlices | default dict).enabled -}}true{{- end -}}
 {{- end -}}
 
+{{/* The NetworkPolicy ports for DNS. The value can be absent with --reuse-values. */}}
+{{- define "rollbook.dnsPorts" -}}
+{{- range .Values.networkPolicy.dnsPorts | default (list 53) }}
+- port: {{ . }}
+  protocol: UDP
+- port: {{ . }}
+  protocol: TCP
+{{- end }}
+{{- end -}}
+
 {{/* The NetworkPolicy egress rule that allows access to DNS and the Kubernetes API server. */}}
 {{- define "rollbook.egress" -}}
 - ports:
-    - port: 53
-      protocol: UDP
-    - port: 53
-      protocol: TCP
+    {{- include "rollbook.dnsPorts" . | trim | nindent 4 }}
     {{- range .Values.networkPolicy.apiServerPorts }}
     - port: {{ . }}
       protocol: TCP

@@ -21,9 +21,6 @@ spec:
               {{- include "rollbook.selectorLabels" (dict "root" $ "component" "registry") | nindent 14 }}
   egress:
     - ports:
-        - port: 53
-          protocol: UDP
-        - port: 53
-          protocol: TCP
+        {{- include "rollbook.dnsPorts" . | trim | nindent 8 }}
     {{- include "rollbook.etcdEgress" . | nindent 4 }}
 {{- end }}

@@ -23,10 +23,7 @@ spec:
         - port: health
   egress:
     - ports:
-        - port: 53
-          protocol: UDP
-        - port: 53
-          protocol: TCP
+        {{- include "rollbook.dnsPorts" . | trim | nindent 8 }}
     - to:
         - podSelector:
             matchLabels:

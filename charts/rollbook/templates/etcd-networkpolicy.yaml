@@ -37,10 +37,7 @@ spec:
         - port: metrics
   egress:
     - ports:
-        - port: 53
-          protocol: UDP
-        - port: 53
-          protocol: TCP
+        {{- include "rollbook.dnsPorts" . | trim | nindent 8 }}
     - to:
         - podSelector:
             matchLabels:
