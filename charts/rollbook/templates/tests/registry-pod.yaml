@@ -29,9 +29,17 @@ spec:
       command: ["python", "-c"]
       args:
         - |
-          import json, socket, ssl, urllib.request
+          import json, socket, ssl, time, urllib.parse, urllib.request
           registry = "{{ include "rollbook.scheme" . }}://{{ include "rollbook.fullname" . }}.{{ .Release.Namespace }}.svc:8848"
           trusted = ssl.create_default_context({{ if include "rollbook.tlsAuthority" . }}cafile="/etc/rollbook/tls/ca.crt"{{ end }})
+          # A NetworkPolicy starts to admit a new pod only after a short delay.
+          deadline = time.monotonic() + 20
+          while time.monotonic() < deadline:
+              try:
+                  socket.create_connection((urllib.parse.urlsplit(registry).hostname, 8848), timeout=2).close()
+                  break
+              except OSError:
+                  time.sleep(0.5)
           with urllib.request.urlopen(registry + "/readyz", timeout=10, context=trusted) as answer:
               print("registry: ready,", answer.status)
           {{- if not .Values.registry.serviceRoles }}{{/* This pod has no credentials. */}}
