@@ -2,8 +2,8 @@
 
 Other clusters on the host must not be affected. Cgroups, mounts, sockets, network namespaces, and CNI results
 are identified by the testbed's name or directory. That is not possible for the bridge, kube-proxy's nftables
-tables, or sysctls, so the testbed records a claim before changing them. An existing bridge or table without a
-claim is reported as an error and left untouched.
+tables, kube-router's rules, or sysctls, so the testbed records a claim before changing them. An existing
+bridge or table without a claim is reported as an error and left untouched.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ CNI_RESULTS = Path("/var/lib/cni/results")
 SYSCTLS = ("net.ipv4.ip_forward", "net.bridge.bridge-nf-call-iptables")
 SHIM_SOCKETS = Path("/run/containerd/s")
 _LISTENING = "0A"
+_POLICY_CHAIN = re.compile(r"KUBE-(ROUTER|POD-FW|NWPLCY)-")
+_POLICY_SETS = ("KUBE-SRC-", "KUBE-DST-")
 
 
 class Claims:
@@ -199,12 +201,14 @@ def undo_network(claims: Claims) -> None:
 
 
 def network_leftovers(claims: Claims) -> list[str]:
-    """Return what `undo_network` would undo."""
+    """Return what `undo_network` and `undo_policy_rules` would undo."""
     found = []
     if "nftables" in claims:
         found += [
             f"nftables table {family} {name}" for family, name in PROXY_TABLES if _table_exists(family, name)
         ]
+    if "policies" in claims and policy_rules():
+        found.append("kube-router's rules")
     bridge = claims.get("bridge")
     if bridge and _has_interface(bridge):
         found.append(f"network interface {bridge}")
@@ -214,6 +218,48 @@ def network_leftovers(claims: Claims) -> list[str]:
         if old is not None and path.exists() and path.read_text().strip() != old:
             found.append(f"changed {name}")
     return found
+
+
+# NetworkPolicies
+
+
+def policy_rules() -> list[str]:
+    """Return kube-router's iptables chains and rules, and its IP sets."""
+    return [line for line in _filter_table() if _POLICY_CHAIN.search(line)] + _policy_sets()
+
+
+def _filter_table() -> list[str]:
+    return run(["iptables-save", "-t", "filter"]).stdout.splitlines()
+
+
+def _policy_sets() -> list[str]:
+    return [name for name in run(["ipset", "list", "-name"]).stdout.split() if name.startswith(_POLICY_SETS)]
+
+
+def claim_policy_rules(claims: Claims) -> None:
+    """Claim kube-router's rules, or fail if another kube-router created them."""
+    if "policies" not in claims and (rules := policy_rules()):
+        raise ClusterError(f"another kube-router runs on this machine, or left this behind: {rules[0]}")
+    claims.add("policies", {"had_table": _table_exists("ip", "filter")})
+
+
+def undo_policy_rules(claims: Claims) -> None:
+    """Remove kube-router's rules and keep all others.
+
+    `kube-router --cleanup-config` would also reset IPVS and routing, which the testbed does not own.
+    """
+    claim = claims.get("policies")
+    if claim is None:
+        return
+    table = _filter_table()
+    others = [line for line in table if not _POLICY_CHAIN.search(line)]
+    if others != table:
+        run(["iptables-restore"], input="\n".join(others) + "\n")
+    for name in _policy_sets():
+        run(["ipset", "destroy", name])
+    is_empty = not any(line.startswith("-A") for line in others)
+    if is_empty and not claim["had_table"] and _table_exists("ip", "filter"):
+        run(["nft", "delete", "table", "ip", "filter"])
 
 
 # Control groups

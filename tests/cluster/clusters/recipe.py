@@ -1,8 +1,8 @@
 """Installs the programs and builds the base images that the testbed needs.
 
 Kubernetes, its etcd, CoreDNS and Helm come from conda-forge, and the container runtime comes from Debian.
-Three programs have no suitable package and are compiled with Go when a test first needs them: kwok,
-cert-manager, and etcd at the version that the chart installs.
+Programs that have no suitable package, such as kwok and etcd at the version that the chart installs, are
+compiled with Go when a test first needs them.
 
 Every step works in a temporary directory and moves its result into place when it is complete, so an
 interrupted installation resumes at the step that was running. The results are kept in a directory named after
@@ -36,6 +36,8 @@ SOURCES = Path(__file__).resolve().parent.parent / "testbed"
 KUBERNETES = "1.34.3"
 KWOK = "0.7.0"
 TRAEFIK = "3.7.1"
+GATEWAY_API = "1.5.1"
+KUBE_ROUTER = "2.1.0"
 PAUSE_IMAGE = "registry.k8s.io/pause:3.10"
 BASE_IMAGE = "docker.io/library/python:3.11-slim"
 
@@ -131,6 +133,15 @@ class Recipe:
         return self.home / f"{self.cert_manager.name}-crds.yaml"
 
     @property
+    def gateway_api(self) -> Path:
+        """The directory of the CRDs in the Gateway API's standard channel."""
+        return self.home / f"gateway-api-{GATEWAY_API}"
+
+    @property
+    def kube_router(self) -> Path:
+        return self.bin / f"kube-router-{KUBE_ROUTER}"
+
+    @property
     def log(self) -> Path:
         return self.home / "build.log"
 
@@ -188,6 +199,38 @@ class Recipe:
             Step("cert-manager's CRDs", "seconds", self.cert_manager_crds.exists, self._extract_crds),
         ]
         self._make(steps, lock)
+
+    def install_gateway_api(self, *, lock: int) -> None:
+        """Copy `gateway_api` from its Go module unless it exists.
+
+        Raises:
+            ClusterError: the download failed.
+        """
+
+        def install() -> None:
+            go = _require("go", "https://go.dev/doc/install")
+            argv = [go, "mod", "download", "-json", f"sigs.k8s.io/gateway-api@v{GATEWAY_API}"]
+            module = Path(json.loads(run(argv, cwd=self._temporary, timeout=300).stdout)["Dir"])
+            for definition in module.glob("config/crd/standard/*.yaml"):
+                shutil.copyfile(definition, self._temporary / definition.name)
+            self._temporary.replace(self.gateway_api)
+
+        self._make([Step("the Gateway API's CRDs", "seconds", self.gateway_api.exists, install)], lock)
+
+    def install_kube_router(self, *, lock: int) -> None:
+        """Compile `kube_router` and install the programs that it runs, unless they exist.
+
+        Raises:
+            ClusterError: a step failed; the message contains the end of its output.
+        """
+        tools = Step(
+            "Debian packages ipset iptables (apt-get install)",
+            "seconds",
+            lambda: _installed("ipset", "iptables"),
+            lambda: self._install(["ipset", "iptables"]),
+        )
+        package = f"github.com/cloudnativelabs/kube-router/v2/cmd/kube-router@v{KUBE_ROUTER}"
+        self._make([tools, self._go_step(self.kube_router, package)], lock)
 
     def _make(self, steps: Sequence[Step], lock: int) -> None:
         self._lock = lock

@@ -40,7 +40,7 @@ from clusters.tools import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 # These ports are chosen to avoid common defaults, the NodePort range, and the ephemeral range.
 API_PORT = 26443
@@ -65,6 +65,7 @@ NODE_ADDRESS = "10.244.0.1"
 SERVICE_CIDR = "10.96.0.0/16"
 
 NODE_DAEMONS = ("kubelet", "coredns", "kube-proxy", "containerd")
+POLICY_DAEMON = "kube-router"
 CONTROL_DAEMONS = ("kwok", "kube-scheduler", "kube-controller-manager", "kube-apiserver", "etcd")
 
 LOCK_WAIT = 1800.0
@@ -146,6 +147,26 @@ class Testbed:
             with self._exclusive("building cert-manager") as lock:
                 self.recipe.build_cert_manager(lock=lock)
         return files
+
+    def gateway_api(self) -> Path:
+        """Return the directory of the Gateway API's CRDs, and download them on first use."""
+        if not self.recipe.gateway_api.exists():
+            with self._exclusive("downloading the Gateway API") as lock:
+                self.recipe.install_gateway_api(lock=lock)
+        return self.recipe.gateway_api
+
+    @contextlib.contextmanager
+    def network_policies_enforced(self) -> Iterator[None]:
+        """Enforce NetworkPolicies with kube-router. If the caller is killed, `down` removes the rules."""
+        with self._exclusive("installing kube-router") as lock:
+            self.recipe.install_kube_router(lock=lock)
+        machine.claim_policy_rules(self.claims)
+        try:
+            self._bring_up(self._kube_router())
+            yield
+        finally:
+            self.supervisor.stop(POLICY_DAEMON)
+            machine.undo_policy_rules(self.claims)
 
     # Startup
 
@@ -461,6 +482,19 @@ class Testbed:
             configuration=(configuration,),
         )
 
+    def _kube_router(self) -> Daemon:
+        # Run only the firewall, which opens no port. kube-network-policies is not an option, because it needs
+        # the nftables `queue` statement, which some kernels lack.
+        argv = [
+            str(self.recipe.kube_router),
+            f"--kubeconfig={self.kubeconfig}",
+            f"--hostname-override={NODE}",
+            f"--service-cluster-ip-range={SERVICE_CIDR}",
+            *("--run-firewall=true", "--run-router=false", "--run-service-proxy=false"),
+            *("--enable-cni=false", "--health-port=0"),
+        ]
+        return Daemon(POLICY_DAEMON, argv, lambda: bool(machine.policy_rules()))
+
     def _write_node_configuration(self) -> None:
         values = {
             "RUN": str(self.run_dir),
@@ -539,7 +573,7 @@ class Testbed:
 
     def _down(self, *, wipe: bool) -> None:
         # Stop the kubelet and containerd first so that they cannot restart containers.
-        for name in NODE_DAEMONS:
+        for name in (*NODE_DAEMONS, POLICY_DAEMON):
             self.supervisor.stop(name)
         if cgroup := self.claims.get("cgroup"):
             machine.remove_cgroup(str(cgroup))
@@ -548,6 +582,7 @@ class Testbed:
             # A graceful API server shutdown would wait a minute for open watches.
             self.supervisor.stop(name, grace=1 if name == "kube-apiserver" else 5)
         machine.unmount_below(self.run_dir)
+        machine.undo_policy_rules(self.claims)
         machine.undo_network(self.claims)
         machine.undo_device_plugins(self.claims)
         machine.remove_runtime_files(self.run_dir / "podlogs", NETWORK, self.run_dir / "containerd")
