@@ -67,6 +67,8 @@ ORDER = {
     "test_bridge.py": 2,
     "test_ca_changes.py": 2,
     "test_endpoint_slices.py": 2,
+    "test_gateway.py": 2,
+    "test_network_policies.py": 2,
     "test_uninstall.py": 4,
 }
 """The order of test files; files that are not listed have rank 3 and share the default installation.

@@ -15,7 +15,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 SCRIPTS = Path(__file__).parent
-POD_SCRIPTS = ("configs.py", "fragile.py", "orders.py", "recorder.py", "relay.py", "shop.py", "traffic.py")
+POD_SCRIPTS = (
+    "configs.py",
+    "fragile.py",
+    "orders.py",
+    "receiver.py",
+    "recorder.py",
+    "relay.py",
+    "shop.py",
+    "traffic.py",
+)
 IMAGE = "rollbook/sidecar:dev"
 
 SECURITY = {
