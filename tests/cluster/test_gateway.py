@@ -33,6 +33,7 @@ only_with_tls = pytest.mark.parametrize("gateway", ["tls"], indirect=True)
 GUIDE = "docs/guides/ingress.md"
 PUBLIC_HOST = "rollbook.example.com"
 REGISTRY_HOST = f"rollbook.{RELEASE_NAMESPACE}.svc"
+TRUSTED_CAS = "rollbook-trusted-cas"
 API = "gateway.networking.k8s.io/v1"
 
 CLIENT = "127.0.0.2"
@@ -247,21 +248,34 @@ connection.getresponse()
 
 
 @only_with_tls
-async def test_the_gateway_verifies_the_registry_with_the_ca_in_a_config_map(gateway, release, tmp_path):
-    def trust(kind, name):
-        references = [{"group": "", "kind": kind, "name": name}]
+async def test_the_gateway_rejects_a_registry_that_it_does_not_trust(gateway, release, tmp_path):
+    def trust(name):
+        references = [{"group": "", "kind": "ConfigMap", "name": name}]
         patch = {"spec": {"validation": {"caCertificateRefs": references}}}
         release("patch", "backendtlspolicy", "rollbook", "--type=merge", f"--patch={json.dumps(patch)}")
 
     await gateway.wait_for_status(200)
-    actual = base64.b64decode(release.json("get", "secret", "rollbook-tls")["data"]["ca.crt"]).decode()
-    other = Authority(tmp_path, "other").pem
-    release.apply(manifest("ConfigMap", "rollbook-ca", data={"ca.crt": other}))
+    release.apply(manifest("ConfigMap", "other-ca", data={"ca.crt": Authority(tmp_path, "other").pem}))
     try:
-        trust("ConfigMap", "rollbook-ca")
+        trust("other-ca")
         await gateway.wait_for_status(500, 502)
-        release.apply(manifest("ConfigMap", "rollbook-ca", data={"ca.crt": other + actual}))
-        await gateway.wait_for_status(200)
     finally:
-        trust("Secret", "rollbook-tls")
-        release("delete", "configmap", "rollbook-ca")
+        trust(TRUSTED_CAS)
+        release("delete", "configmap", "other-ca")
+
+
+@only_with_tls
+async def test_the_gateway_follows_a_change_of_ca(gateway, release, tmp_path):
+    await gateway.wait_for_status(200)
+    successor = Authority(tmp_path, "successor")
+    release.apply(manifest("Secret", "rollbook-tls", stringData=certificate(successor, REGISTRY_HOST)))
+    wait_until(
+        lambda: successor.pem.strip() in release.json("get", "configmap", TRUSTED_CAS)["data"]["ca.crt"],
+        what="the operator stores the new CA",
+        seconds=150,
+    )
+    await gateway.wait_for_status(200)
+    # A restart closes the Gateway's connections and loads the new certificate.
+    release("delete", "pod", "rollbook-registry-0")
+    release("rollout", "status", "statefulset/rollbook-registry", "--timeout=120s")
+    await gateway.wait_for_status(200)
