@@ -46,7 +46,7 @@ It is a header because older registries reject unknown fields in messages.
 """
 
 BOOT_HEADER: Final = "X-Rollbook-Boot"
-"""The registry's boot ID in the handshake response, with which a client can recognize its HTTP port."""
+"""Carries the replica's boot ID in the handshake response, so that a client can verify an HTTP port."""
 
 CLIENT_HEADER: Final = "X-Rollbook-Client"
 """Describes the client in the handshake, in the format of a URL query. Unknown fields are ignored.

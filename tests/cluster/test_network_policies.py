@@ -204,7 +204,8 @@ def test_a_pod_reaches_the_registry_only_while_it_is_a_client(ports, kubectl, na
 )
 def test_a_component_reaches_only_what_it_needs(release, ports, pod, expected):
     # A new pod can connect before its rules exist, so a working installation alone would prove too little.
-    # Between two pods of the same policy, kube-router allows whatever either direction allows, so skip the
+    # If one policy selects both pods, kube-router allows a connection that matches either its ingress or its
+    # egress rules, so skip the
     # component's own ports unless it needs them.
     component = pod.split("-")[1]
     others = {name: ports[name] for name in ports if name in expected or not name.startswith(component)}

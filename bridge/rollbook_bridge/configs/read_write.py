@@ -72,7 +72,8 @@ class LocalConfigs:
             except Problem as problem:
                 if problem.field != "http_port":
                     raise
-                # This is retried, because a replica that has just started may be unknown to the others.
+                # Name the bridge's flag instead of the SDK's argument. The bridge retries after this error,
+                # because the other replicas may not yet know a replica that has just started.
                 flag = "--registry-http-port"
                 raise problem.replace(detail=problem.detail.replace("http_port", flag), field=flag) from None
             self._http = replica, http

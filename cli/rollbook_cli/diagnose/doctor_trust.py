@@ -146,8 +146,8 @@ def check_previous_cas(installation: Installation) -> Iterator[ClusterFinding]:
         namespace, name = installation.source.split("/")
         advice = (
             "The operator removes previous CAs when all replicas serve the new certificate, which normally "
-            "takes up to two minutes. Remove them sooner only if they are compromised, because clients will "
-            "reject the replicas that still depend on them: "
+            "takes up to two minutes. If you remove them sooner, clients will reject the replicas that "
+            "still serve the old certificate. To remove a compromised CA anyway, run: "
             f"kubectl -n {namespace} patch configmap {name} -p '{{\"data\":null}}'"
         )
         yield "warning", SUBJECT, f"pods still trust {format_count(len(previous), 'previous CA')}", advice

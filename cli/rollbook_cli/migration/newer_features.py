@@ -40,7 +40,8 @@ _TABLES: Final = {
 
 def find_feature(group: str, versions: Collection[tuple[int, int]]) -> str:
     """Return the feature that a configuration in this group belongs to, or an empty string."""
-    # Before Nacos 3, these are ordinary names that applications may have chosen for their own groups.
+    # Before Nacos 3, applications may have chosen these names for their own groups. The name of the MCP group
+    # is distinctive enough to report in any version.
     if versions and max(versions) < (3, 0) and group != "mcp-server-versions":
         return ""
     return next(
@@ -49,7 +50,7 @@ def find_feature(group: str, versions: Collection[tuple[int, int]]) -> str:
 
 
 def explain_feature(feature: str) -> str:
-    return f"Rollbook does not serve the Nacos {feature} API; delete this {feature} in Nacos"
+    return f"Rollbook has no {feature} API; move this {feature} elsewhere if needed, and delete it in Nacos"
 
 
 def check_versions(reported: Collection[str], report: Report) -> set[tuple[int, int]]:

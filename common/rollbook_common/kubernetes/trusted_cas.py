@@ -28,7 +28,7 @@ MAX_BUNDLE_CHARS: Final = 32 * 1024
 """Maximum size of the CA bundle, which must fit in a pod's annotations or in an environment variable."""
 
 CLOCK_SKEW: Final = 60.0
-"""Seconds by which a new CA can appear to be from the future."""
+"""Seconds before the start of its validity period during which a CA is accepted."""
 
 
 def read_secret_certificates(secret: Mapping[str, Any], key: str) -> list[str]:

@@ -100,9 +100,10 @@ class FoundConfigs(NamedTuple):
     """The result of searching all namespaces. Nacos 2 and 3 store the default namespace under different IDs.
 
     Attributes:
-        literal: What Nacos 2 stores under the tenant ``public``. Only clients that send that ID can read it.
-        unreadable: What Nacos 3 stores under the empty ID. These are copies for Nacos 2, which remain after a
-            deletion if ``nacos.config.namespace.compatible.mode`` has been turned off.
+        literal: Configurations that Nacos 2 stores under the tenant ``public``. Only clients that send that
+            ID can read them.
+        unreadable: Configurations that Nacos 3 stores under the empty ID for compatibility with Nacos 2. They
+            outlive their originals if ``nacos.config.namespace.compatible.mode`` has been turned off.
     """
 
     regular: set[ConfigKey]

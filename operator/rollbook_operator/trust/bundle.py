@@ -156,7 +156,7 @@ class TrustedCas(ObjectWatch):
     async def _explain_need_for_previous_cas(self, cas: list[str], chain: list[str]) -> str:
         """Return an empty string only if there is evidence that no replica depends on a previous CA."""
         if not trusted_cas.is_issued_by(chain, cas, time.time()):
-            return "the certificate in the Secret was not issued by an unexpired CA in the Secret"
+            return "the certificate in the Secret was not issued by a currently valid CA in the Secret"
         try:
             path = f"{self._namespace_path}/pods"
             pods = (await self._kube.get(path, labelSelector=self._settings.registry_selector))["items"]

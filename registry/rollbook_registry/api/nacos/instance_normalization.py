@@ -47,7 +47,7 @@ def normalize_ip(text: str) -> str:
 
 
 def parse_existing_ref(key: ServiceKey, ip: str, port: int, cluster: str) -> EntryRef | None:
-    """Parse a reference to an instance that a request skips if it does not exist, as in a deregistration.
+    """Parse an instance reference for a request that ignores unknown instances, such as a deregistration.
 
     Nacos does not apply the rules for registrations to these requests, so the cluster name can contain
     underscores. Return ``None`` if the address is invalid, because no instance can have it.

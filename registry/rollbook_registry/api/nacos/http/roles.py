@@ -257,7 +257,7 @@ def _refuse(text: str) -> NacosError:
 
 
 def _replace_or_drop(role: RoleRecord, **changes: Any) -> RoleRecord | None:
-    """Return the changed role. As in Nacos, a role that loses its last user or permission is deleted."""
+    """Return the changed role, or ``None`` if the change leaves it empty. Nacos deletes such a role too."""
     changed = msgspec.structs.replace(role, **changes)
     return None if changed != role and changed == RoleRecord() else changed
 
