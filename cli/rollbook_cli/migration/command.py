@@ -77,7 +77,8 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     multiple=True,
     callback=_split_commas,
     metavar="TAGS",
-    help="Comma-separated tags of gray releases to look for in every configuration. Nacos cannot list tag "
+    help="Comma-separated tags of gray releases to look for in every listed configuration. Nacos cannot "
+    "list tag "
     "releases, and only the history of Nacos 2.5 or later reveals recent ones.",
 )
 @click.option(

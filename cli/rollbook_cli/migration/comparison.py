@@ -208,8 +208,10 @@ class _Comparison:
         addresses = [_format_address(record.ip, record.port)] if isinstance(record, ExternalInstance) else []
         add = functools.partial(self._report.add, namespace, kind, name, addresses=addresses)
         present = self._present.get(record_id(record))
-        if isinstance(present, ExternalInstance):
+        if isinstance(record, ExternalInstance) and isinstance(present, ExternalInstance):
             fields = [f for f in ("weight", "enabled") if getattr(record, f) != getattr(present, f)]
+            if (record.alive is False) != (present.alive is False):  # no health check would correct this
+                fields.append("alive")
             fields += _find_differences(make_spec(record).get("metadata", {}), present.metadata, "metadata.")
             if fields:
                 add("different", detail=f"differs in {', '.join(fields)}")

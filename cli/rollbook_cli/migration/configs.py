@@ -66,7 +66,7 @@ class ConfigComparison:
             if listeners := await self._clients.read_listeners(key):
                 self._report.add(namespace, "config", name_of(key), "listeners", addresses=listeners)
             if key in keys:
-                if feature := find_feature(key.group, versions):
+                if feature := find_feature(key, versions):
                     detail = explain_feature(feature)
                     self._report.add(namespace, "config", name_of(key), "unsupported", detail=detail)
                 with self._report.checking(namespace, "config", name_of(key)):

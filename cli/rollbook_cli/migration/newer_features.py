@@ -12,6 +12,7 @@ from rollbook_common.nacos_client.json_endpoints import Page, read, read_pages
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from rollbook.model.configs import ConfigKey
     from rollbook_cli.migration.report import Report
     from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
@@ -19,6 +20,7 @@ NEWEST_KNOWN_VERSION: Final = (3, 2)
 
 _FIRST_VERSION_WITH_TABLES: Final = (3, 2)
 _MAX_PAGE_SIZE: Final = 100
+_NOT_JSON: Final = (".properties", ".yaml", ".yml", ".xml", ".toml", ".conf", ".config")
 
 _FEATURES_BY_GROUP: Final = {
     "mcp-server-versions": "MCP server",
@@ -38,8 +40,12 @@ _TABLES: Final = {
 """The listing of each feature that has its own table, and the field that names an item."""
 
 
-def find_feature(group: str, versions: Collection[tuple[int, int]]) -> str:
-    """Return the feature that a configuration in this group belongs to, or an empty string."""
+def find_feature(key: ConfigKey, versions: Collection[tuple[int, int]]) -> str:
+    """Return the feature that a configuration belongs to, or an empty string."""
+    group = key.group
+    # Applications also use the group "agent", for monitoring agents. Nacos stores its agents only as JSON.
+    if group == "agent" and key.data_id.lower().endswith(_NOT_JSON):
+        return ""
     # Before Nacos 3, applications may have chosen these names for their own groups. The name of the MCP group
     # is distinctive enough to report in any version.
     if versions and max(versions) < (3, 0) and group != "mcp-server-versions":

@@ -169,7 +169,10 @@ async def check_same_registry(connection: HttpSender, http: HttpClient) -> None:
     boot = connection.peer_boot
     if not boot:
         return
-    cluster = await http.get("/cluster", _Cluster)
+    response = await http.send("GET", "/cluster", check_status=False)
+    if response.status not in {HTTPStatus.OK, HTTPStatus.NOT_FOUND}:
+        raise Problem("registry_unreachable", f"{http.url}/cluster responded with status {response.status}")
+    cluster = http.decode(response, _Cluster) if response.status == HTTPStatus.OK else _Cluster(boot="")
     if boot not in {replica.boot for replica in (cluster, *cluster.members)}:
         accepted = "the HTTP port of the registry that serves the session"
         detail = f"{http.url} and {connection.peer} belong to different registries"

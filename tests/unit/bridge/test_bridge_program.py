@@ -147,6 +147,9 @@ async def test_an_http_port_of_another_registry_is_never_written_to(sides):
         flags += ("--configs=public=import",)
         status, _, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
         assert (status, "belong to different registries; set --registry-http-port" in errors) == (2, True)
+        nacos_port = f"--registry-http-port={nacos.address.rpartition(':')[2]}"
+        *_, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, nacos_port, "--dry-run")
+        assert "set --registry-http-port" in errors
         bridge = await sides.bridge(*flags, ready=False)
         assert "belong to different registries" in str(await bridge.wait_for_log_event("link_down"))
         assert (await bridge.get("/readyz"))[0] == 503

@@ -198,9 +198,11 @@ async def test_an_mcp_server_is_unsupported_even_if_its_configuration_was_copied
 async def test_agents_prompts_and_skills_are_unsupported_only_in_nacos_3(cli, fake):
     groups = ["agent", "agent-version", "nacos-ai-prompt", "skill_pdf__v1", "agentspec__helpdesk"]
     for group in (*groups, "agents", "skills"):
-        fake.publish(KEY._replace(group=group), "{}")
-        await cli.publish(KEY._replace(group=group), "{}")
-    unsupported = {("config", f"{group}/{KEY.data_id}", "unsupported") for group in groups}
+        fake.publish(ConfigKey("public", group, "helpdesk"), "{}")
+        await cli.publish(ConfigKey("public", group, "helpdesk"), "{}")
+    fake.publish(KEY._replace(group="agent"), "a")  # an ordinary YAML file
+    await cli.publish(KEY._replace(group="agent"), "a")
+    unsupported = {("config", f"{group}/helpdesk", "unsupported") for group in groups}
     assert await cli.findings(*fake.remote) == ((1, unsupported) if fake.version > 2 else (0, set()))
 
 

@@ -265,3 +265,18 @@ async def test_the_port_of_the_nacos_3_console_is_named_as_the_cause(cli, login,
         result = await cli.status(f"127.0.0.1:{console.port}", *([login] if logs_in else []))
     assert (result.exit_code, "seems to be the Nacos 3 console" in result.stdout) == (2, True)
     assert "--remote-credentials-file" not in result.stdout
+
+
+async def test_health_that_is_set_by_hand_must_be_the_same_on_both_sides(cli, fake_nacos):
+    def set_health(healthy):
+        fake_nacos.register(ORDERS, [GrpcInstance(ip="127.0.0.2", port=80, healthy=healthy)])
+        fake_nacos.batches[ORDERS][None][0]["ephemeral"] = False
+
+    unchecked = {"healthChecker": {"type": "NONE"}, "healthyCheckPort": 80, "useInstancePortForCheck": True}
+    fake_nacos.clusters[ORDERS, "DEFAULT"] = unchecked
+    set_health(False)
+    await cli.apply_manifests(fake_nacos.address)
+    assert await cli.findings(fake_nacos.address) == (0, set())
+    set_health(True)
+    result = await cli.status(fake_nacos.address)
+    assert (result.exit_code, "differs in alive" in result.stdout) == (1, True)
