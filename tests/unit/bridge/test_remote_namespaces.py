@@ -92,7 +92,7 @@ async def test_an_id_takes_precedence_over_a_display_name(nacos):
 async def test_a_user_who_cannot_list_namespaces_needs_a_permission_in_them(fake_nacos, tmp_path):
     (file := tmp_path / "credentials").write_text("nacos:any")
     fake_nacos.version = 3
-    for path in ("/v3/admin/core/namespace/list", "/v3/admin/cs/config/list"):
+    for path in ("/v3/admin/core/namespace/list", "/v3/admin/cs/history/configs"):
         fake_nacos.denied.add(path)
         assert await check(fake_nacos.address, "shop", remote_credentials_file=file) == ""
     for denied in ("/v3/admin/ns/service/list", "ServiceListRequest"):

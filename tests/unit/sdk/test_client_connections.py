@@ -280,7 +280,7 @@ class BackloggedWebSocket:
     close_code = websocket.CLOSE_ABNORMAL
 
     def __init__(self, waiting):
-        self.waiting = waiting
+        self.waiting, self.response_headers = waiting, {}
 
     async def receive_websocket_message(self):
         if not self.waiting:
