@@ -323,7 +323,10 @@ def test_no_role_allows_reading_secrets_in_all_namespaces(any_objects):
     for key, kind, rule in rules(any_objects):
         if "secrets" in rule["resources"]:
             assert kind == "Role", key
-            if set(rule["verbs"]) != {"create"}:  # "create" can't be limited to a name
+            if key == "Role/rollbook-operator":  # it watches the registry's CAs
+                registry = tls_volume(any_objects, "StatefulSet/rollbook-registry")
+                assert (rule["resourceNames"], rule["verbs"]) == ([registry["secretName"]], ["list", "watch"])
+            elif set(rule["verbs"]) != {"create"}:  # "create" can't be limited to a name
                 assert rule["resourceNames"] in (
                     ["rollbook-webhook-tls"],
                     ["rollbook-webhook-certificate"],
@@ -1073,9 +1076,15 @@ def arguments_of(objects, key):
     return objects[key]["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
-def tls_volume(objects, key):
-    volumes = objects[key]["spec"]["template"]["spec"].get("volumes", [])
-    return next((v["secret"] for v in volumes if v["name"] == "tls"), None)
+def secret_of(volume):
+    """Return the Secret that a volume mounts, either directly or as its first projected source."""
+    source = volume["projected"]["sources"][0] if "projected" in volume else volume
+    return source.get("secret", {})
+
+
+def tls_volume(found, key):
+    volumes = found[key]["spec"]["template"]["spec"]["volumes"]
+    return next(secret_of(volume) for volume in volumes if volume["name"] == "tls")
 
 
 def test_tls_applies_to_all_components_but_only_the_registry_mounts_the_key(objects):
@@ -1092,8 +1101,7 @@ def test_tls_applies_to_all_components_but_only_the_registry_mounts_the_key(obje
             f"{flag}=rollbooks://rollbook.rollbook.svc:7848",
             f"{flag}-ca=/etc/rollbook/tls/ca.crt",
         } <= set(arguments_of(found, key))
-        only = [{"key": "ca.crt", "path": "ca.crt"}]
-        assert tls_volume(found, key) == {"secretName": "mine", "items": only}
+        assert tls_volume(found, key)["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
     (endpoint,) = found["ServiceMonitor/rollbook-registry"]["spec"]["endpoints"]
     assert (endpoint["scheme"], endpoint["tlsConfig"]["serverName"]) == ("https", "rollbook.rollbook.svc")
 
@@ -1703,7 +1711,7 @@ def test_the_bridge_accepts_its_arguments_and_finds_its_files(objects, tmp_path)
         (volume,) = (volume for volume in pod["volumes"] if volume["name"] == mount["name"])
         directory = tmp_path / mount["mountPath"].lstrip("/")
         directory.mkdir(parents=True)
-        for item in volume.get("secret", {}).get("items", [{"key": "login", "path": "token"}]):
+        for item in secret_of(volume).get("items", [{"key": "login", "path": "token"}]):
             (directory / item["path"]).write_text(contents[item["key"]])
     arguments = [text.replace("=/", f"={tmp_path}/") for text in container["args"]]
     chosen = bridge_command.make_context("test", arguments).params
