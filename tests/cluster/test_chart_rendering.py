@@ -1082,9 +1082,9 @@ def secret_of(volume):
     return source.get("secret", {})
 
 
-def tls_volume(found, key):
-    volumes = found[key]["spec"]["template"]["spec"]["volumes"]
-    return next(secret_of(volume) for volume in volumes if volume["name"] == "tls")
+def tls_volume(objects, key):
+    volumes = objects[key]["spec"]["template"]["spec"].get("volumes", [])
+    return next((secret_of(v) for v in volumes if v["name"] == "tls"), None)
 
 
 def test_tls_applies_to_all_components_but_only_the_registry_mounts_the_key(objects):
