@@ -158,6 +158,8 @@ class OperatorSettings:
         if self.local_registry:
             check_registry_addresses(self.local_registry, "--local-registry")
         make_tls_context_factory(self.registry_ca, "--registry-ca")
+        if not self.ca_secret_key:
+            raise missing_value("--ca-secret-key", "a key of the Secret, such as ca.crt")
         if self.ca_secret:
             check_object_name("--ca-secret", self.ca_secret)
             check_object_name("--ca-config-map", self.ca_config_map)
