@@ -158,15 +158,7 @@ class OperatorSettings:
         if self.local_registry:
             check_registry_addresses(self.local_registry, "--local-registry")
         make_tls_context_factory(self.registry_ca, "--registry-ca")
-        if not self.ca_secret_key:
-            raise missing_value("--ca-secret-key", "a key of the Secret, such as ca.crt")
-        if self.ca_secret:
-            check_object_name("--ca-secret", self.ca_secret)
-            check_object_name("--ca-config-map", self.ca_config_map)
-            if not self.registry_ca:
-                raise missing_value("--registry-ca", "a PEM file (required with --ca-secret)")
-            if not self.registry_selector:
-                raise missing_value("--registry-selector", "a label selector (required with --ca-secret)")
+        self._check_ca_delivery()
         check_object_name("--lease-name", self.lease_name)
         if self.pod_namespace:
             check_object_name("--pod-namespace", self.pod_namespace)
@@ -180,6 +172,17 @@ class OperatorSettings:
             except ValueError:
                 accepted = "a network in CIDR notation with no host bits set, such as 10.0.0.0/8 or fd00::/8"
                 raise bad_value("--endpoint-slices-networks", network, accepted) from None
+
+    def _check_ca_delivery(self) -> None:
+        if not self.ca_secret_key:
+            raise missing_value("--ca-secret-key", "a key of the Secret, such as ca.crt")
+        if self.ca_secret:
+            check_object_name("--ca-secret", self.ca_secret)
+            check_object_name("--ca-config-map", self.ca_config_map)
+            if not self.registry_ca:
+                raise missing_value("--registry-ca", "a PEM file (required with --ca-secret)")
+            if not self.registry_selector:
+                raise missing_value("--registry-selector", "a label selector (required with --ca-secret)")
 
     @property
     def namespace_rules(self) -> NamespaceRules:
