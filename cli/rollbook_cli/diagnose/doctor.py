@@ -43,7 +43,7 @@ from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
 from rollbook_cli.diagnose.doctor_backups import check_backup_keys, check_backups, check_records
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
 from rollbook_cli.diagnose.doctor_encryption import check_encryption
-from rollbook_cli.diagnose.doctor_findings import Level
+from rollbook_cli.diagnose.doctor_findings import CERTIFICATE_WARNING_DAYS, Level
 from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum, check_replicas, check_security
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
 from rollbook_cli.output import exit_codes
@@ -74,7 +74,6 @@ CONNECT_TIMEOUT: Final = 5.0
 MAX_CLOCK_DIFFERENCE: Final = 5.0
 """Maximum tolerated clock skew in seconds. Skew affects token validation and log and event timestamps."""
 
-CERTIFICATE_WARNING_DAYS: Final = 14
 
 MAX_LISTED: Final = 10
 

@@ -17,6 +17,7 @@ import click
 import msgspec
 
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
+from rollbook_cli.diagnose.doctor_findings import CERTIFICATE_WARNING_DAYS
 from rollbook_cli.diagnose.doctor_trust import check_trust
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER, find_missing_configs
@@ -42,8 +43,6 @@ OPERATOR_RIGHTS: Final = (
 )
 """The permissions that the operator requires, as (API group, resource, verb)."""
 
-
-CERTIFICATE_WARNING_DAYS: Final = 14
 
 MANAGED_SELECTOR: Final = "rollbook.io/managed=true"
 SIDECAR_IMAGE_OPTION: Final = "--sidecar-image="

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook_cli.diagnose.doctor_findings import CERTIFICATE_WARNING_DAYS
 from rollbook_common.kubernetes import trusted_cas
 
 if TYPE_CHECKING:
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
 
 SUBJECT: Final = "trusted CAs"
 
-CA_WARNING_DAYS: Final = 14
 MAX_DESCRIBED_CAS: Final = 5
 
 
@@ -36,8 +36,8 @@ def check_tls_secret(
     elif not trusted_cas.is_issued_by(chain, cas, now):
         detail = f"the registry's certificate was not issued by a currently valid CA in {ca_key}"
         yield "error", SUBJECT, f"{detail}, which contains {describe_cas(cas)}", advice
-    elif not trusted_cas.is_issued_by(chain, cas, now + CA_WARNING_DAYS * 86400):
-        detail = f"the CA of the registry's certificate expires within {CA_WARNING_DAYS} days"
+    elif not trusted_cas.is_issued_by(chain, cas, now + CERTIFICATE_WARNING_DAYS * 86400):
+        detail = f"the CA of the registry's certificate expires within {CERTIFICATE_WARNING_DAYS} days"
         yield "warning", SUBJECT, detail, "Renew or replace the CA. See docs/guides/rotate-ca.md."
 
 
