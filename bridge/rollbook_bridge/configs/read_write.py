@@ -21,7 +21,7 @@ from rollbook.model.configs import (
     make_precondition,
 )
 from rollbook.net.http_client import config_url_path, make_scope_query
-from rollbook.net.http_requests import check_same_registry, choose_http_client
+from rollbook.net.http_requests import choose_http_client
 from rollbook_bridge.configs.core.copy_rules import CLOCK_MARGIN, MAPPING_GROUP, Version
 
 if TYPE_CHECKING:
@@ -67,8 +67,7 @@ class LocalConfigs:
         replica = connection.peer, connection.peer_boot
         if self._http is None or self._http[0] != replica:
             try:
-                http = await choose_http_client(connection, urls)
-                await check_same_registry(connection, http)
+                http = await choose_http_client(connection, urls, verify=True)
             except Problem as problem:
                 if problem.field != "http_port":
                     raise

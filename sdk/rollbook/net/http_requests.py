@@ -145,14 +145,20 @@ async def delete_config(
     return True
 
 
-async def choose_http_client(connection: HttpSender, urls: Sequence[str]) -> HttpClient:
-    """Return a client for the first URL that serves the API. Probing first avoids sending a write twice."""
+async def choose_http_client(
+    connection: HttpSender, urls: Sequence[str], *, verify: bool = False
+) -> HttpClient:
+    """Return a client for the first URL that serves the API. Probing first avoids sending a write twice.
+
+    An unrelated registry may be listening on a port that was guessed, so such a port is always verified.
+    Set ``verify`` to also verify a port that was given.
+    """
     *others, last = (_SessionHttpClient(connection, url, timeouts.CONFIG_REQUEST_TIMEOUT) for url in urls)
     for http in others:
         if (await http.send("GET", "/healthz", check_status=False)).status != HTTPStatus.NOT_FOUND:
             return http
-    if others:  # the default port is only a guess, and an unrelated registry may be listening on it
-        await check_same_registry(connection, last)
+    if others or verify:
+        await _check_same_registry(connection, last)
     return last
 
 
@@ -164,7 +170,7 @@ class _Cluster(_Member):
     members: list[_Member] = []
 
 
-async def check_same_registry(connection: HttpSender, http: HttpClient) -> None:
+async def _check_same_registry(connection: HttpSender, http: HttpClient) -> None:
     """Raise ``bad_value`` if the HTTP API does not know the replica that serves the session."""
     boot = connection.peer_boot
     if not boot:
