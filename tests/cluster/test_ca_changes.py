@@ -236,7 +236,7 @@ def test_cert_manager_renews_both_certificates_and_their_ca(shop, issuer):
     renewed, webhook = manager.renew("rollbook-registry"), manager.renew("rollbook-webhook")
     assert not is_issued_by([renewed["tls.crt"]], [before], time.time())
 
-    # Unless its kubelet has just synced, the registry still serves the old certificate to this new pod.
+    # The kubelet updates Secret volumes with a delay, so the new pod usually sees the old certificate.
     shop.assert_working()
     shop.restart(REGISTRY)
     shop.assert_working()

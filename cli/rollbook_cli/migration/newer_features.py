@@ -37,7 +37,7 @@ _TABLES: Final = {
     "skill": ("/v3/admin/ai/skills/list", "name"),
     "agent spec": ("/v3/admin/ai/agentspecs/list", "name"),
 }
-"""The listing of each feature that has its own table, and the field that names an item."""
+"""For each feature that Nacos stores in a database table, the list endpoint and the name field."""
 
 
 def find_feature(key: ConfigKey, versions: Collection[tuple[int, int]]) -> str:

@@ -122,7 +122,7 @@ class Recipe:
 
     @cached_property
     def cert_manager(self) -> Path:
-        """cert-manager's controller. Like Traefik, it is versioned by its name rather than by `key`."""
+        """The path of the cert-manager controller, which includes a hash of its sources."""
         sources = sorted((self.sources / "cert-manager").iterdir())
         digest = hashlib.sha256(b"".join(path.read_bytes() for path in sources))
         return self.bin / f"cert-manager-{digest.hexdigest()[:12]}"

@@ -230,7 +230,7 @@ async def test_outage_is_logged_again_when_its_cause_changes(
                 await eventually(lambda: "certificate verify failed" in latest_reason())
                 _, health = await caller.get("/healthz")
     assert "certificate verify failed" in health["connection_error"]
-    # The operator, the bridge, and applications have only the SDK's warning.
+    # The SDK logs the new cause too, because the operator, the bridge, and applications rely on its log.
     warnings = [record.getMessage() for record in caplog.records if record.name == "rollbook.client"]
     assert ["certificate verify failed" in warning for warning in warnings] == [False, True]
 
