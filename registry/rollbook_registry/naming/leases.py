@@ -19,6 +19,7 @@ import msgspec
 
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import LeaseId, format_url_host
+from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -32,7 +33,10 @@ CHECK_FAILURE_KEY: Final = "rollbook.io/check-failure"
 The key never appears in instance lists.
 """
 PERSISTENT_LEASE_ID: Final = LeaseId("definitions")
-MAX_INTERNED_METADATA: Final = 4096
+MAX_INTERNED_BYTES: Final = 2 * 1024 * 1024
+"""Maximum total size of the interned metadata, which can outlive the instances that it came from."""
+MAX_INTERNED_METADATA_BYTES: Final = 16 * 1024
+"""Larger metadata is not interned, so it is freed as soon as it is replaced or deregistered."""
 NO_REFS: Final[frozenset[EntryRef]] = frozenset()
 NO_ENTRIES: Final[Mapping[EntryRef, LeaseEntry]] = MappingProxyType({})
 
@@ -235,14 +239,21 @@ class EntryInterner:
 
     def __init__(self) -> None:
         self._metadata: dict[tuple[tuple[str, str], ...], dict[str, str]] = {}
+        self._metadata_bytes = 0
         self._ports: dict[int, int] = {}
 
     def intern_entry(self, entry: Entry) -> Entry:
         metadata = entry.metadata
         if metadata:
-            if len(self._metadata) >= MAX_INTERNED_METADATA:
-                self._metadata.clear()
-            metadata = self._metadata.setdefault(tuple(metadata.items()), metadata)
+            pairs = tuple(metadata.items())
+            if (shared := self._metadata.get(pairs)) is not None:
+                metadata = shared
+            elif (size := metadata_size(metadata)) <= MAX_INTERNED_METADATA_BYTES:
+                if self._metadata_bytes + size > MAX_INTERNED_BYTES:
+                    self._metadata.clear()
+                    self._metadata_bytes = 0
+                self._metadata[pairs] = metadata
+                self._metadata_bytes += size
         return msgspec.structs.replace(
             entry,
             port=self._ports.setdefault(entry.port, entry.port),

@@ -1,0 +1,18 @@
+"""Measures the memory that a piece of code leaves allocated."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+
+def measure_retained_mib(action, count):
+    """Call ``action(n)`` for each number below ``count``, and return the most memory left after a call."""
+    most = 0
+    tracemalloc.start()
+    try:
+        for n in range(count):
+            action(n)
+            most = max(most, tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    return most / 2**20
