@@ -6,9 +6,9 @@ needs to be compared only with the patterns of its own namespace.
 
 from __future__ import annotations
 
-import functools
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import bad_size, bad_value
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
@@ -54,7 +54,7 @@ def compile_wildcards(pattern: str) -> Callable[[str], bool]:
     return matches
 
 
-_compile_cached: Final = functools.lru_cache(maxsize=1024)(compile_wildcards)
+_compile_cached: Final = bounded_cache(maxsize=1024, entry_bytes=128)(compile_wildcards)
 
 
 def matches_wildcards(pattern: str, text: str) -> bool:

@@ -18,11 +18,11 @@ do not have the key ``k``.
 
 from __future__ import annotations
 
-import functools
 import re
 from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
 from rollbook.phrases import Phrase, gettext_noop
 
@@ -107,7 +107,7 @@ class _SelectorToken(NamedTuple):
         return "end of input" if self.kind == "end" else repr(self.text)
 
 
-@functools.lru_cache(maxsize=1024)
+@bounded_cache(maxsize=1024, entry_bytes=128)  # a parsed selector can be 40 times as large as its text
 def parse_selector(text: str, field: str = "selector") -> Selector:
     """Parse a selector. An empty selector matches every instance.
 

@@ -6,10 +6,10 @@ visitor's browser.
 
 from __future__ import annotations
 
-import functools
 import ipaddress
 from typing import TYPE_CHECKING, Final
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def is_allowed_host(host: bytes | None, allowed_hosts: Collection[str]) -> bool:
     return "." not in name or name.endswith(_PRIVATE_SUFFIXES) or name in allowed_hosts
 
 
-@functools.lru_cache(maxsize=256)
+@bounded_cache(maxsize=256)
 def _strip_port(host: bytes) -> str:
     text = host.decode("ascii", "replace").lower()
     if text.startswith("["):
@@ -80,12 +80,12 @@ def _strip_port(host: bytes) -> str:
     return text.partition(":")[0].removesuffix(".")
 
 
-@functools.lru_cache(maxsize=256)
+@bounded_cache(maxsize=256)
 def _is_address_or_own_name(host: bytes) -> bool:
     return _is_loopback_host(host) or _parse_host_address(_strip_port(host)) is not None
 
 
-@functools.lru_cache(maxsize=256)
+@bounded_cache(maxsize=256)
 def _is_loopback_host(host: bytes) -> bool:
     name = _strip_port(host)
     if name == "localhost" or name.endswith((".localhost", SERVICE_HOST_SUFFIX)):

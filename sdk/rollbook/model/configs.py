@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import bad_size, bad_value
 from rollbook.model.identifiers import (
     DEFAULT_GROUP,
@@ -84,7 +84,7 @@ class ConfigKey(NamedTuple):
         return "/".join(self)
 
 
-@functools.lru_cache(maxsize=16_384)
+@bounded_cache(maxsize=16_384)
 def make_config_key(
     data_id: str, *, namespace: str = DEFAULT_NAMESPACE, group: str = DEFAULT_GROUP
 ) -> ConfigKey:

@@ -15,6 +15,7 @@ import sys
 import unicodedata
 from typing import Final, NamedTuple, NewType
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import bad_value
 from rollbook.model.name_caches import cache_names
 from rollbook.phrases import Phrase
@@ -302,7 +303,7 @@ def parse_instance_key(value: str, field: str = "key") -> InstanceKeyParts:
     )
 
 
-@functools.lru_cache(maxsize=16_384)
+@bounded_cache(maxsize=16_384)
 def check_data_id(value: str, field: str = "dataId") -> str:
     return _check_config_name(value, field, MAX_DATA_ID_LENGTH)
 

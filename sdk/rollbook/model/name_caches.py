@@ -5,8 +5,9 @@ After a mass removal, their entries would keep the memory pages of the removed i
 
 from __future__ import annotations
 
-import functools
 from typing import TYPE_CHECKING, Final, TypeVar
+
+from rollbook.caches import bounded_cache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -17,12 +18,12 @@ _cache_clearers: Final[list[Callable[[], None]]] = []
 
 
 def cache_names(maxsize: int) -> Callable[[T], T]:
-    """Return a decorator like `functools.lru_cache`, whose cache `clear_name_caches` empties."""
+    """Return a decorator like `bounded_cache`, whose cache `clear_name_caches` empties."""
 
     def decorate(function: T) -> T:
-        cached = functools.lru_cache(maxsize)(function)  # type: ignore[arg-type, var-annotated]
-        _cache_clearers.append(cached.cache_clear)
-        return cached  # type: ignore[return-value]
+        cached = bounded_cache(maxsize)(function)
+        _cache_clearers.append(cached.cache_clear)  # type: ignore[attr-defined]
+        return cached
 
     return decorate
 

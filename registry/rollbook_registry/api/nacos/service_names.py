@@ -6,10 +6,10 @@ reproduce the Nacos error messages that clients depend on.
 
 from __future__ import annotations
 
-import functools
 import re
 from typing import TYPE_CHECKING, Final
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, bad_value
 from rollbook.model import identifiers
 from rollbook.model.identifiers import DEFAULT_CLUSTER, DEFAULT_GROUP, DEFAULT_NAMESPACE
@@ -83,7 +83,7 @@ def parse_cluster_filter(text: str) -> frozenset[str]:
     return _cached_cluster_filter(check_cluster_filter(text))
 
 
-@functools.lru_cache(maxsize=1024)
+@bounded_cache(maxsize=1024, entry_bytes=128)
 def _cached_cluster_filter(text: str) -> frozenset[str]:
     return frozenset(part.strip() for part in text.split(",") if part.strip())
 

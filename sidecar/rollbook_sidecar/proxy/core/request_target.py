@@ -11,11 +11,11 @@ the request, so it cannot be used as an open proxy.
 
 from __future__ import annotations
 
-import functools
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, bad_value
 from rollbook_common.net.browser_origin import SERVICE_HOST_SUFFIX
 from rollbook_sidecar import settings_formats
@@ -87,12 +87,12 @@ def parse_request_target(method: str, raw_target: str, home_namespace: str) -> R
     return RequestTarget(_parse_host_service(authority, home_namespace), f"{path}{query or ''}", authority)
 
 
-@functools.lru_cache(maxsize=1024)
+@bounded_cache(maxsize=1024)
 def _parse_path_service(text: str, home_namespace: str) -> ServiceKey:
     return settings_formats.parse_service(unquote(text), "service", home_namespace)
 
 
-@functools.lru_cache(maxsize=1024)
+@bounded_cache(maxsize=1024)
 def _parse_host_service(authority: str, home_namespace: str) -> ServiceKey:
     host, _, port = authority.partition(":")
     if "@" in authority or not host.lower().endswith(SERVICE_HOST_SUFFIX):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
+from rollbook.caches import bounded_cache
 from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_internals import SERVER_HEADER
 from rollbook_common.net.http_fast_path import ResponseEncoder
@@ -98,7 +99,7 @@ class FastPath:
         self._encoder = ResponseEncoder(f"Server: {SERVER_HEADER}\r\n")
         # Responses contain a Date header, so the cache key includes the current second.
         self._encode_cached_reply = lru_cache(REPLY_CACHE_SIZE)(self._encode_reply)
-        self._cached_find_handler = lru_cache(REQUEST_LINE_CACHE_SIZE)(self._find_handler)
+        self._cached_find_handler = bounded_cache(REQUEST_LINE_CACHE_SIZE)(self._find_handler)
 
     def try_handle_request(self, request: FastPathRequest) -> bytes | Awaitable[bytes] | None:
         """Return the encoded response, an awaitable for it, or ``None`` to fall back to aiohttp.
