@@ -151,7 +151,10 @@ def unmap_ipv4(address: str) -> str:
 def check_ip(value: str, field: str = "ip") -> str:
     """Validate an IP address or host name, and return its canonical form."""
     # Most addresses are already canonical IPv4. They bypass the cache, which they would otherwise overflow.
-    return value if _IPV4.fullmatch(value) else _normalize_ip(value, field)
+    if _IPV4.fullmatch(value):
+        return value
+    # `ipaddress` splits and quotes its whole input. An oversized value is still invalid after truncation.
+    return _normalize_ip(value[: 2 * MAX_HOST_LENGTH], field)
 
 
 def check_client_ip(value: str, field: str = "ip") -> str:

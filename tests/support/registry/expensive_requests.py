@@ -563,6 +563,16 @@ grpc(
     "at most",
 )
 grpc("Config{Query,Remove}Request", "long name", lambda: {"dataId": "a" * ALMOST_10_MIB}, "illegal")
+grpc(
+    "{Instance,PersistentInstance}Request",
+    "long address",
+    lambda: {
+        "serviceName": "a",
+        "type": "registerInstance",
+        "instance": {"ip": "ab." * (ALMOST_10_MIB // 3), "port": 80},
+    },
+    "host name",
+)
 grpc("ServiceQueryRequest", "many headers", dict, "at most 65536", headers=lambda: many_pairs(100_000))
 grpc(
     "{ServiceQuery,SubscribeService}Request",

@@ -11,7 +11,7 @@ from rollbook.errors import Problem
 from rollbook.model.identifiers import DEFAULT_CLUSTER, format_url_host
 from rollbook_registry.api.http.audit_events import ROUTINE_ACTIONS, format_target
 from rollbook_registry.api.nacos.service_names import parse_service_key
-from rollbook_registry.auth.audit import AuditedRequest
+from rollbook_registry.auth.audit import MAX_TEXT_LENGTH, AuditedRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -186,12 +186,19 @@ def audit_grpc_request(
 def _format_service(name: str, group: str, namespace: str) -> str:
     with contextlib.suppress(Problem):
         return str(parse_service_key(name, group, namespace))
-    return name
+    return _truncate(name)
 
 
 def _format_key(ip: str, port: object, cluster: str) -> str:
+    ip, cluster = _truncate(ip), _truncate(cluster)
     return f"/{format_url_host(ip)}:{port}:{cluster or DEFAULT_CLUSTER}" if ip else ""
 
 
 def _format_config(data_id: str, group: str, tenant: str) -> str:
+    data_id, group, tenant = map(_truncate, (data_id, group, tenant))
     return format_target({"dataId": data_id, "group": group, "namespace": tenant})
+
+
+def _truncate(name: str) -> str:
+    """Drop the part of a name that would not be logged. A rejected name can be several megabytes long."""
+    return name[: MAX_TEXT_LENGTH + 1]
