@@ -35,8 +35,9 @@ _NUMBER_PATTERN: Final = r"([0-9]+(?:\.[0-9]+)?)"
 _UNIT_SECONDS: Final = {"d": 86400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 _PLAIN_SECONDS: Final = re.compile(_NUMBER_PATTERN)
 _DURATION: Final = re.compile(
-    r"\s*".join(f"(?:{_NUMBER_PATTERN} ?{unit}(?![a-z]))?" for unit in _UNIT_SECONDS), re.IGNORECASE
+    r"\s*+".join(f"(?:{_NUMBER_PATTERN} ?{unit}(?![a-z]))?" for unit in _UNIT_SECONDS), re.IGNORECASE
 )
+"""The gaps are possessive. Otherwise, every way of dividing a run of spaces among them would be tried."""
 
 
 def parse_boolean(text: str) -> bool:

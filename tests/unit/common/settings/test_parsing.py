@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 
 import pytest
 from hypothesis import given
@@ -57,6 +58,13 @@ def test_valid_durations(text, seconds):
 def test_invalid_duration_error_shows_the_accepted_form(text):
     with pytest.raises(ValueError, match=r"^a duration such as 500ms, 15s, 1m30s, 2h or 1d$"):
         parse_duration(text)
+
+
+def test_a_duration_with_many_spaces_is_rejected_without_backtracking():
+    start = time.process_time()
+    with pytest.raises(ValueError, match="a duration such as"):
+        parse_duration("1d" + " " * 300 + "x")
+    assert time.process_time() - start < 1
 
 
 @given(st.integers(0, 10**9), st.sampled_from(["ms", "s", "m", "h", "d"]))
