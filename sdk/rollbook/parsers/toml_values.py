@@ -1,7 +1,7 @@
 """Parses TOML with ``tomllib``, after rejecting the input that it cannot handle cheaply.
 
 ``tomllib`` recurses into nested values, takes quadratic time and memory for a dotted key, and keeps about
-1 KB of bookkeeping for every table and array.
+1 KB of bookkeeping for every table and array. It also copies the full path of each table in a dotted key.
 """
 
 from __future__ import annotations
@@ -21,10 +21,15 @@ from rollbook.parsers.findings import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from rollbook.parsers.findings import ContentError
 
 MAX_TOML_DEPTH: Final = 100
+"""Maximum combined depth of a table header and the dotted keys, inline tables and arrays below it."""
 MAX_TOML_TABLES: Final = 250_000
+_LEVELS_PER_TABLE: Final = 10
+"""A table in a dotted key counts once more for this many levels of depth, because its path is longer."""
 
 # Closing quotes are optional, so that an unterminated string is scanned only once.
 _PART: Final = re.compile(r"""[\w-]++|"(?:[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?""")
@@ -52,21 +57,44 @@ def parse_toml(text: str, *, max_tables: int = MAX_TOML_TABLES) -> dict[str, Any
 
 def check_toml_limits(text: str, max_tables: int = MAX_TOML_TABLES) -> None:
     """Raise `ContentError` if the text would be too expensive for ``tomllib``."""
-    depth = tables = 0
-    for token in _TOKEN.finditer(text):
+    tables = 0
+    for token, dots, depth in _scan_tokens(text):
         word = token["word"] or ""
-        dots = len(_PART.findall(word)) - 1 if "." in word else 0
-        depth += bool(token["open"]) - bool(token["close"])
+        tables += bool(token["open"])
         # A single dot outside an assignment is usually a decimal point.
-        tables += bool(token["open"]) + (dots if dots > 1 or token["equals"] else 0)
+        if dots > 1 or token["equals"]:
+            tables += dots * (1 + depth // _LEVELS_PER_TABLE)
         if depth > MAX_TOML_DEPTH or dots >= MAX_TOML_DEPTH:
             raise make_depth_error(text, token.start(), MAX_TOML_DEPTH)
         if tables > max_tables:
-            excess = f"too many tables and arrays (the limit is {max_tables:,})"
+            excess = f"too many tables and arrays (the limit is {max_tables:,}, or fewer if deeply nested)"
             raise make_limit_error(text, token.start(), excess)
         if len(word) > MAX_NUMBER_LENGTH and word[0] not in "\"'":
             excess = f"the unquoted key or value is too long (the limit is {MAX_NUMBER_LENGTH:,} characters)"
             raise make_limit_error(text, token.start(), excess)
+
+
+def _scan_tokens(text: str) -> Iterator[tuple[re.Match[str], int, int]]:
+    """Yield each token, the number of dots that separate its parts, and its depth in the document."""
+    outer_depths: list[int] = []  # the depth just outside each open bracket
+    header_depth = depth = 0
+    is_header = is_value = False
+    for token in _TOKEN.finditer(text):
+        word = token["word"] or ""
+        dots = len(_PART.findall(word)) - 1 if "." in word else 0
+        if token["open"]:
+            if not outer_depths and not is_value:
+                is_header, depth = True, 0
+            outer_depths.append(depth)
+            depth += 1
+        elif token["close"] and outer_depths:
+            is_header, depth = False, outer_depths.pop()
+        elif token["equals"]:
+            depth = (outer_depths[-1] + 1 if outer_depths else header_depth) + dots
+        elif is_header:
+            header_depth = depth = dots + 1
+        is_value = bool(token["equals"])
+        yield token, dots, depth
 
 
 def _convert_error(text: str, message: str) -> ContentError:
