@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 MAX_DEPTH: Final = 64
 """Maximum nesting depth. It is far more than any manifest needs, and keeps the parsers' recursion bounded."""
 
-TOO_DEEP: Final = f"lists and objects must not be nested more than {MAX_DEPTH} levels deep"
+_MAX_FIELD_LENGTH: Final = 512
+"""Longer paths are truncated. Otherwise, a long key would be copied into the path of every value below it."""
 
 _MAX_INTEGER_LENGTH: Final = 100
 
@@ -52,7 +53,7 @@ class Document(NamedTuple):
 
 
 def join_field(parent: str, key: str) -> str:
-    return f"{parent}.{key}" if parent else key
+    return (f"{parent}.{key}" if parent else key)[:_MAX_FIELD_LENGTH]
 
 
 def make_duplicate_error(field: str, *, line: int, first_line: int) -> DocumentError:
@@ -118,5 +119,7 @@ def _scan_json(text: str) -> dict[str, int]:
             if first in "[{":
                 stack.append(_Container(path, is_object=first == "{"))
             if len(stack) > MAX_DEPTH:
-                raise DocumentError(line, f"invalid JSON: {TOO_DEEP}")
+                raise DocumentError(
+                    line, f"invalid JSON: nested too deeply (the limit is {MAX_DEPTH} levels)"
+                )
     return lines

@@ -11,87 +11,20 @@ import re
 from typing import Any, Final
 
 import yaml
-from yaml.composer import Composer
-from yaml.constructor import SafeConstructor
-from yaml.resolver import Resolver
 
+from rollbook.parsers.findings import ContentError
+from rollbook.parsers.yaml_events import LONG_GAP
 from rollbook_cli.manifests.documents import (
     MAX_DEPTH,
-    TOO_DEEP,
     Document,
     DocumentError,
     join_field,
     make_duplicate_error,
 )
-
-MAX_ALIASED_VALUES: Final = 1_000_000
-"""Maximum number of values that the aliases in a file expand to. Nested aliases grow exponentially."""
-
-_CHARACTERS_PER_VALUE: Final = 1000
-"""A long string counts as several values, because it takes longer to validate."""
+from rollbook_common.files.yaml_loader import LimitedLoader
 
 _NON_BREAKING_SPACE: Final = re.compile(r"[ -]*\xa0|[^:]*:\xa0")
 """Matches a non-breaking space in the indentation or after a key, where YAML requires a regular space."""
-
-
-class _Loader(Composer, SafeConstructor, Resolver):
-    """Builds values from a parser's events, with limits on nesting and aliases.
-
-    Nodes are composed in Python even if the events come from libyaml, because its composer overflows the C
-    stack on deeply nested input.
-    """
-
-    def __init__(self, parser: Any) -> None:
-        Composer.__init__(self)
-        SafeConstructor.__init__(self)
-        Resolver.__init__(self)
-        self.check_event = parser.check_event
-        self.peek_event = parser.peek_event
-        self.get_event = parser.get_event
-        self._depth = self._values = self._aliased_values = 0
-        self._anchor_sizes: dict[str, int] = {}
-
-    def compose_node(self, parent: Any, index: Any) -> Any:
-        event = self.peek_event()
-        line, before = event.start_mark.line + 1, self._values
-        if isinstance(event, yaml.AliasEvent):
-            node = super().compose_node(parent, index)
-            self._count_alias(str(event.anchor), line)
-            return node
-        self._depth += 1
-        if self._depth > MAX_DEPTH:
-            raise DocumentError(line, f"invalid YAML: {TOO_DEEP}")
-        self._anchor_sizes.pop(event.anchor, None)
-        self._values += 1 + len(getattr(event, "value", "")) // _CHARACTERS_PER_VALUE
-        node = super().compose_node(parent, index)
-        self._depth -= 1
-        if event.anchor is not None:
-            self._anchor_sizes[event.anchor] = self._values - before
-        return node
-
-    def _count_alias(self, anchor: str, line: int) -> None:
-        size = self._anchor_sizes.get(anchor)
-        if size is None:
-            raise DocumentError(line, f"invalid YAML: the alias *{anchor} must not be inside its own anchor")
-        self._values += size
-        self._aliased_values += size
-        if self._aliased_values > MAX_ALIASED_VALUES:
-            raise DocumentError(
-                line, f"invalid YAML: aliases must not expand to more than {MAX_ALIASED_VALUES:,} values"
-            )
-
-    def construct_object(self, node: Any, deep: bool = False) -> Any:  # noqa: FBT001, FBT002  # PyYAML's signature
-        if node.tag == "tag:yaml.org,2002:value":
-            return node.value  # YAML 1.1 reserves "=", but Kubernetes reads it as a string.
-        try:
-            return super().construct_object(node, deep)
-        except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError):
-            # PyYAML does not validate values such as `2024-13-45` or `!!bool maybe` before converting them.
-            raise DocumentError(
-                node.start_mark.line + 1,
-                f"invalid YAML: the value is not a valid {node.tag.rpartition(':')[2]}; if it is meant to "
-                "be a string, put it in quotes",
-            ) from None
 
 
 def parse_yaml(text: str) -> list[Document]:
@@ -100,14 +33,15 @@ def parse_yaml(text: str) -> list[Document]:
     Raises:
         DocumentError: the text is not valid YAML, has a duplicate key, or exceeds a limit.
     """
-    if yaml.__with_libyaml__:
+    # Long runs of whitespace make libyaml slow. They cannot be rejected, because an export may contain them.
+    if yaml.__with_libyaml__ and not LONG_GAP.search(text):
         # If libyaml fails, retry with the Python parser so that errors are the same on every installation.
         with contextlib.suppress(yaml.YAMLError, ValueError):
-            return _load_documents(yaml.CSafeLoader(text))
+            return _load_documents(yaml.CSafeLoader(text), text)
     parser = None
     try:
         parser = yaml.SafeLoader(text)
-        return _load_documents(parser)
+        return _load_documents(parser, text)
     except yaml.reader.ReaderError as error:
         raise DocumentError(
             text.count("\n", 0, error.position) + 1,
@@ -123,13 +57,17 @@ def parse_yaml(text: str) -> list[Document]:
         ) from None
 
 
-def _load_documents(parser: Any) -> list[Document]:
-    loader, documents = _Loader(parser), []
-    while loader.check_node():
-        node = loader.get_node()
-        lines: dict[str, int] = {}
-        _collect_lines(node, "", lines, set())
-        documents.append(Document(loader.construct_document(node), lines))
+def _load_documents(parser: Any, text: str) -> list[Document]:
+    documents = []
+    try:
+        loader = LimitedLoader(parser, text, max_depth=MAX_DEPTH)
+        while loader.check_node():
+            node = loader.get_node()
+            lines: dict[str, int] = {}
+            _collect_lines(node, "", lines, set())
+            documents.append(Document(loader.construct_document(node), lines))
+    except ContentError as error:
+        raise DocumentError(error.finding.line, f"invalid YAML: {error.finding.message}") from None
     return documents
 
 

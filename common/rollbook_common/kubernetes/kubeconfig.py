@@ -19,6 +19,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
+from rollbook.parsers.findings import ContentError
+from rollbook_common.files.text_encoding import decode_text
+from rollbook_common.files.yaml_loader import LimitedLoader
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -26,6 +30,7 @@ SECTIONS: Final = {"clusters": "cluster", "users": "user", "contexts": "context"
 PATH_FIELDS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 # removed in Kubernetes 1.26 and 1.19, respectively
 UNSUPPORTED_CREDENTIALS: Final = ("auth-provider", "username")
+MAX_DEPTH: Final = 64
 
 
 def read_kubeconfig(paths: str) -> dict[str, Any]:
@@ -94,7 +99,7 @@ def _read_current_context(paths: str) -> dict[str, Any]:
         )
     proxy = str(cluster.get("proxy-url") or "")
     if proxy and not proxy.startswith(("http://", "https://")):
-        shown = re.sub(r"[^/]*@", "***@", proxy)
+        shown = re.sub(r"(?<![^/])[^/]*@", "***@", proxy)  # the lookbehind keeps the search linear
         raise LookupError(f"{paths}: invalid proxy-url {shown!r}: must be a URL such as http://HOST:PORT")
     return {
         "current-context": name,
@@ -106,8 +111,11 @@ def _read_current_context(paths: str) -> dict[str, Any]:
 
 def _load_kubeconfig(file: Path) -> dict[str, Any]:
     try:
-        loaded = yaml.safe_load(file.read_bytes()) or {}  # pass bytes so that PyYAML can detect UTF-16
-    except yaml.YAMLError as error:
+        text = decode_text(file.read_bytes())
+        loaded = LimitedLoader(yaml.SafeLoader(text), text, max_depth=MAX_DEPTH).get_single_data() or {}
+    except ContentError as error:
+        raise LookupError(f"{file} is not valid YAML: {error}") from None
+    except (yaml.YAMLError, ValueError) as error:
         # PyYAML's message quotes the offending line, which may contain a token.
         mark = getattr(error, "problem_mark", None)
         place = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "the file's encoding"

@@ -29,9 +29,9 @@ MAX_WHITESPACE: Final = 10_000
 MAX_TAG_DIRECTIVES_LENGTH: Final = 1000
 """libyaml compares every ``%TAG`` directive with all earlier ones, and copies its prefix into every tag."""
 
-_BLANKS: Final = f" \t{LINE_BREAKS}"
-_LONG_GAP: Final = re.compile(rf"[{_BLANKS}](?<![{_BLANKS}]{{2}})[{_BLANKS}]{{{MAX_WHITESPACE},}}+(?!\Z)")
-_TAG_DIRECTIVE: Final = re.compile(rf"%TAG(?<![^{LINE_BREAKS}\ufeff]%TAG)[ \t].*")
+_BLANKS: Final = f" \t\r{LINE_BREAKS}"
+LONG_GAP: Final = re.compile(rf"[{_BLANKS}](?<![{_BLANKS}]{{2}})[{_BLANKS}]{{{MAX_WHITESPACE},}}+(?!\Z)")
+_TAG_DIRECTIVE: Final = re.compile(rf"%TAG(?<![^\r{LINE_BREAKS}\ufeff]%TAG)[ \t].*")
 _POSSIBLE_ANCHOR: Final = re.compile(rf"""[&*](?<![^\s\[{{,:?].)[^\s{FALSE_SPACES}\[\]{{}},:"'\\]+""")
 
 _REASONS: Final = (
@@ -73,13 +73,18 @@ def prepare_source(text: str) -> str:
     if text.startswith("\ufeff"):
         # libyaml would skip a second byte order mark without counting it, which shifts every position.
         raise make_syntax_error(text, 0, "YAML")
-    if sum(map(len, _TAG_DIRECTIVE.findall(text))) > MAX_TAG_DIRECTIVES_LENGTH:
-        excess = f"the %TAG directives are too long (the limit is {MAX_TAG_DIRECTIVES_LENGTH:,} characters)"
-        raise make_limit_error(text, text.index("%TAG"), excess)
-    if (found := _LONG_GAP.search(text)) is not None:
+    check_tag_directives(text)
+    if (found := LONG_GAP.search(text)) is not None:
         excess = f"too much consecutive whitespace (the limit is {MAX_WHITESPACE:,} characters)"
         raise make_limit_error(text, found.start(), excess)
     return _mask_anchors(text) if "&" in text else text
+
+
+def check_tag_directives(text: str) -> None:
+    """Raise `ContentError` if the ``%TAG`` directives exceed their limit."""
+    if sum(map(len, _TAG_DIRECTIVE.findall(text))) > MAX_TAG_DIRECTIVES_LENGTH:
+        excess = f"the %TAG directives are too long (the limit is {MAX_TAG_DIRECTIVES_LENGTH:,} characters)"
+        raise make_limit_error(text, text.index("%TAG"), excess)
 
 
 def _mask_anchors(text: str) -> str:

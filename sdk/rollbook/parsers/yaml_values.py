@@ -6,10 +6,11 @@ shares the value of its anchor, so nested aliases take no additional memory.
 
 from __future__ import annotations
 
+import datetime as dt
 from typing import TYPE_CHECKING, Any, Final
 
 import yaml
-from yaml.constructor import ConstructorError, SafeConstructor
+from yaml.constructor import BaseConstructor, ConstructorError, SafeConstructor
 
 from rollbook.parsers.findings import MAX_NUMBER_LENGTH, make_limit_error, make_syntax_error
 from rollbook.parsers.yaml_events import get_offset, make_yaml_error, prepare_source, read_events
@@ -21,6 +22,8 @@ MAX_VALUES: Final = 600_000
 """PyYAML builds a node of several hundred bytes for every value."""
 MAX_MERGED_KEYS: Final = 1_000_000
 """Unlike an alias, a merge key copies entries, so nested merges grow exponentially."""
+MAX_COLLIDING_KEYS: Final = 16
+"""A dictionary compares all keys that have the same hash, and only the hashes of strings are randomized."""
 
 STANDARD_TAG: Final = "tag:yaml.org,2002:"
 
@@ -106,10 +109,36 @@ def _construct_without_tag(loader: Any, node: Any) -> Any:
     return loader.construct_yaml_seq(node) if isinstance(node, yaml.SequenceNode) else node.value
 
 
-class _Constructor(SafeConstructor):
+class CollisionCheckingConstructor(SafeConstructor):
+    """The base of every YAML loader. It rejects mappings and sets that would take quadratic time to build."""
+
     def __init__(self, text: str) -> None:
-        super().__init__()
+        SafeConstructor.__init__(self)
         self.text = text
+
+    def construct_mapping(self, node: Any, deep: bool = False) -> Any:  # noqa: FBT001, FBT002  # PyYAML's signature
+        if isinstance(node, yaml.MappingNode):
+            # Merge first, because the colliding keys can come from several mappings.
+            self.flatten_mapping(node)
+            if len(node.value) > MAX_COLLIDING_KEYS:
+                self._check_collisions(node)
+        return BaseConstructor.construct_mapping(self, node, deep)
+
+    def _check_collisions(self, node: Any) -> None:
+        keys_by_hash: dict[int, set[object]] = {}
+        for key_node, _ in node.value:
+            key = self.construct_object(key_node)
+            if isinstance(key, (int, float, dt.date)):
+                keys = keys_by_hash.setdefault(hash(key), set())
+                keys.add(key)
+                if len(keys) > MAX_COLLIDING_KEYS:
+                    excess = f"too many unquoted keys have the same hash (the limit is {MAX_COLLIDING_KEYS})"
+                    raise make_limit_error(self.text, get_offset(key_node), excess)
+
+
+class _Constructor(CollisionCheckingConstructor):
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
         self._merged_keys = 0
 
     def flatten_mapping(self, node: Any) -> None:

@@ -113,11 +113,21 @@ def _nest(depth, unit):
     return "[" * depth + unit + "]" * depth + ","
 
 
-_ALIAS_BOMB = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(50))
+ALIAS_BOMB = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(50))
 _MERGE_BOMB = "a0: &a0 {x: 1}\n" + "".join(
     f"a{n + 1}: &a{n + 1} {{<<: [{f'*a{n},' * 9}]}}\n" for n in range(50)
 )
 _ENTITY_BOMB = '<!ENTITY e0 "x">' + "".join(f'<!ENTITY e{n + 1} "{f"&e{n};" * 9}">' for n in range(50))
+
+_SAME_HASH = [n * sys.hash_info.modulus for n in range(1, 21)]
+COLLIDING_KEYS = {
+    "integers": "".join(f"{key}: 1\n" for key in _SAME_HASH),
+    "floats": "".join(f"{2.0 ** (61 * n):.17e}: 1\n" for n in range(-10, 10)),
+    "set": "!!set\n" + "".join(f"? {key:#x}\n" for key in _SAME_HASH),
+    "merged": "<<:\n" + "".join(f"- {key}: 1\n" for key in _SAME_HASH),
+    "aliased": "".join(f"k{key}: &{key} {key}\n*{key} : 1\n" for key in _SAME_HASH),
+}
+"""YAML mappings with 20 different keys that have the same hash."""
 
 # Maps a file name to a function that creates the content, and to a part of the expected finding, if any.
 EXPENSIVE = {
@@ -136,7 +146,7 @@ EXPENSIVE = {
     "flow.yaml": (lambda: fill("1,", "[", "]"), ""),
     "keys.yaml": (lambda: fill("k@,", "{", "}"), ""),
     "anchors.yaml": (lambda: fill("&@ ,", "[", "]"), ""),
-    "aliases.yaml": (lambda: _ALIAS_BOMB + _MERGE_BOMB.replace("a", "b"), ""),
+    "aliases.yaml": (lambda: ALIAS_BOMB + _MERGE_BOMB.replace("a", "b"), ""),
     "base-60.yaml": (lambda: fill(":1", "? 1"), ""),
     "whitespace.yaml": (lambda: fill("b ", "a" + " " * 500_000), "the limit is 10,000 characters"),
     "directives.yaml": (lambda: fill("%TAG !@! a\n", end="--- a"), "the limit is 1,000 characters"),
@@ -149,6 +159,7 @@ EXPENSIVE = {
     "dotted-key.toml": (lambda: fill("a.", end="a=1"), "the limit is 100 levels"),
     "header.toml": (lambda: fill("a.", "[", "a]"), "the limit is 100 levels"),
     "dotted-keys.toml": (lambda: fill("@" + ".a" * 90 + "=1\n"), "the limit is 100,000"),
+    "deep-table.toml": (lambda: fill("@" + ".a" * 98 + "=1\n", "[" + "a." * 98 + "a]\n"), "100 levels"),
     "tables.toml": (lambda: fill("[@]\n"), "the limit is 100,000"),
     "arrays.toml": (lambda: fill("@=[]\n"), "the limit is 100,000"),
     "nested.toml": (lambda: fill("[", "a="), "the limit is 100 levels"),

@@ -11,10 +11,11 @@ import re
 import click
 import pytest
 import yaml
+from tests.support.configs.content_samples import COLLIDING_KEYS
 from tests.support.configs.manifests import Cli, config, manifest
 from tests.support.registry.logins import start_with_users
 
-from rollbook_cli.manifests.file_loading import read_manifests
+from rollbook_cli.manifests.file_loading import read_documents, read_manifests
 
 HEAD = "apiVersion: rollbook.io/v1alpha1\nkind: "
 POLICY = f"{HEAD}ServicePolicy\nspec:\n  service: db\n"
@@ -159,8 +160,11 @@ BOMB = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [*a{n - 1}, *a{n - 1}]}}
         ("a.yaml", f"{HEAD}ServicePolicy\nspec: {{}}", "3: spec.service is required: must be the name of a"),
         ("a.yaml", "a: &a [*a]", "1: invalid YAML: the alias *a must not be inside its own anchor"),
         ("a.yaml", BOMB, "18: invalid YAML: aliases must not expand to more than 1,000,000 values"),
-        ("a.yaml", "a: " + "[" * 100_000, "1: invalid YAML: lists and objects must not be nested"),
-        ("a.json", "[" * 100_000, "1: invalid JSON: lists and objects must not be nested more than 64"),
+        ("a.yaml", "a: " + "[" * 100_000, "1: invalid YAML: nested too deeply (the limit is 64 levels)"),
+        ("a.yaml", COLLIDING_KEYS["integers"], "17: invalid YAML: too many unquoted keys have the same hash"),
+        ("a.yaml", "a: 1" + ":1" * 3000, "1: invalid YAML: the number is too long (the limit is 4,300"),
+        ("a.yaml", "%TAG !a! " + "a" * 2000 + "\n---", "1: invalid YAML: the %TAG directives are too long"),
+        ("a.json", "[" * 100_000, "1: invalid JSON: nested too deeply (the limit is 64 levels)"),
         ("a.json", '{"spec": {"a": "}",\n"\\u0061": 2}}',
          "2: duplicate key spec.a (first defined at line 1)"),
         ("a.json", '{"kind": "List",\n"items": 1}', "2: invalid items: must be a list of manifests"),
@@ -172,6 +176,20 @@ BOMB = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [*a{n - 1}, *a{n - 1}]}}
 def test_an_error_names_the_line_and_the_accepted_form(tmp_path, name, text, error):
     (tmp_path / name).write_text(text)
     assert find_error(tmp_path).startswith(f"{tmp_path / name}:{error}")
+
+
+@pytest.mark.parametrize("template", ['{{"{}": {}}}', "? {}\n: {}"], ids=["json", "yaml"])
+def test_a_long_key_is_not_copied_for_every_value_below_it(tmp_path, template):
+    (tmp_path / "a").write_text(template.format("k" * 50_000, [1] * 500))
+    [document] = read_documents(tmp_path / "a")
+    assert sum(map(len, document.lines)) < 500_000
+
+
+def test_a_long_run_of_whitespace_is_read_without_libyaml(tmp_path, monkeypatch):
+    monkeypatch.setattr(yaml, "CSafeLoader", None, raising=False)
+    text = "a" + " " * 20_000 + "b"
+    (tmp_path / "a").write_text(text)
+    assert read_documents(tmp_path / "a")[0].value == text
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.configs.content_samples import EVERYDAY, EXPENSIVE, SPRING, fill
+from tests.support.configs.content_samples import COLLIDING_KEYS, EVERYDAY, EXPENSIVE, SPRING, fill
 
 from rollbook.errors import Problem
 from rollbook.model.configs import guess_config_type
@@ -136,6 +136,37 @@ def test_toml_limits_ignore_strings_and_comments(template):
     text = template.format("[a." * 200 + "b." * 5000)
     assert parse_config_value(text, "toml") == tomllib.loads(text)
     assert "the limit is 100 levels" in check_syntax(text + "\n" + "c." * 100 + "c = 1", "toml")[0].message
+
+
+@pytest.mark.parametrize("header", ["[{}]", "[[{}]]"])
+@pytest.mark.parametrize(
+    "template", ["{0}.{0} = 1", "{0} = {{{0} = 1}}", "b = [[1], {{c = [1], {0} = {{{0} = 1}}}}]"]
+)
+def test_toml_depth_adds_up_across_headers_keys_and_values(header, template):
+    key = ".".join("a" * 40)
+    line = template.format(key)
+    text = f"{header.format(key)}\n{line}"
+    assert "the limit is 100 levels" in check_syntax(text, "toml")[0].message
+    # The depth starts again at each header.
+    text = f"{header.format(key)}\nb = [1]\n{header.format('c')}\n{line}\n[d.{key}]"
+    assert parse_config_value(text, "toml") == tomllib.loads(text)
+
+
+def test_deeply_nested_toml_tables_count_more_toward_the_limit():
+    lines = fill("@" + ".a" * 49 + "=1\n", size=30_000)
+    text = "[" + "a." * 48 + "a]\n" + lines
+    assert "the limit is 100,000, or fewer if deeply nested" in check_syntax(text, "toml")[0].message
+
+
+@pytest.mark.parametrize("text", COLLIDING_KEYS.values(), ids=COLLIDING_KEYS)
+def test_the_sdk_rejects_yaml_keys_whose_hashes_collide(text):
+    with pytest.raises(Problem, match=r"keys have the same hash \(the limit is 16\)"):
+        parse_config_value(text, "yaml")
+
+
+def test_the_sdk_accepts_many_numeric_and_repeated_yaml_keys():
+    text = "".join(f"{2**n}: a\n{-n}.5: b\n7: {n}\n" for n in range(130))
+    assert parse_config_value(text, "yaml") == yaml.safe_load(text)
 
 
 def test_the_sdk_reads_tags_operators_and_impossible_dates():

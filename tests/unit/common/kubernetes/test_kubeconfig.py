@@ -6,11 +6,13 @@ import base64
 import json
 import os
 import ssl
+import time
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from tests.support.configs.content_samples import ALIAS_BOMB, COLLIDING_KEYS
 from tests.support.network.certificates import Authority
 
 from rollbook_common.kubernetes.kubeconfig import read_kubeconfig
@@ -188,6 +190,31 @@ async def test_byte_order_marks_are_accepted(write, encoding):
 def test_invalid_kubeconfig_is_explained(write, config, because):
     with pytest.raises(LookupError, match=because):
         read_kubeconfig(str(write(config)))
+
+
+@pytest.mark.parametrize(
+    ("text", "limit"),
+    [
+        (COLLIDING_KEYS["integers"], "the limit is 16"),
+        (ALIAS_BOMB, "more than 1,000,000 values"),
+        ("- " * 1000, "the limit is 64 levels"),
+        ("a: 1" + ":1" * 3000, "the limit is 4,300 characters"),
+        ("%TAG !a! " + "a" * 2000 + "\n---", "the limit is 1,000 characters"),
+    ],
+    ids=["collisions", "aliases", "nesting", "base-60", "directives"],
+)
+def test_expensive_kubeconfig_is_rejected(write, text, limit):
+    with pytest.raises(LookupError, match=limit):
+        read_kubeconfig(str(write(text)))
+
+
+@pytest.mark.slow
+def test_the_password_in_a_long_proxy_url_is_hidden_in_linear_time(write):
+    file = write(make_config(cluster={"proxy-url": "socks5://ann:p@ss@" + "a" * 150_000}))
+    start = time.process_time()
+    with pytest.raises(LookupError, match=r"socks5://\*\*\*@aaa"):
+        read_kubeconfig(str(file))
+    assert time.process_time() - start < 3
 
 
 def test_missing_kubeconfig_is_explained(tmp_path):
