@@ -18,6 +18,7 @@ import msgspec
 import xxhash
 
 from rollbook_registry.naming.leases import ABSENT
+from rollbook_registry.naming.metadata_size import METADATA_PAIR_BYTES
 from rollbook_registry.replication.core.digest_encoding import encode_for_digest
 from rollbook_registry.replication.core.messages import StreamDigest, StreamPosition
 
@@ -253,15 +254,11 @@ class ReplicationStream:
     def apply_next_write(self, write: LeaseWrite) -> LeaseWrite | None:
         """Apply the next write in the stream, and return it if the catalog needs to apply it too."""
         self.seq += 1
-        size = 64 + 64 * len(write.drop)
-        before = self.copies.get(write.id)
-        known = before.size if before is not None else 0
         applied = self._apply_write(write)
-        after = self.copies.get(write.id)
-        if write.put and after is not None:
-            # Estimate the write's size without encoding it. It cannot exceed the size of the lease, and an
-            # incremental change to a large lease is small.
-            size += after.size if write.whole else min(after.size, max(0, after.size - known) + 512)
+        # The log keeps replaced metadata alive, and a pair needs much more memory than its encoding does.
+        size = len(msgspec.msgpack.encode(write))
+        for record in write.put:
+            size += METADATA_PAIR_BYTES * len(record.entry.metadata)
         self._log.append_write(self.seq, write, size)
         return applied
 

@@ -6,7 +6,8 @@ import random
 
 import msgspec
 import pytest
-from tests.support.registry.catalog import ORDERS, a_ref, an_entry
+from tests.support.programs.retained_memory import measure_retained_mib
+from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry
 
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
@@ -1249,6 +1250,17 @@ def test_rendezvous_hashing_moves_only_the_leases_of_a_lost_replica():
 
 def writes_of(catalog):
     return [e.write for e in catalog.take_events() if isinstance(e, LeaseWritten)]
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_the_log_counts_the_metadata_that_its_writes_keep_alive(whole):
+    stream = ReplicationStream(1, boot="a", max_changes=8192, max_bytes=256 * 1024)
+
+    def update(n):
+        entry = an_entry(metadata={f"{n}-{pair}": "" for pair in range(500)})
+        stream.apply_next_write(a_write(entry, n=n + 1, whole=whole or n == 0))
+
+    assert measure_retained_mib(update, 50) < 0.5
 
 
 def test_the_log_is_limited_by_count_and_by_bytes():
