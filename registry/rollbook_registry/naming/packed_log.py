@@ -30,6 +30,10 @@ BATCH_SIZE: Final = 128
 Appending in batches uses the CPU's caches better than appending one record per request.
 """
 
+BYTES_PER_RECORD: Final = 512
+MIN_BYTE_LIMIT: Final = 16 * 1024 * 1024
+"""A log can use `BYTES_PER_RECORD` for each record of its capacity, or this much if that is more."""
+
 _INDEX_BYTES: Final = 3
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -38,6 +42,7 @@ _encode: Final = msgspec.json.Encoder().encode
 class PackedLog(Generic[K, V]):
     """Keeps up to ``capacity`` records, including popped ones, and evicts the oldest first.
 
+    It keeps fewer records if they are unusually long, because clients choose the names in them.
     It returns copies, so changing a value does not affect the log.
 
     Args:
@@ -55,6 +60,8 @@ class PackedLog(Generic[K, V]):
             list[tuple[key_type, value_type]]
         ).decode
         self._capacity = capacity
+        self._max_bytes = max(MIN_BYTE_LIMIT, capacity * BYTES_PER_RECORD)
+        self._bytes = 0
         self._per_key = per_key or capacity + 1
         self._shortest_line = sys.maxsize
         # A buffer starts with a newline, and each line ends with one. The buffers are created together, so
@@ -76,11 +83,14 @@ class PackedLog(Generic[K, V]):
         # Counting is slow, so first check whether the buffer is large enough to reach the limit.
         if len(buffer) > self._per_key * self._shortest_line and buffer.count(prefix) >= self._per_key:
             start = buffer.index(prefix)
-            del buffer[start : buffer.index(b"\n", start + 1)]
+            end = buffer.index(b"\n", start + 1)
+            del buffer[start:end]
+            self._bytes -= end - start
         else:
             self._order += (hash(prefix) % len(self._buffers)).to_bytes(_INDEX_BYTES)
         buffer += line
-        if len(self._order) > self._capacity * _INDEX_BYTES:
+        self._bytes += len(line)
+        while len(self._order) > self._capacity * _INDEX_BYTES or self._bytes > self._max_bytes:
             self._remove_oldest()
 
     def _find_oldest_buffer(self) -> bytearray:
@@ -88,7 +98,9 @@ class PackedLog(Generic[K, V]):
 
     def _remove_oldest(self) -> None:
         buffer = self._find_oldest_buffer()
-        del buffer[: buffer.index(b"\n", 1)], self._order[:_INDEX_BYTES]
+        end = buffer.index(b"\n", 1)
+        del buffer[:end], self._order[:_INDEX_BYTES]
+        self._bytes -= end
 
     def remove_oldest_while(self, is_expired: Callable[[V], bool]) -> Steps[None]:
         """Remove records from the start of the log, yielding after each one."""
@@ -116,6 +128,7 @@ class PackedLog(Generic[K, V]):
         end = buffer.index(b"\n", start + 1)
         value = self._decode_value(buffer[start + len(prefix) : end])
         del buffer[start + 1 : end]
+        self._bytes -= end - start - 1
         return value
 
     def find_values(self, key: K, *, containing: str | None = None) -> Iterator[V]:
@@ -135,7 +148,8 @@ class PackedLog(Generic[K, V]):
             line = buffer.rindex(prefix, 0, line)
             value = slice(line + len(prefix), buffer.index(b"\n", line + 1))
             if self._decode_value(buffer[value]) == old:
-                buffer[value] = _encode(new)
+                encoded = buffer[value] = _encode(new)
+                self._bytes += len(encoded) - (value.stop - value.start)
                 return
 
     def iterate_keys(self) -> Iterator[K]:
@@ -154,6 +168,7 @@ class PackedLog(Generic[K, V]):
         for buffer in self._buffers:
             del buffer[1:]
         self._order.clear()
+        self._bytes = 0
 
     def __contains__(self, key: K) -> bool:
         buffer, prefix = self._locate_key(key)

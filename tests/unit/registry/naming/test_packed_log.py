@@ -6,6 +6,7 @@ import gc
 
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.programs.retained_memory import measure_retained_mib
 
 from rollbook_registry.naming.packed_log import PackedLog
 
@@ -34,6 +35,13 @@ def test_the_log_matches_a_list_for_each_key(operations):
         assert (key in log) == bool(values)
     assert sorted(log.iterate_keys()) == sorted(key for key, values in model.items() if values)
     assert sorted(log.iterate_items()) == sorted((key, value) for key in model for value in model[key])
+    assert log._bytes == sum(len(buffer) - 1 for buffer in log._buffers)
+
+
+def test_long_records_are_evicted_before_the_capacity_is_reached():
+    log = PackedLog(int, str, capacity=1000)
+    assert measure_retained_mib(lambda n: log.append(n, "x" * 100_000), 400) < 24
+    assert [n for n in range(400) if n in log] == list(range(400 - len(log), 400))
 
 
 def test_the_oldest_records_are_evicted_across_buffers():
