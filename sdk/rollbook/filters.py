@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.errors import Problem
@@ -67,6 +68,18 @@ class InstanceFilter(NamedTuple):
 
 
 NO_FILTER: Final = InstanceFilter()
+
+
+def estimate_filter_size(instance_filter: InstanceFilter) -> int:
+    """Return the approximate memory, in bytes, that a cache needs to keep a filter as a key."""
+    sets = [instance_filter.clusters or frozenset()]
+    size = 0
+    for term in instance_filter.selector.terms:
+        sets.append(term.values)
+        size += sys.getsizeof(term) + sys.getsizeof(term.key)
+    for names in sets:
+        size += sys.getsizeof(names) + sum(map(sys.getsizeof, names))
+    return size
 
 
 def parse_cluster_names(text: str, field: str = "cluster") -> frozenset[str]:

@@ -6,6 +6,7 @@ reaches its protection threshold, every instance is reported as healthy.
 
 from __future__ import annotations
 
+import sys
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
@@ -150,6 +151,9 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         yield from insert_instances(
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)
         )
+
+    def _measure_query(self, query: ServiceInfoQuery) -> int:
+        return sys.getsizeof(query.clusters)
 
     def _build_hosts(
         self, key: ServiceKey, instances: Sequence[Instance], *, protected: bool

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import msgspec
 
-from rollbook.filters import NO_FILTER, InstanceFilter
+from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
 from rollbook.model import ServiceList, is_protected
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, split_into_steps
@@ -32,7 +32,7 @@ MAX_CACHED_QUERIES: Final = 64
 """The maximum number of cached queries per service. Additional queries are encoded on every request."""
 
 ENTRY_OVERHEAD_BYTES: Final = 512
-"""The approximate memory used by a cache entry, excluding the encoded list."""
+"""The approximate memory used by a cache entry, excluding the encoded list and the query."""
 
 LARGE_LIST_INSTANCES: Final = 5000
 LARGE_LIST_METADATA_BYTES: Final = 8 * 1024 * 1024
@@ -45,10 +45,11 @@ MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
 Query = TypeVar("Query")
 
 
-class _CachedLists(msgspec.Struct, frozen=True, gc=False):
+class _CachedLists(msgspec.Struct, gc=False):
     version: int
     is_synced: bool
     by_query: dict[object, bytes]
+    size: int = 0
 
 
 class EncodedListCache(Generic[Query]):
@@ -76,6 +77,10 @@ class EncodedListCache(Generic[Query]):
 
     def _encode_parts(self, service: Service, query: Query) -> Iterator[bytes]:
         """Yield the bytes of :meth:`encode_list`, reading all mutable state before the first part."""
+        raise NotImplementedError
+
+    def _measure_query(self, query: Query) -> int:
+        """Return the approximate memory that a query uses, which can be much more than its list does."""
         raise NotImplementedError
 
     def is_large_list(self, key: ServiceKey) -> bool:
@@ -163,14 +168,16 @@ class EncodedListCache(Generic[Query]):
         cached.by_query[query] = data
         self._cached[key] = cached
         self._cached.move_to_end(key)
-        self.cached_bytes += len(data) + ENTRY_OVERHEAD_BYTES
+        size = len(data) + ENTRY_OVERHEAD_BYTES + self._measure_query(query)
+        cached.size += size
+        self.cached_bytes += size
         while self.cached_bytes > self._max_bytes:
             self._evict_service(next(iter(self._cached)))
 
     def _evict_service(self, key: ServiceKey) -> None:
         cached = self._cached.pop(key, None)
         if cached is not None:
-            self.cached_bytes -= sum(len(data) + ENTRY_OVERHEAD_BYTES for data in cached.by_query.values())
+            self.cached_bytes -= cached.size
 
 
 def select_in_parts(
@@ -226,6 +233,9 @@ class ServiceListCache(EncodedListCache[InstanceFilter]):
             matching, NO_FILTER._replace(healthy=query.healthy).filter_instances
         )
         yield from insert_instances(result, b"instances", shown, list)
+
+    def _measure_query(self, query: InstanceFilter) -> int:
+        return 0 if query == NO_FILTER else estimate_filter_size(query)
 
     def _make_empty_list(self, key: ServiceKey) -> ServiceList:
         return ServiceList(

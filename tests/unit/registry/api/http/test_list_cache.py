@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.registry.catalog import ORDERS, an_entry, key_of
 from tests.support.registry.servers import make_api_context
 
@@ -103,7 +104,22 @@ def test_cached_bytes_are_limited():
     kept = sum(
         len(d) + module.ENTRY_OVERHEAD_BYTES for v in lists._cached.values() for d in v.by_query.values()
     )
-    assert lists.cached_bytes == kept
+    assert kept < lists.cached_bytes == sum(cached.size for cached in lists._cached.values())
+
+
+@pytest.mark.slow
+def test_filters_count_toward_the_size_of_the_cache():
+    registry = make_registry(max_list_cache=2**20)
+    lists = ServiceListCache(make_api_context(registry))
+    for n in range(5):
+        register(registry, n + 1, service=f"s{n}")
+
+    def look_up(n):
+        values = frozenset(f"{n}-{value}" for value in range(250))
+        terms = frozenset([selector.SelectorTerm("k", selector.SelectorOperator.IN, values)])
+        lists.get_encoded_list(key_of(f"s{n % 5}"), InstanceFilter(selector=selector.Selector(terms)))
+
+    assert measure_retained_mib(look_up, 300) < 1.5
 
 
 def test_list_larger_than_the_cache_is_returned_uncached():
