@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from tests.support.programs.retained_memory import measure_retained_mib
 
-from rollbook.model.configs import make_config_key
+from rollbook.model.configs import ConfigKey, make_config_key
 from rollbook.model.identifiers import check_service, intern_service_key, parse_instance_key
 from rollbook.patterns import matches_wildcards
 from rollbook.selector import parse_selector
 from rollbook_common.net.browser_origin import is_allowed_host
+from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
+from rollbook_registry.api.http.serving.fast_path import FastPath
+from rollbook_registry.api.nacos.http.configs.numeric_ids import get_config_id
 from rollbook_registry.api.nacos.service_names import parse_cluster_filter, parse_service_key
 from rollbook_sidecar.proxy.core.request_target import parse_request_target
 
@@ -36,3 +41,25 @@ CASES = {
 def test_large_values_do_not_fill_a_cache(name):
     add_entry, count, limit = CASES[name]
     assert measure_retained_mib(add_entry, count) < limit
+
+
+@pytest.mark.slow
+def test_long_request_lines_do_not_fill_the_cache_of_handlers():
+    fast_path = FastPath(
+        [],
+        None,
+        custom=None,
+        availability=SimpleNamespace(unavailable_reason=""),
+        count_refusal=None,
+        record_rejection=None,
+    )
+
+    def request(n):
+        fast_path.try_handle_request(FastPathRequest(b"GET /%04000d HTTP/1.1" % n, FastPathHead(0), b"", 0))
+
+    assert measure_retained_mib(request, 2000) < 3
+
+
+@pytest.mark.slow
+def test_configuration_ids_do_not_keep_their_keys_alive():
+    assert measure_retained_mib(lambda n: get_config_id(ConfigKey("a", "b", f"{n}{WIDE * 250}")), 2000) < 0.5

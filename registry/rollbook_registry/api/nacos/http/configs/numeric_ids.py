@@ -6,7 +6,6 @@ and a configuration keeps its ID if it is deleted and published again.
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 import xxhash
@@ -25,7 +24,6 @@ _VERSION_BITS: Final = 20
 _MAX_DIGITS: Final = 19
 
 
-@lru_cache(maxsize=65_536)
 def get_config_id(key: ConfigKey) -> str:
     return str(_FIRST_ID + xxhash.xxh64_intdigest(str(key).encode()) % _ID_COUNT)
 
