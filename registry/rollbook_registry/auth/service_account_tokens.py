@@ -55,6 +55,7 @@ _PUBLIC_KEY_MEMBERS: Final = ("kty", "kid", "use", "alg", "n", "e", "crv", "x", 
 
 IDENTITY_CACHE_SIZE: Final = 20_000
 
+MAX_REASON_LENGTH: Final = 256
 REJECTION_TTL: Final = 30.0
 """Seconds for which a failed TokenReview is cached."""
 
@@ -162,7 +163,8 @@ class ServiceAccountAuthenticator:
         finally:
             self._pending_reviews -= 1
         if not status.get("authenticated") or self._audience not in status.get("audiences", []):
-            why = status.get("error") or "the Kubernetes API server did not accept it"
+            # The error is cached, and it can quote parts of the token.
+            why = (status.get("error") or "the Kubernetes API server did not accept it")[:MAX_REASON_LENGTH]
             self._rejections[hashed] = why, self._clock() + REJECTION_TTL
             self._rejections.move_to_end(hashed)
             if len(self._rejections) > IDENTITY_CACHE_SIZE:

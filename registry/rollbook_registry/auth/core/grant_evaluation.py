@@ -34,8 +34,8 @@ It replaces their default access to services only if at least one of its grants 
 """
 
 MAX_CACHED_IDENTITIES: Final = 10_000
-MAX_CACHED_GROUPS: Final = 1_000
-"""Per-identity cache limit, because group names are client-controlled."""
+MAX_CACHED_GROUPS: Final = 20_000
+"""Cache limit for all identities together, because group names are client-controlled."""
 
 EVERYTHING: Final = Grant(access=role_records.WRITE, namespace=WILDCARD)
 
@@ -115,12 +115,16 @@ class _Scopes:
         ]
 
 
+_NamesCache = dict[tuple["_Rights", str, str, str], list[_Names]]
+"""The names that a set of rights covers, by access, namespace, and group."""
+
+
 class _Rights:
     """The grants of one identity, with a cache of the matching data IDs for each namespace and group."""
 
     __slots__ = ("_names", "_scopes", "grants", "unlimited")
 
-    def __init__(self, grants: tuple[EffectiveGrant, ...]) -> None:
+    def __init__(self, grants: tuple[EffectiveGrant, ...], shared_names: _NamesCache) -> None:
         self.grants = grants
         self.unlimited = {
             access
@@ -130,13 +134,13 @@ class _Rights:
             if grant.allows(access)
         }
         self._scopes: dict[str, _Scopes] = {}
-        self._names: dict[tuple[str, str, str], list[_Names]] = {}
+        self._names = shared_names
 
     def allow(self, key: tuple[str, str, str], access: str) -> bool:
         if access in self.unlimited:
             return True
         namespace, group, data_id = key
-        found = self._names.get((access, namespace, group))
+        found = self._names.get((self, access, namespace, group))
         if found is None:
             found = self._find_names(access, namespace, group)
         for names in found:  # noqa: SIM110  # any() would double the cost of a check
@@ -150,7 +154,7 @@ class _Rights:
         scopes = self._scopes.get(access)
         if scopes is None:
             scopes = self._scopes[access] = _Scopes(grant for grant, _ in self.grants if grant.allows(access))
-        found = self._names[access, namespace, group] = scopes.find_names(namespace, group)
+        found = self._names[self, access, namespace, group] = scopes.find_names(namespace, group)
         return found
 
 
@@ -204,6 +208,7 @@ class RoleBasedAccess(Generic[Key]):
         # Not keyed by the whole identity, whose expiry can differ between requests. Pods with the same
         # service account share one value, but external logins with one name may have different roles.
         self._rights: dict[tuple[Role, str, tuple[str, ...]], _Rights] = {}
+        self._names: _NamesCache = {}
         # Fast path for consecutive checks of one client, which may watch thousands of configurations.
         self._last: tuple[ClientIdentity, _Rights] | None = None
 
@@ -222,6 +227,7 @@ class RoleBasedAccess(Generic[Key]):
                 self._is_administrator[change.name] = is_administrator
         if differs:
             self._rights.clear()
+            self._names.clear()
             self._index = self._last = None
         return differs
 
@@ -253,10 +259,11 @@ class RoleBasedAccess(Generic[Key]):
     def _find_rights(self, identity: ClientIdentity) -> _Rights:
         if len(self._rights) >= MAX_CACHED_IDENTITIES:
             self._rights.clear()
+            self._names.clear()
         shared_key = identity.role, identity.subject, identity.provider_roles
         rights = self._rights.get(shared_key)
         if rights is None:
-            rights = self._rights[shared_key] = _Rights(tuple(self._find_grants(identity)))
+            rights = self._rights[shared_key] = _Rights(tuple(self._find_grants(identity)), self._names)
         self._rights[identity.role, identity.name, identity.provider_roles] = rights
         return rights
 

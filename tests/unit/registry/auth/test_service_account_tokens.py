@@ -324,6 +324,13 @@ async def test_clients_share_one_request_for_the_keys(verifier, server, key, mon
     assert server.reads == 1
 
 
+async def test_a_long_reason_for_a_rejection_is_truncated_before_it_is_cached(verifier, server, other):
+    token = other.token()
+    server.known[token] = {"authenticated": False, "error": "x" * 8000}
+    for _ in range(2):
+        assert len((await expect_rejection(verifier, token)).detail) < 1000
+
+
 async def test_rejected_token_is_cached(verifier, server, other, wall):
     token = other.token()
     for _ in range(3):

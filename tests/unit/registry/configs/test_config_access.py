@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 from tests.support.configs.config_center import ALICE, KEY, open_config_center
+from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.registry.catalog import result_or_error_code
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook.model.configs import make_config_key
+from rollbook.model.configs import ConfigKey, make_config_key
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.auth.core import role_records
+from rollbook_registry.auth.core import grant_evaluation, role_records
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.auth.core.identity import (
     ANONYMOUS_CLIENT,
@@ -229,3 +230,14 @@ async def test_listener_is_not_notified_while_its_access_is_revoked(tmp_path):
         await center._record_service.write_records(readers)
         await until(lambda: reader.texts == [b"one", b"three"])
         assert anonymous.texts == []
+
+
+def test_all_identities_share_one_limit_on_cached_groups(monkeypatch):
+    monkeypatch.setattr(grant_evaluation, "MAX_CACHED_GROUPS", 100)
+    access = make_access()
+
+    def read(n):
+        pod = ClientIdentity(Role.POD, f"shop/account-{n // 100} (pod)", "uid")
+        assert access.can_read(pod, ConfigKey("shop", f"{n:0128}", "app.yaml"))
+
+    assert measure_retained_mib(read, 3000) < 0.4
