@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 MAX_DATAGRAM_BYTES: Final = 65_507
 """Maximum UDP payload: 65,535 bytes minus the IPv4 and UDP headers."""
 
+MAX_CACHED_BYTES: Final = 16 * 1024 * 1024
+"""Maximum total size of the datagrams that are kept for other subscribers and for retries."""
+
 MIN_PORT: Final = 1024
 """Lowest allowed client port, so that the registry cannot be tricked into sending to system services."""
 
@@ -97,7 +100,7 @@ class PushFeed:
     subscriptions: dict[tuple[str, int], UdpSubscription] = field(default_factory=dict)
     is_current: bool = False
     token: int = 0
-    data: bytes | None = None  # None if the list does not fit in a datagram
+    data: bytes | None = None  # None if the list does not fit in a datagram, or has been evicted
     is_oversized: bool = False
 
 
@@ -154,6 +157,7 @@ class UdpSubscriptions:
         self._on_oversized = on_oversized
         self._limits = limits
         self._last_token = first_token - 1
+        self._cached_bytes = 0
         self._feeds: dict[ServiceKey, dict[str, PushFeed]] = {}
         self._by_address: dict[str, int] = {}
         self._by_token: dict[tuple[str, int, int], UdpSubscription] = {}
@@ -327,7 +331,7 @@ class UdpSubscriptions:
             if not subscription.can_read(feed.service):
                 self._remove_subscription(subscription)  # the client's next successful poll restores it
                 continue
-            if not feed.is_current:
+            if not feed.is_current or (feed.data is None and not feed.is_oversized):
                 self._encode_feed(feed)
             subscription.pending_at = None
             if feed.data is None:
@@ -370,13 +374,24 @@ class UdpSubscriptions:
                 self._ready[subscription] = None
 
     def _encode_feed(self, feed: PushFeed) -> None:
-        self._last_token += 1
-        data = self._encode(feed.service, feed.clusters, self._last_token)
+        if self._cached_bytes > MAX_CACHED_BYTES:
+            self._evict_datagrams()
+        if not feed.is_current:  # an evicted list keeps its token, so that acknowledgments remain valid
+            self._last_token += 1
+            feed.token = self._last_token
+        data = self._encode(feed.service, feed.clusters, feed.token)
         fits = data is not None and len(data) <= MAX_DATAGRAM_BYTES
-        feed.is_current, feed.token, feed.data = True, self._last_token, data if fits else None
+        feed.is_current, feed.data = True, data if fits else None
+        self._cached_bytes += len(feed.data or b"")
         if not (fits or feed.is_oversized):
             self._on_oversized(feed.service)
         feed.is_oversized = not fits
+
+    def _evict_datagrams(self) -> None:
+        self._cached_bytes = 0
+        for feeds in self._feeds.values():
+            for feed in feeds.values():
+                feed.data = None
 
     def _remember_token(self, subscription: UdpSubscription, token: int) -> None:
         tokens, address, port = subscription.tokens, subscription.address, subscription.port

@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from tests.support.registry.catalog import key_of, result_or_error_code
 
 from rollbook_registry.discovery.subscriptions.udp_push import (
+    MAX_CACHED_BYTES,
     MAX_DATAGRAM_BYTES,
     MAX_REMEMBERED_TOKENS,
     Datagram,
@@ -95,6 +96,19 @@ def test_push_is_encoded_once_for_all_subscribers():
     assert len(sent) == 51
     assert len({id(d.data) for d in sent}) == 2
     assert [(s, c) for s, c, _ in harness.encoded] == [(ORDERS, ""), (ORDERS, "a,b")]
+
+
+def test_cached_datagrams_are_limited_in_size_and_encoded_again_for_a_retry():
+    harness = UdpPushHarness()
+    harness.size = MAX_DATAGRAM_BYTES
+    for n in range(400):
+        harness.subscriptions.add_udp_subscription(ORDERS, *A, clusters=f"c{n}")
+    harness.change()
+    sent = harness.take()
+    kept = sum(len(subscription.feed.data or b"") for subscription in harness.subscriptions)
+    assert kept <= MAX_CACHED_BYTES + MAX_DATAGRAM_BYTES
+    harness.now += 1
+    assert harness.take() == sent
 
 
 def test_changes_during_a_push_are_coalesced():
