@@ -16,12 +16,12 @@ class LogThrottle:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._logged_at: dict[Hashable, float] = {}
+        self._logged_at: dict[int, float] = {}
 
     def should_log(self, key: Hashable) -> bool:
-        now = self._clock()
+        now, digest = self._clock(), hash(key)  # a key can contain text of any length from a client
         self._logged_at = {logged: at for logged, at in self._logged_at.items() if now - at < REPEAT_INTERVAL}
-        if key in self._logged_at or len(self._logged_at) >= MAX_MESSAGES_PER_INTERVAL:
+        if digest in self._logged_at or len(self._logged_at) >= MAX_MESSAGES_PER_INTERVAL:
             return False
-        self._logged_at[key] = now
+        self._logged_at[digest] = now
         return True

@@ -46,7 +46,7 @@ class EventRecorder:
     def __init__(self, kube: KubeApi, *, instance: str) -> None:
         self._kube = kube
         self._instance = instance
-        self._recorded_warnings: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._recorded_warnings: OrderedDict[int, None] = OrderedDict()
         self._queue: asyncio.Queue[dict[str, Any]] = asyncio.Queue(MAX_QUEUED_EVENTS)
 
     def record_pod_warning(self, *, namespace: str, name: str, uid: str, reason: str, note: str) -> bool:
@@ -54,7 +54,7 @@ class EventRecorder:
 
         Return whether the Event is new.
         """
-        key = (uid, note)
+        key = hash((uid, note))  # a note can be long, because it quotes the pod's annotations
         if key in self._recorded_warnings:
             self._recorded_warnings.move_to_end(key)
             return False

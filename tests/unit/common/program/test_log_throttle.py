@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.support.programs.retained_memory import measure_retained_mib
+
 from rollbook_common.program.log_throttle import MAX_MESSAGES_PER_INTERVAL, REPEAT_INTERVAL, LogThrottle
 
 
@@ -19,3 +21,8 @@ def test_repeated_and_distinct_messages_are_limited_per_interval():
     )
     now[0] = 2 * REPEAT_INTERVAL
     assert throttle.should_log("a")
+
+
+def test_long_keys_are_not_kept():
+    throttle = LogThrottle(lambda: 0.0)
+    assert measure_retained_mib(lambda n: throttle.should_log(f"{n:100000}"), 50) < 0.1

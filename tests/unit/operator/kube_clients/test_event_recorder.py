@@ -8,6 +8,7 @@ import re
 from unittest import mock
 
 import pytest
+from tests.support.programs.retained_memory import measure_retained_mib
 
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator import retry
@@ -113,3 +114,13 @@ async def test_an_event_in_a_deleted_namespace_is_not_retried(error):
     await recorder.wait_until_posted()
     posting.cancel()
     assert kube.request.await_count == 1
+
+
+def test_the_notes_of_remembered_warnings_are_not_kept(monkeypatch):
+    monkeypatch.setattr(event_recorder.log, "warning", lambda *_, **__: None)
+    recorder = EventRecorder(mock.Mock(), instance="me")
+
+    def warn(n):
+        recorder.record_pod_warning(namespace="shop", name="a", uid="u", reason="Bad", note=f"{n:100000}")
+
+    assert measure_retained_mib(warn, 50) < 1
