@@ -11,6 +11,7 @@ makes up an empty list, which would look like a service without instances.
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote
@@ -23,7 +24,7 @@ from rollbook.errors import (
     bad_value,
     problem_from_validation,
 )
-from rollbook.filters import NO_FILTER
+from rollbook.filters import NO_FILTER, estimate_filter_size
 from rollbook.model import ServicePage, identifiers
 from rollbook.model.identifiers import InstanceKey
 from rollbook_sidecar.api.query_parameters import (
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
     from rollbook_sidecar.transport.http_responses import PendingResponse
 
 MAX_CACHED_URLS: Final = 4096
+MAX_CACHED_QUERY_BYTES: Final = 4 * 1024 * 1024
 
 MAX_REPORTED_SECONDS: Final = 24 * 3600.0
 
@@ -104,6 +106,7 @@ class LookupApi:
         self._metrics = metrics
         self._home_namespace = home_namespace
         self._query_by_url: dict[str, ListQuery | PickQuery] = {}
+        self._cached_query_bytes = 0
 
     def handle_lookup(
         self, method: str, target: str, *, if_none_match: str = "", accept: str = "", body: bytes = b""
@@ -156,8 +159,11 @@ class LookupApi:
         if isinstance(query, PickQuery) and (query.key or query.tried):
             # URLs with a key or a list of tried instances rarely repeat, so they are not worth caching.
             return query
-        if len(self._query_by_url) >= MAX_CACHED_URLS:
+        if len(self._query_by_url) >= MAX_CACHED_URLS or self._cached_query_bytes > MAX_CACHED_QUERY_BYTES:
             self._query_by_url.clear()
+            self._cached_query_bytes = 0
+        # Count the URL twice, because the query contains copies of its parts.
+        self._cached_query_bytes += 2 * sys.getsizeof(target) + estimate_filter_size(query.instance_filter)
         self._query_by_url[target] = query
         return query
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from rollbook.client import Client
     from rollbook.model.identifiers import ServiceKey
     from rollbook.service_view import ServiceView
+
+MAX_VARIANT_BYTES: Final = 16 * 1024 * 1024
+"""Maximum memory for the filtered lists and balancers of all services, which are recreated on demand."""
 
 
 class CachedService:
@@ -55,6 +58,11 @@ class CachedService:
         if self.snapshot is None:
             raise RuntimeError("the first instance list has not arrived yet")
         return self.snapshot
+
+    def clear_variants(self) -> None:
+        self.picker.clear_balancers()
+        if self.snapshot is not None:
+            self.snapshot.clear_variants()
 
     async def wait_for_update(self) -> None:
         await self._changed.wait()
@@ -102,6 +110,7 @@ class ServiceCache:
         self._clock = clock
         self._create_picker = create_picker
         self._serial = 0
+        self._variant_bytes = 0
         self._services: OrderedDict[ServiceKey, CachedService] = OrderedDict()
         self._unanswered_services: set[ServiceKey] = set()
         self._closed = False
@@ -285,8 +294,16 @@ class ServiceCache:
 
     def _replace_snapshot(self, cached: CachedService) -> None:
         self._serial += 1
-        cached.snapshot = ListSnapshot(cached.view, f"{self._run_id}.{self._serial}")
+        cached.snapshot = ListSnapshot(cached.view, f"{self._run_id}.{self._serial}", self._reserve_variant)
         cached.wake_waiters()
+
+    def _reserve_variant(self, size: int) -> None:
+        # Variants that have been freed still count, which at worst clears the others earlier than necessary.
+        if self._variant_bytes > MAX_VARIANT_BYTES:
+            self._variant_bytes = 0
+            for cached in self._services.values():
+                cached.clear_variants()
+        self._variant_bytes += size
 
     def _follow_service(self, service: ServiceKey) -> CachedService:
         if len(self._services) >= self._max_services:
@@ -301,6 +318,7 @@ class ServiceCache:
         for service, cached in self._services.items():
             if not cached.pinned and not cached.waiter_count:
                 del self._services[service]
+                cached.clear_variants()  # the proxy may still refer to the service
                 self._unanswered_services.discard(service)
                 self._client.unfollow(service)
                 return

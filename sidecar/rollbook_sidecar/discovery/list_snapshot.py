@@ -10,15 +10,25 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import msgspec
 
 from rollbook import balance
-from rollbook.filters import NO_FILTER, InstanceFilter
+from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
 from rollbook.model import ServiceCount, ServiceList
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rollbook.model import Instance
     from rollbook.service_view import ServiceView
 
 MAX_CACHED_FILTERS: Final = 64
 """Maximum number of filtered variants to cache per instance list."""
+
+UNCOUNTED_VARIANTS: Final = 4
+"""The number of variants of a list whose values do not count toward the limit for all services.
+
+Their size is proportional to the list's, and ordinary lookups of large lists must not keep evicting them.
+"""
+
+_REFERENCES_BYTES: Final = 16  # for an instance that is both eligible and matching
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -32,9 +42,15 @@ class InstanceCandidates(NamedTuple):
 
 
 class ListSnapshot:
-    """An instance list at one point in time. Its revision is assigned by the sidecar, not the registry."""
+    """An instance list at one point in time. Its revision is assigned by the sidecar, not the registry.
 
-    def __init__(self, view: ServiceView, revision: str) -> None:
+    ``reserve`` is called with the approximate size in bytes of each variant before it is cached.
+    """
+
+    def __init__(
+        self, view: ServiceView, revision: str, reserve: Callable[[int], None] = lambda _: None
+    ) -> None:
+        self._reserve = reserve
         self.service = view.service
         self.revision = revision
         self.settled = view.settled
@@ -49,7 +65,9 @@ class ListSnapshot:
         body = self._json_by_filter.get(instance_filter)
         if body is None:
             body = self._encode_service_list(instance_filter)
-            _store_bounded(self._json_by_filter, instance_filter, body)
+            self.cache_variant(
+                self._json_by_filter, instance_filter, body, instance_filter=instance_filter, size=len(body)
+            )
         return body
 
     def select_candidates(self, instance_filter: InstanceFilter = NO_FILTER) -> InstanceCandidates:
@@ -65,8 +83,30 @@ class ListSnapshot:
                 balance.eligible(matching, threshold), self.instances, threshold, self.balancing.split
             )
             candidates = InstanceCandidates(eligible, matching)
-            _store_bounded(self._candidates_by_filter, instance_filter, candidates)
+            self.cache_variant(
+                self._candidates_by_filter,
+                instance_filter,
+                candidates,
+                instance_filter=instance_filter,
+                size=_REFERENCES_BYTES * len(matching),
+            )
         return candidates
+
+    def cache_variant(
+        self, entries: dict[K, V], key: K, value: V, *, instance_filter: InstanceFilter, size: int
+    ) -> None:
+        """Add a value of ``size`` bytes that was derived from this list and a filter to ``entries``."""
+        if len(entries) >= UNCOUNTED_VARIANTS:
+            self._reserve(estimate_filter_size(instance_filter) + size)
+        elif instance_filter != NO_FILTER:
+            self._reserve(estimate_filter_size(instance_filter))
+        if len(entries) >= MAX_CACHED_FILTERS:
+            del entries[next(iter(entries))]
+        entries[key] = value
+
+    def clear_variants(self) -> None:
+        self._json_by_filter.clear()
+        self._candidates_by_filter.clear()
 
     def eligible_instances(self) -> tuple[Instance, ...]:
         return self.select_candidates().eligible
@@ -88,9 +128,3 @@ class ListSnapshot:
                 protected=instance_filter.is_protection_reached(self.instances, self.protect_threshold),
             )
         )
-
-
-def _store_bounded(entries: dict[K, V], key: K, value: V) -> None:
-    if len(entries) >= MAX_CACHED_FILTERS:
-        del entries[next(iter(entries))]
-    entries[key] = value

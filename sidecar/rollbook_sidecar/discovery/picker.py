@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import InstanceKey
     from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 
-MAX_CACHED_BALANCERS: Final = 64
-"""Maximum number of balancers to cache per service."""
+BALANCER_BYTES: Final = 4096
+BALANCER_BYTES_PER_INSTANCE: Final = 1024
+"""The approximate memory of a balancer, including the instances that it keeps alive until its next pick."""
 
 REPORT_TIMEOUT: Final = 60.0
 """Seconds after which an unreported request is no longer considered in flight."""
@@ -100,6 +101,11 @@ class InstancePicker:
         self._balancers: dict[tuple[Balancing, InstanceFilter], Balancer] = {}
         self._snapshot: ListSnapshot | None = None
 
+    def clear_balancers(self) -> None:
+        """Drop the balancers, and the last snapshot, which may be outdated and have variants of its own."""
+        self._balancers.clear()
+        self._snapshot = None
+
     def pick_instance(
         self,
         snapshot: ListSnapshot,
@@ -109,17 +115,22 @@ class InstancePicker:
         key: str = "",
         tried: Collection[InstanceKey] = (),
     ) -> Instance | None:
+        eligible, matching = snapshot.select_candidates(instance_filter)
         balancer = self._balancers.get((balancing, instance_filter))
         if balancer is None:
             balancer = Balancer(self._surroundings, balancing, defaults=self._default_balancing)
-            if len(self._balancers) >= MAX_CACHED_BALANCERS:
-                del self._balancers[next(iter(self._balancers))]
-            self._balancers[balancing, instance_filter] = balancer
+            size = BALANCER_BYTES + BALANCER_BYTES_PER_INSTANCE * len(matching)
+            snapshot.cache_variant(
+                self._balancers,
+                (balancing, instance_filter),
+                balancer,
+                instance_filter=instance_filter,
+                size=size,
+            )
         if snapshot is not self._snapshot:
             self._snapshot = snapshot
             if len(self.feedback):
                 self.feedback.look(snapshot.instances)
         self.pending_reports.expire_reports()
         balancer.apply_service_settings(snapshot.balancing)
-        eligible, matching = snapshot.select_candidates(instance_filter)
         return balancer.pick(eligible, matching, key, tried=tried)

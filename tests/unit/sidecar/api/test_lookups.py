@@ -7,10 +7,12 @@ import asyncio
 import aiohttp
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
+from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.sidecar.proxy_peers import connected, port_of
 
 from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
+from rollbook_sidecar.api.service_lookups import LookupApi
 
 
 async def test_first_lookup_subscribes_to_the_service(registry, run, instance, service):
@@ -440,6 +442,17 @@ async def test_cached_list_urls_are_bounded(registry, run, monkeypatch):
             assert response.status == 200
         response, _ = await caller.get("/services/orders?cluster=c0&wait=1ms&revision=x")
         assert response.status == 200
+
+
+@pytest.mark.slow
+def test_cached_urls_are_limited_in_size():
+    lookups = LookupApi(None, None, None, home_namespace="public", open_configs=None, describe_configs=None)
+    lookups._respond_to_query = lambda *_: None
+
+    def look_up(n):
+        assert lookups.handle_lookup("GET", f"/services/orders?revision={n:08000}&wait=1s") is None
+
+    assert measure_retained_mib(look_up, 1000) < 6
 
 
 async def test_cached_pick_urls_are_bounded(registry, run, instance, service, monkeypatch):

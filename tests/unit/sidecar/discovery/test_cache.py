@@ -4,6 +4,7 @@ import asyncio
 
 import msgspec
 import pytest
+from tests.support.programs.retained_memory import measure_retained_mib
 
 from rollbook import events, protocol, selector
 from rollbook.errors import Problem
@@ -13,7 +14,6 @@ from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.service_view import InstanceChanges, ServiceView
 from rollbook_sidecar.discovery.cache import ServiceCache
 from rollbook_sidecar.discovery.list_snapshot import MAX_CACHED_FILTERS
-from rollbook_sidecar.discovery.picker import MAX_CACHED_BALANCERS
 
 
 class FakeSubscription:
@@ -231,10 +231,29 @@ async def test_cached_filters_are_bounded(harness, service, instance):
         cached.picker.pick_instance(cached.current_snapshot, instance_filter=wanted)
     assert len(cached.current_snapshot._json_by_filter) == MAX_CACHED_FILTERS
     assert len(cached.current_snapshot._candidates_by_filter) == MAX_CACHED_FILTERS
-    assert len(cached.picker._balancers) == MAX_CACHED_BALANCERS
+    assert len(cached.picker._balancers) == MAX_CACHED_FILTERS
     assert cached.current_snapshot.select_candidates(wanted) is cached.current_snapshot.select_candidates(
         wanted
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("metadata_length", "selector_length"), [(30_000, 1), (1, 1000)])
+async def test_the_variants_of_all_services_share_a_memory_limit(
+    harness, service, instance, monkeypatch, metadata_length, selector_length
+):
+    monkeypatch.setattr("rollbook_sidecar.discovery.cache.MAX_VARIANT_BYTES", 512 * 1024)
+    listed = instance(metadata={"k": "x" * metadata_length})
+    services = [await harness.load_service(service(f"s{n}"), listed) for n in range(20)]
+
+    def look_up(n):
+        cached = services[n // MAX_CACHED_FILTERS]
+        term = selector.SelectorTerm(f"{n:{selector_length}}", selector.SelectorOperator.ABSENT)
+        wanted = InstanceFilter(selector=selector.Selector(frozenset([term])))
+        assert listed.key.encode() in cached.current_snapshot.list_json(wanted)
+        assert cached.picker.pick_instance(cached.current_snapshot, instance_filter=wanted) == listed
+
+    assert measure_retained_mib(look_up, 20 * MAX_CACHED_FILTERS) < 1.5
 
 
 async def test_cache_age_is_the_time_since_the_last_contact(harness):
