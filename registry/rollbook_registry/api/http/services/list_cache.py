@@ -18,6 +18,7 @@ from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
 from rollbook.model import ServiceList, is_protected
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, split_into_steps
+from rollbook_registry.naming.events import ServiceRemoved
 from rollbook_registry.naming.metadata_size import metadata_size
 
 if TYPE_CHECKING:
@@ -70,6 +71,8 @@ class EncodedListCache(Generic[Query]):
         self._cached: OrderedDict[ServiceKey, _CachedLists] = OrderedDict()
         self._loading: dict[tuple[ServiceKey, Query, int, bool], asyncio.Task[bytes | None]] = {}
         self.cached_bytes = 0
+        # Without this, the lists of short-lived services would remain until they had filled the cache.
+        registry.listeners[ServiceRemoved].append(lambda event: self._evict_service(event.service))
 
     def encode_list(self, key: ServiceKey, query: Query) -> bytes:
         """Encode a service's instance list for the given query, bypassing the cache."""

@@ -91,6 +91,20 @@ def test_cached_queries_are_limited_and_the_unfiltered_list_stays(registry, list
     assert len(lists._cached[ORDERS].by_query) == module.MAX_CACHED_QUERIES + 1
 
 
+def test_lists_of_a_removed_service_are_evicted(registry, lists):
+    register(registry, 1)
+    lists.get_encoded_list(ORDERS, NO_FILTER)
+    register(registry, 2, service="stock")
+    size_of_orders = lists.cached_bytes
+    lists.get_encoded_list(key_of("stock"), NO_FILTER)
+
+    registry.apply(lambda c, now: c.registrations.release_lease(LeaseId("http/10.0.0.1:2"), now=now))
+    registry.apply(lambda c, now: c.clean_up(now + registry.settings.empty_service_after))
+
+    assert registry.catalog.get_service(key_of("stock")) is None
+    assert lists.cached_bytes == size_of_orders
+
+
 def test_cached_bytes_are_limited():
     registry = make_registry(max_list_cache=20_000)
     lists = ServiceListCache(make_api_context(registry))
