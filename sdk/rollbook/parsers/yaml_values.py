@@ -125,11 +125,12 @@ class CollisionCheckingConstructor(SafeConstructor):
         return BaseConstructor.construct_mapping(self, node, deep)
 
     def _check_collisions(self, node: Any) -> None:
-        keys_by_hash: dict[int, set[object]] = {}
+        # Hashes are stored as strings, so that the document cannot control collisions in this dictionary.
+        keys_by_hash: dict[str, set[object]] = {}
         for key_node, _ in node.value:
             key = self.construct_object(key_node)
             if isinstance(key, (int, float, dt.date)):
-                keys = keys_by_hash.setdefault(hash(key), set())
+                keys = keys_by_hash.setdefault(str(hash(key)), set())
                 keys.add(key)
                 if len(keys) > MAX_COLLIDING_KEYS:
                     excess = f"too many unquoted keys have the same hash (the limit is {MAX_COLLIDING_KEYS})"
