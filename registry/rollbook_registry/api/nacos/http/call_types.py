@@ -42,7 +42,7 @@ or ``None`` to fall back to the regular handler. The handler itself audits the c
 """
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)  # requests look up calls in sets, and hashing every field would be slow
 class NacosCall:
     """The handlers and options for one method and path.
 
