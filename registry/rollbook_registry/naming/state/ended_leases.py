@@ -39,6 +39,7 @@ class EndedLease(RemovedInstance, frozen=True, gc=False):
 
 class EndedLeases:
     def __init__(self, *, has_replicas: bool) -> None:
+        self._has_replicas = has_replicas
         # Replication needs the IDs of ended leases. A standalone registry saves memory by storing hashes.
         self._ended: PackedLog[LeaseId | int, EndedLease] = PackedLog(
             str | int, EndedLease, capacity=MAX_ENDED_LEASES
@@ -80,7 +81,8 @@ class EndedLeases:
     def _pack_leases(self) -> None:
         for id_, ended in self._pending.items():
             key = self._ended_key(id_)
-            former = self._ended.pop_latest(key)
+            # Creating a lease forgets its record, so one exists only if another replica sent a late write.
+            former = self._ended.pop_latest(key) if self._has_replicas else None
             if former is not None and former.term > ended.term:
                 # This is a late write for an older term, so keep the higher term.
                 self._ended.append(key, msgspec.structs.replace(ended, term=former.term))

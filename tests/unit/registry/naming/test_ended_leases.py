@@ -21,7 +21,7 @@ def test_the_highest_term_is_remembered_until_the_lease_is_forgotten(has_replica
             assert ended.forget_lease(id_) == terms.pop(id_, 0)
         elif action == 1:
             assert ended.ended_term(id_) == terms.get(id_)
-        else:
+        elif has_replicas or id_ not in terms:  # Only another replica can end a lease a second time.
             ended.remember_ended_lease(id_, EndedLease(now, None, term, ""))
             terms[id_] = max(term, terms.get(id_, 0))
     assert ended.ended_terms() == (terms if has_replicas else {})
