@@ -23,7 +23,12 @@ from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTra
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming import drift
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.event_history import ADDRESS_AUTHOR_PREFIX, ChangeNotice, EventHistory
+from rollbook_registry.naming.event_history import (
+    ADDRESS_AUTHOR_PREFIX,
+    ChangeNotice,
+    EventHistory,
+    PastEvent,
+)
 from rollbook_registry.naming.events import (
     EntryEvent,
     EventReason,
@@ -86,6 +91,8 @@ CLOCK_STEP: Final = 0.001
 Every instance stores the time of its last heartbeat. Timestamps within one step share a single float object,
 which saves memory.
 """
+
+_UPDATED: Final = EventReason.UPDATED  # enum lookups are slow in Python 3.11
 
 _INFO_REASONS: Final = {
     EventReason.SILENT,
@@ -465,13 +472,13 @@ class Registry:
 
     def _record_entry_event(self, event: EntryEvent | InstanceRegistered) -> None:
         reason = event.reason
-        service = self.catalog.services.get(event.service)
-        updated = service.instances.get(event.key) if reason is EventReason.UPDATED and service else None
+        version, is_unhealthy = 0, False
+        if (service := self.catalog.services.get(event.service)) is not None:
+            version = service.version
+            if reason is _UPDATED and (updated := service.instances.get(event.key)) is not None:
+                is_unhealthy = not updated.healthy
         self.history.add_event(
-            event,
-            at=self._wall(),
-            version=service.version if service else 0,
-            is_unhealthy=updated is not None and not updated.healthy,
+            PastEvent(self._wall(), event.service, event.key, reason, version, "", "", is_unhealthy)
         )
         self.metrics.events.counts[reason,] += 1
         if reason in LOSS_REASONS and isinstance(event, EntryEvent):

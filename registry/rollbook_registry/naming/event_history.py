@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from itertools import takewhile
-from operator import indexOf
+from itertools import groupby, takewhile
+from operator import attrgetter, indexOf
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -18,7 +18,7 @@ from rollbook.model import EntryRef
 from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pausable_computations import Steps, sort_in_steps
-from rollbook_registry.naming.events import EntryEvent, EventReason, InstanceRegistered
+from rollbook_registry.naming.events import EventReason
 from rollbook_registry.naming.packed_log import BATCH_SIZE, PackedLog
 
 if TYPE_CHECKING:
@@ -54,6 +54,7 @@ REMOVAL_REASONS: Final = {
 }
 
 _ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
+_get_service: Final = attrgetter("service")
 
 
 class ChangeNotice(msgspec.Struct, frozen=True, gc=False):
@@ -108,13 +109,11 @@ class EventHistory:
 
     Events are returned without the names of their authors unless ``with_authors`` is set, because anonymous
     readers must not learn usernames.
-
-    Attributes:
-        recent: The latest events across all services, oldest first.
     """
 
     def __init__(self, capacity: int) -> None:
-        self.recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
+        self._recent: deque[PastEvent] = deque(maxlen=min(capacity, MAX_RECENT_EVENTS))
+        """The latest packed events across all services, oldest first."""
         self._packed: PackedLog[ServiceKey, PastEvent] = PackedLog(
             ServiceKey, PastEvent, capacity=capacity, per_key=MAX_EVENTS_PER_SERVICE
         )
@@ -124,20 +123,20 @@ class EventHistory:
 
     def _pack_events(self) -> PackedLog[ServiceKey, PastEvent]:
         """Add the latest events to the log, and return the log."""
-        for event in self._pending:
-            self._packed.append(event.service, event)
+        self._recent += self._pending
+        for service, events in groupby(self._pending, _get_service):
+            self._packed.append(service, *events)
         self._pending.clear()
         return self._packed
 
-    def add_event(
-        self, event: EntryEvent | InstanceRegistered, *, at: float, version: int, is_unhealthy: bool = False
-    ) -> None:
-        past = PastEvent(at, event.service, event.key, event.reason, version, "", "", is_unhealthy)
+    def add_event(self, event: PastEvent) -> None:
         if self._early_notices:
-            self._expire_notices(at)
-            if early := self._early_notices.pop((past.service, past.key, past.reason), None):
-                past = _add_author(past, early[0])
-        self._append(past)
+            self._expire_notices(event.at)
+            if early := self._early_notices.pop((event.service, event.key, event.reason), None):
+                event = _add_author(event, early[0])
+        self._pending.append(event)
+        if len(self._pending) >= BATCH_SIZE:
+            self._pack_events()
 
     def add_notice(self, notice: ChangeNotice, *, at: float, version: int) -> None:
         """Add the author to a recent event, or remember the author until the event arrives.
@@ -146,7 +145,7 @@ class EventHistory:
         """
         service, key, reason = notice.service, InstanceKey(notice.key), notice.reason
         if reason in {EventReason.SETTINGS_CHANGED, EventReason.SETTINGS_DELETED}:
-            self._append(PastEvent(at, service, key, EventReason(reason), version, notice.by))
+            self.add_event(PastEvent(at, service, key, EventReason(reason), version, notice.by))
             return
         own = (e for e in self._pack_events().find_values(service, containing=key) if e.key == key)
         recent = takewhile(lambda e: at - e.at < NOTICE_INTERVAL and e.reason not in _ARRIVALS, own)
@@ -156,7 +155,7 @@ class EventHistory:
             attributed = _add_author(event, notice)
             self._packed.replace_value(service, event, attributed)
             with contextlib.suppress(ValueError):
-                self.recent[-1 - indexOf(reversed(self.recent), event)] = attributed
+                self._recent[-1 - indexOf(reversed(self._recent), event)] = attributed
         if not found:
             self._expire_notices(at)
             self._early_notices[service, key, reason] = notice, at
@@ -166,19 +165,14 @@ class EventHistory:
         while notices and now - notices[oldest := next(iter(notices))][1] >= NOTICE_INTERVAL:
             del notices[oldest]
 
-    def _append(self, past: PastEvent) -> None:
-        self.recent.append(past)
-        self._pending.append(past)
-        if len(self._pending) >= BATCH_SIZE:
-            self._pack_events()
-
     def service_events(self, service: ServiceKey, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield a service's events, newest first."""
         return _show_events(self._pack_events().find_values(service), with_authors=with_authors)
 
     def recent_events(self, *, with_authors: bool = False) -> Iterator[PastEvent]:
         """Yield the latest events across all services, newest first."""
-        return _show_events(reversed(self.recent), with_authors=with_authors)
+        self._pack_events()
+        return _show_events(reversed(self._recent), with_authors=with_authors)
 
     def find_removed_instances(
         self, services: ServiceIndex, matches: Callable[[PastEvent], bool]

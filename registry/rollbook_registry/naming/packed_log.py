@@ -75,29 +75,29 @@ class PackedLog(Generic[K, V]):
         prefix = b"\n%b\t" % _encode(key)
         return self._buffers[hash(prefix) % len(self._buffers)], prefix
 
-    def append(self, key: K, value: V) -> None:
+    def append(self, key: K, *values: V) -> None:
+        """Add one or more values, oldest first. Each further value costs much less than a separate call."""
         buffer, prefix = self._locate_key(key)
-        line = b"%b%b\n" % (prefix[1:], _encode(value))
-        if len(line) < self._shortest_line:  # noqa: PLR1730  # calling min() would be slower
-            self._shortest_line = len(line)
-        # Counting is slow, so first check whether the buffer is large enough to reach the limit.
-        if len(buffer) > self._per_key * self._shortest_line and buffer.count(prefix) >= self._per_key:
-            start = buffer.index(prefix)
-            end = buffer.index(b"\n", start + 1)
-            del buffer[start:end]
-            self._bytes -= end - start
-        else:
-            self._order += (hash(prefix) % len(self._buffers)).to_bytes(_INDEX_BYTES)
-        buffer += line
-        self._bytes += len(line)
+        encoded = list(map(_encode, values))
+        lines = b"%b%b\n" % (prefix[1:], prefix.join(encoded))
+        buffer += lines
+        self._bytes += len(lines)
+        self._shortest_line = min(self._shortest_line, len(prefix) + min(map(len, encoded)))
+        added = len(values)
+        # Counting is slow, so first check whether the buffer is large enough to exceed the limit.
+        if len(buffer) > self._per_key * self._shortest_line:
+            for _ in range(buffer.count(prefix) - self._per_key):
+                start = buffer.index(prefix)
+                end = buffer.index(b"\n", start + 1)
+                del buffer[start:end]
+                self._bytes -= end - start
+                added -= 1
+        self._order += (hash(prefix) % len(self._buffers)).to_bytes(_INDEX_BYTES) * added
         while len(self._order) > self._capacity * _INDEX_BYTES or self._bytes > self._max_bytes:
             self._remove_oldest()
 
-    def _find_oldest_buffer(self) -> bytearray:
-        return self._buffers[int.from_bytes(self._order[:_INDEX_BYTES])]
-
     def _remove_oldest(self) -> None:
-        buffer = self._find_oldest_buffer()
+        buffer = self._buffers[int.from_bytes(self._order[:_INDEX_BYTES])]
         end = buffer.index(b"\n", 1)
         del buffer[:end], self._order[:_INDEX_BYTES]
         self._bytes -= end
@@ -105,7 +105,7 @@ class PackedLog(Generic[K, V]):
     def remove_oldest_while(self, is_expired: Callable[[V], bool]) -> Steps[None]:
         """Remove records from the start of the log, yielding after each one."""
         while self._order:
-            buffer = self._find_oldest_buffer()
+            buffer = self._buffers[int.from_bytes(self._order[:_INDEX_BYTES])]
             _, _, value = buffer[: buffer.index(b"\n", 1)].partition(b"\t")
             if value and not is_expired(self._decode_value(value)):
                 return

@@ -17,8 +17,8 @@ from tests.support.storage.fake_etcd import serve_scripted_etcd
 from rollbook.model import Entry
 from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.naming.event_history import NOTICE_INTERVAL, ChangeNotice, EventHistory
-from rollbook_registry.naming.events import EntryEvent, EventReason
+from rollbook_registry.naming.event_history import NOTICE_INTERVAL, ChangeNotice, EventHistory, PastEvent
+from rollbook_registry.naming.events import EventReason
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +106,7 @@ def test_a_notice_names_only_the_event_that_it_belongs_to():
     history = EventHistory(100)
 
     def add_event(reason, at):
-        history.add_event(EntryEvent(REF.service_key, REF, "lease", reason), at=at, version=0)
+        history.add_event(PastEvent(at, REF.service_key, REF.key, reason, 0))
 
     def add_notice(by, at):
         history.add_notice(ChangeNotice(REF.service_key, REF.key, "deregistered", by), at=at, version=0)

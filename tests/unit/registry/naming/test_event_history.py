@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from tests.support.registry.catalog import a_ref, key_of
 
-from rollbook.model.identifiers import LeaseId
-from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE, EventHistory
-from rollbook_registry.naming.events import EntryEvent, EventReason
+from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE, EventHistory, PastEvent
+from rollbook_registry.naming.events import EventReason
 
 
 def add_event(history, service, n, reason=EventReason.REGISTERED):
-    event = EntryEvent(key_of(service), a_ref(n, service=service), LeaseId("a"), reason)
-    history.add_event(event, at=float(n), version=n)
+    history.add_event(PastEvent(float(n), key_of(service), a_ref(n, service=service).key, reason, n))
 
 
 def event_ports(history, service):

@@ -15,7 +15,7 @@ texts = st.sampled_from(TEXTS)
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from(["append", "append", "pop", "replace"]), texts, texts), max_size=60)
+    st.lists(st.tuples(st.sampled_from(["append", "extend", "pop", "replace"]), texts, texts), max_size=60)
 )
 def test_the_log_matches_a_list_for_each_key(operations):
     log, model = PackedLog(str, str, capacity=200, per_key=3), {key: [] for key in TEXTS}
@@ -24,6 +24,10 @@ def test_the_log_matches_a_list_for_each_key(operations):
         if operation == "append":
             log.append(key, value)
             values[:] = [value, *values[:2]]
+        elif operation == "extend":
+            added = TEXTS[: TEXTS.index(value) + 1]
+            log.append(key, *added)
+            values[:] = [*reversed(added), *values][:3]
         elif operation == "pop":
             assert log.pop_latest(key) == (values.pop(0) if values else None)
         elif values:
@@ -49,6 +53,13 @@ def test_the_oldest_records_are_evicted_across_buffers():
     for number in range(2500):
         log.append(number, number)
     assert sorted(log.iterate_keys()) == list(range(1500, 2500))
+
+
+def test_values_that_are_added_together_are_evicted_one_by_one():
+    log = PackedLog(str, int, capacity=5, per_key=3)
+    log.append("a", 1, 2, 3, 4)
+    log.append("b", 5, 6, 7)
+    assert sorted(log.iterate_items()) == [("a", 3), ("a", 4), ("b", 5), ("b", 6), ("b", 7)]
 
 
 def test_a_record_that_was_popped_and_added_again_expires_in_its_new_place():

@@ -42,7 +42,7 @@ async def test_no_object_refers_to_a_removed_service(start):
     core.apply(lambda catalog, now: catalog.clean_up(now + 100))
 
     assert key in core.history  # Reading the history packs its latest events.
-    core.history.recent.clear()  # These are only a few hundred events.
+    core.history._recent.clear()  # These are only a few hundred events.
     list(clear_name_caches())
     unshared = object()
     other_references = sys.getrefcount(key) - sys.getrefcount(unshared)
