@@ -1,0 +1,193 @@
+"""Limits the number of Python function calls that the most frequent operations make.
+
+Timings are too noisy to test, but call counts are repeatable, and they predict the CPU time of these
+operations well. If a change exceeds a budget, first try to skip the new work when its feature is not in use.
+If you must raise the budget, run the benchmarks, and state the cost in the commit message.
+
+A call is counted if either the caller or the called function is part of Rollbook, so the internals of a
+library do not affect the result. The count includes the threads that write to the disk.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import logging
+import sys
+import threading
+
+import pytest
+import structlog
+from tests.support.nacos.grpc_client import connected
+from tests.support.registry.catalog import a_ref, an_entry
+
+from rollbook import protocol
+
+LOOPS = ("uvloop",)
+
+BUDGETS = {
+    "http": {"registration": 88, "heartbeat": 29, "lookup": 22, "deregistration": 85, "publish": 260},
+    "nacos_http": {"registration": 69, "heartbeat": 28, "lookup": 19, "deregistration": 63, "publish": 290},
+    "nacos_grpc": {
+        "registration": 250,
+        "heartbeat": 92,
+        "lookup": 115,
+        "deregistration": 215,
+        "publish": 365,
+    },
+    "session": {"registration": 113, "heartbeat": 29, "deregistration": 93},
+}
+"""The calls per operation for each API. The operations run in this order."""
+
+MIN_SHARE = 0.8
+"""An operation must use this share of its budget, so that an improvement cannot be lost unnoticed."""
+
+ROUNDS = 3
+"""The cheapest round counts, because the others can include a cache miss or a background task."""
+
+OPERATIONS_PER_ROUND = 8
+
+COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>"}
+"""Python 3.12 and later run these without a call."""
+
+
+class CallCounter:
+    def __init__(self):
+        self.calls = collections.Counter()
+
+    def __call__(self, frame, event, _):
+        if event != "call" or frame.f_code.co_name in COMPREHENSIONS:
+            return
+        # Find the code that called into Rollbook, because the test's clients also use some of its functions.
+        entry = frame if is_rollbook(frame) else frame.f_back
+        if not is_rollbook(entry):
+            return
+        while is_rollbook(entry):
+            entry = entry.f_back
+        if not name_module(entry).startswith((__name__, "tests.")):
+            self.calls[f"{name_module(frame)}.{frame.f_code.co_qualname}"] += 1
+
+
+def name_module(frame):
+    return "" if frame is None else frame.f_globals.get("__name__", "")
+
+
+def is_rollbook(frame):
+    return name_module(frame).startswith("rollbook")
+
+
+@pytest.fixture
+def counter():
+    """A counter of the calls in this thread and in all threads that start later, at the default log level."""
+    counter = CallCounter()
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
+    threading.setprofile(counter)
+    yield counter
+    threading.setprofile(None)
+
+
+async def count_calls(counter, operation):
+    """Return the calls per operation for each function."""
+    rounds = []
+    numbers = itertools.count(1)
+    for _ in range(ROUNDS):
+        counter.calls.clear()
+        sys.setprofile(counter)
+        try:
+            for number in itertools.islice(numbers, OPERATIONS_PER_ROUND):
+                await operation(number)
+        finally:
+            sys.setprofile(None)
+        rounds.append(counter.calls.copy())
+    cheapest = min(rounds, key=collections.Counter.total)
+    return {name: count / OPERATIONS_PER_ROUND for name, count in cheapest.most_common()}
+
+
+def make_sender(registry):
+    async def send(method, path, data=None, content_type="application/json"):
+        headers = {"Content-Type": content_type} if data else {}
+        status, body, _ = await registry.exchange(method, path, data=data, headers=headers)
+        assert status < 300, body
+        return body
+
+    return send
+
+
+@contextlib.asynccontextmanager
+async def http(registry):
+    send = make_sender(registry)
+    instances = "/services/orders/instances"
+    yield {
+        "registration": lambda n: send("POST", instances, b'{"ip": "10.0.0.1", "port": %d}' % n),
+        "heartbeat": lambda _: send("PUT", f"{instances}/10.0.0.1:1:DEFAULT/beat?term=1"),
+        "lookup": lambda _: send("GET", "/services/orders"),
+        "deregistration": lambda n: send("DELETE", f"{instances}/10.0.0.1:{n}:DEFAULT"),
+        "publish": lambda n: send("PUT", "/configs/app", b"change: %d" % n, "text/plain"),
+    }
+
+
+@contextlib.asynccontextmanager
+async def nacos_http(registry):
+    send = make_sender(registry)
+    path, query = "/nacos/v1/ns/instance", "serviceName=orders&ip=10.0.0.1&port="
+    form = b"dataId=app&group=DEFAULT_GROUP&content=change%%3A+%d"
+    yield {
+        "registration": lambda n: send("POST", f"{path}?{query}{n}"),
+        "heartbeat": lambda _: send("PUT", f"{path}/beat?{query}1"),
+        "lookup": lambda _: send("GET", f"{path}/list?serviceName=orders"),
+        "deregistration": lambda n: send("DELETE", f"{path}?{query}{n}"),
+        "publish": lambda n: send(
+            "POST", "/nacos/v1/cs/configs", form % n, "application/x-www-form-urlencoded"
+        ),
+    }
+
+
+@contextlib.asynccontextmanager
+async def nacos_grpc(registry):
+    async def check(request):
+        _, body = await request
+        assert body["resultCode"] == 200, body
+
+    async with connected(registry.server.grpc_port) as client:
+        # A connection has at most one instance in each service.
+        yield {
+            "registration": lambda n: check(client.register(8080, service=f"orders-{n}")),
+            "heartbeat": lambda _: check(client.ask("HealthCheckRequest")),
+            "lookup": lambda _: check(client.about("ServiceQueryRequest", "orders-1")),
+            "deregistration": lambda n: check(client.deregister(8080, service=f"orders-{n}")),
+            "publish": lambda n: check(
+                client.ask("ConfigPublishRequest", dataId="app", group="G", content=f"change: {n}")
+            ),
+        }
+
+
+@contextlib.asynccontextmanager
+async def session(registry):
+    client = await registry.open_raw_session()
+    attached = await client.attach()
+
+    async def send_heartbeat(_):
+        # A heartbeat has no response, so wait for the response to a ping.
+        await client.say(protocol.Beat(term=attached.term))
+        await client.ask(protocol.Ping(), protocol.Pong)
+
+    yield {
+        "registration": lambda n: client.register(an_entry(n)),
+        "heartbeat": send_heartbeat,
+        "deregistration": lambda n: client.ask(protocol.Deregister(id=1, entries=[a_ref(n)]), protocol.Done),
+    }
+
+
+@pytest.mark.parametrize("api", [http, nacos_http, nacos_grpc, session])
+async def test_frequent_operations_stay_within_their_call_budgets(counter, start, api):
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    failures = []
+    async with api(registry) as operations:
+        for name, budget in BUDGETS[api.__name__].items():
+            calls = await count_calls(counter, operations[name])
+            total = sum(calls.values())
+            if not MIN_SHARE * budget <= total <= budget:
+                failures.append(f"a {name} makes {total:.1f} calls, but its budget is {budget}:")
+                failures += [f"{count:8.1f}  {function}" for function, count in calls.items()]
+    assert not failures, "\n".join(failures)
