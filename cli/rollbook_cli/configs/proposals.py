@@ -89,7 +89,7 @@ async def review_proposal(api: ApiClient, data_id: str, etag: str | None, verb: 
 @click.argument("file", type=click.Path(), default=STANDARD_INPUT)
 @note_option
 async def propose_config(api: ApiClient, data_id: str, file: str, note: str | None) -> None:
-    """Propose a change for someone else to publish.
+    """Propose a change for review.
 
     Stores the content of FILE, or of standard input if FILE is omitted or is '-', as a draft that no client
     receives. A configuration has at most one proposal, and only its author can replace it.
