@@ -46,7 +46,10 @@ It is a header because older registries reject unknown fields in messages.
 """
 
 BOOT_HEADER: Final = "X-Rollbook-Boot"
-"""Carries the replica's boot ID in the handshake response, so that a client can verify an HTTP port."""
+"""Carries the replica's boot ID in the handshake response, so that a client can verify an HTTP port.
+
+The port belongs to the same installation if the ID is in a ``boot`` field of ``GET /cluster`` on that port.
+"""
 
 CLIENT_HEADER: Final = "X-Rollbook-Client"
 """Describes the client in the handshake, in the format of a URL query. Unknown fields are ignored.
@@ -100,7 +103,8 @@ class Attach(Frame, frozen=True, kw_only=True):
 class Register(Frame, frozen=True, kw_only=True):
     """Registers or updates entries. If one of them is rejected, none is registered.
 
-    Subscribers can see a registration of more than 500 entries as several changes.
+    Subscribers can see a registration of more than 500 entries as several changes. The session's later
+    messages wait until it is complete.
     """
 
     id: int
@@ -203,6 +207,8 @@ class Ping(Frame, frozen=True, kw_only=True):
 
 class Barrier(Frame, frozen=True, kw_only=True):
     """Waits until the current subscribers of the given services have acknowledged every change so far.
+
+    The barrier also covers the services of the client's pod.
 
     Attributes:
         services: Services as (namespace, group, service) tuples.
