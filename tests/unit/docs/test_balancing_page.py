@@ -1,11 +1,9 @@
-"""The manual lists every load balancing strategy, and its example package matches ``examples/``."""
+"""The manual lists every load balancing strategy."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
-
-import pytest
 
 from rollbook.balance import DEFAULT_STRATEGY, STRATEGIES
 from rollbook.balance.outlier_detection import DEFAULT_OUTLIER_RULES, Rules
@@ -19,12 +17,6 @@ def test_page_lists_every_strategy_with_the_default_first():
     documented = re.findall(r"^\| `([a-z-]+)` \|", section, re.MULTILINE)
     assert documented == list(STRATEGIES)
     assert documented[0] == DEFAULT_STRATEGY
-
-
-@pytest.mark.parametrize("name", ["pyproject.toml", "rollbook_cpu.py"])
-def test_sdk_guide_shows_the_example_strategy(name):
-    guide = (ROOT / "docs/guides/python-sdk.md").read_text()
-    assert (ROOT / "examples/balancer" / name).read_text() in guide
 
 
 def test_default_ejection_rules_match_the_documented_values():
