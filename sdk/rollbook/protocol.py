@@ -15,6 +15,9 @@ encoding, either ``rollbook.v1.msgpack`` or ``rollbook.v1.json``. A typical sess
     ack{service, revision} --------------->
     release{id} -------------------------->
 
+`ClientFrame` lists the messages that a client sends, and `RegistryFrame` lists those that it receives. The
+registry confirms ``register``, ``deregister``, ``release`` and ``barrier`` with a ``done`` message.
+
 When the registry rejects a request, it responds with a ``refused`` message that carries the request's ``id``.
 The registry rejects unknown fields, whereas clients ignore them to stay compatible with newer registries.
 
@@ -48,7 +51,8 @@ It is a header because older registries reject unknown fields in messages.
 BOOT_HEADER: Final = "X-Rollbook-Boot"
 """Carries the replica's boot ID in the handshake response, so that a client can verify an HTTP port.
 
-The port belongs to the same installation if the ID is in a ``boot`` field of ``GET /cluster`` on that port.
+To check that a port belongs to the same installation, call ``GET /cluster`` on it and look for the ID in the
+``boot`` fields of the response.
 """
 
 CLIENT_HEADER: Final = "X-Rollbook-Client"
@@ -183,8 +187,9 @@ class PatternFrame(Frame, frozen=True, kw_only=True):
 class Follow(PatternFrame, frozen=True, kw_only=True):
     """Subscribes to all current and future services that match a pattern.
 
-    ``held`` is limited to :data:`MAX_HELD_PER_FRAME` lists. To report more, send several messages for the
-    same pattern.
+    After a reconnect, ``held`` names the lists that the client has cached through the pattern, and the
+    registry responds with ``current`` for each one that is up to date. ``held`` is limited to
+    :data:`MAX_HELD_PER_FRAME` (1,000) lists. To report more, send several messages for the same pattern.
     """
 
     id: int
@@ -202,6 +207,8 @@ class Ack(ServiceFrame, frozen=True, kw_only=True):
 
 
 class Ping(Frame, frozen=True, kw_only=True):
+    """Checks the connection. The registry responds with a ``pong`` that contains the same ``n``."""
+
     n: int = 0
 
 
@@ -321,7 +328,12 @@ class AckConfig(ConfigFrame, frozen=True, kw_only=True):
 class ConfigDelivery(
     msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """How far the content with the hash ``md5`` has progressed toward the application."""
+    """How far the content with the hash ``md5`` has progressed toward the application.
+
+    Attributes:
+        state: One of ``delivered``, ``write_pending``, ``write_failed``, ``reload_pending``,
+            ``reload_failed`` or ``file_kept``.
+    """
 
     data_id: str
     state: str
@@ -335,8 +347,8 @@ class ConfigDelivery(
 class ConfigStatus(Frame, frozen=True, kw_only=True):
     """Reports the state of all configurations that a sidecar mounts as files, replacing the previous report.
 
-    There is no response on success. Until a report names the content that the client has acknowledged, that
-    content counts as not yet written.
+    A report can contain up to 64 configurations, and there is no response on success. Until a report names
+    the content that the client has acknowledged, that content counts as not yet written.
 
     Attributes:
         owner: UID of the sidecar's pod. It is used only if the registry does not authenticate its clients.
@@ -456,7 +468,7 @@ class Vanished(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=Fa
 
 
 class Omitted(ServiceFrame, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """Reports that a matching service was omitted from a pattern subscription, and why."""
+    """Reports that a service was omitted from a pattern subscription or can no longer be read, and why."""
 
     problem: ProblemDetails
 
