@@ -22,7 +22,8 @@ def bounded_cache(maxsize: int, *, entry_bytes: int = ENTRY_BYTES) -> Callable[[
     together exceeded their allowances by ``maxsize * entry_bytes``, so the arguments use at most twice that
     amount. A cache hit runs no Python code.
 
-    Arguments must be flat values, such as strings, and the size of a result must be proportional to theirs.
+    Arguments must be flat values, such as strings, and a result must be proportional in size to its
+    arguments.
     """
 
     def decorate(function: Any) -> Any:

@@ -33,7 +33,7 @@ def parse_yaml(text: str) -> list[Document]:
     Raises:
         DocumentError: the text is not valid YAML, has a duplicate key, or exceeds a limit.
     """
-    # Long runs of whitespace make libyaml slow. They cannot be rejected, because an export may contain them.
+    # libyaml is slow on long runs of whitespace. An export may contain them, so parse such files in Python.
     if yaml.__with_libyaml__ and not LONG_GAP.search(text):
         # If libyaml fails, retry with the Python parser so that errors are the same on every installation.
         with contextlib.suppress(yaml.YAMLError, ValueError):

@@ -31,7 +31,7 @@ _NUMBER_TAGS: Final = frozenset({f"{STANDARD_TAG}int", f"{STANDARD_TAG}float"})
 
 
 class LimitedLoader(Composer, CollisionCheckingConstructor, Resolver):
-    """Builds values from the events of a parser for ``text``, and raises `ContentError` at a limit.
+    """Builds values from the parser events for ``text``. Raises `ContentError` if a limit is exceeded.
 
     Nodes are composed in Python even if the events come from libyaml, because its composer overflows the C
     stack on deeply nested input.

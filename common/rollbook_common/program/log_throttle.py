@@ -19,7 +19,7 @@ class LogThrottle:
         self._logged_at: dict[int, float] = {}
 
     def should_log(self, key: Hashable) -> bool:
-        now, digest = self._clock(), hash(key)  # a key can contain text of any length from a client
+        now, digest = self._clock(), hash(key)  # store a hash, because clients can make keys very long
         self._logged_at = {logged: at for logged, at in self._logged_at.items() if now - at < REPEAT_INTERVAL}
         if digest in self._logged_at or len(self._logged_at) >= MAX_MESSAGES_PER_INTERVAL:
             return False

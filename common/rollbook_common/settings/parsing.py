@@ -37,7 +37,7 @@ _PLAIN_SECONDS: Final = re.compile(_NUMBER_PATTERN)
 _DURATION: Final = re.compile(
     r"\s*+".join(f"(?:{_NUMBER_PATTERN} ?{unit}(?![a-z]))?" for unit in _UNIT_SECONDS), re.IGNORECASE
 )
-"""The gaps are possessive. Otherwise, every way of dividing a run of spaces among them would be tried."""
+"""The whitespace between units is matched possessively, so a long run of spaces cannot cause backtracking."""
 
 
 def parse_boolean(text: str) -> bool:

@@ -54,7 +54,7 @@ class EventRecorder:
 
         Return whether the Event is new.
         """
-        key = hash((uid, note))  # a note can be long, because it quotes the pod's annotations
+        key = hash((uid, note))  # store a hash, because a note can quote long annotations
         if key in self._recorded_warnings:
             self._recorded_warnings.move_to_end(key)
             return False

@@ -163,7 +163,7 @@ class ServiceAccountAuthenticator:
         finally:
             self._pending_reviews -= 1
         if not status.get("authenticated") or self._audience not in status.get("audiences", []):
-            # The error is cached, and it can quote parts of the token.
+            # Truncate the error, because it is cached and can quote long parts of the token.
             why = (status.get("error") or "the Kubernetes API server did not accept it")[:MAX_REASON_LENGTH]
             self._rejections[hashed] = why, self._clock() + REJECTION_TTL
             self._rejections.move_to_end(hashed)

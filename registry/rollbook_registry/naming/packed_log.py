@@ -32,7 +32,7 @@ Appending in batches uses the CPU's caches better than appending one record per 
 
 BYTES_PER_RECORD: Final = 512
 MIN_BYTE_LIMIT: Final = 16 * 1024 * 1024
-"""A log can use `BYTES_PER_RECORD` for each record of its capacity, or this much if that is more."""
+"""A log's size limit is `BYTES_PER_RECORD` times its capacity, but never less than this value."""
 
 _INDEX_BYTES: Final = 3
 
@@ -42,7 +42,7 @@ _encode: Final = msgspec.json.Encoder().encode
 class PackedLog(Generic[K, V]):
     """Keeps up to ``capacity`` records, including popped ones, and evicts the oldest first.
 
-    It keeps fewer records if they are unusually long, because clients choose the names in them.
+    Records contain names that clients choose, so the log also has a size limit and can keep fewer records.
     It returns copies, so changing a value does not affect the log.
 
     Args:
@@ -76,7 +76,7 @@ class PackedLog(Generic[K, V]):
         return self._buffers[hash(prefix) % len(self._buffers)], prefix
 
     def append(self, key: K, *values: V) -> None:
-        """Add one or more values, oldest first. Each further value costs much less than a separate call."""
+        """Add one or more values, oldest first. One call is much faster than a call for each value."""
         buffer, prefix = self._locate_key(key)
         encoded = list(map(_encode, values))
         lines = b"%b%b\n" % (prefix[1:], prefix.join(encoded))

@@ -153,7 +153,7 @@ def check_ip(value: str, field: str = "ip") -> str:
     # Most addresses are already canonical IPv4. They bypass the cache, which they would otherwise overflow.
     if _IPV4.fullmatch(value):
         return value
-    # `ipaddress` splits and quotes its whole input. An oversized value is still invalid after truncation.
+    # Truncate the value, because `ipaddress` copies its whole input. An oversized value remains invalid.
     return _normalize_ip(value[: 2 * MAX_HOST_LENGTH], field)
 
 

@@ -18,7 +18,7 @@ _cache_clearers: Final[list[Callable[[], None]]] = []
 
 
 def cache_names(maxsize: int) -> Callable[[T], T]:
-    """Return a decorator like `bounded_cache`, whose cache `clear_name_caches` empties."""
+    """Return a decorator like `bounded_cache` that also registers the cache with `clear_name_caches`."""
 
     def decorate(function: T) -> T:
         cached = bounded_cache(maxsize)(function)

@@ -29,7 +29,7 @@ MAX_TOML_DEPTH: Final = 100
 """Maximum combined depth of a table header and the dotted keys, inline tables and arrays below it."""
 MAX_TOML_TABLES: Final = 250_000
 _LEVELS_PER_TABLE: Final = 10
-"""A table in a dotted key counts once more for this many levels of depth, because its path is longer."""
+"""Deep paths cost more, so each table in a dotted key counts as an extra table per this many levels."""
 
 # Closing quotes are optional, so that an unterminated string is scanned only once.
 _PART: Final = re.compile(r"""[\w-]++|"(?:[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?""")

@@ -23,7 +23,11 @@ MAX_VALUES: Final = 600_000
 MAX_MERGED_KEYS: Final = 1_000_000
 """Unlike an alias, a merge key copies entries, so nested merges grow exponentially."""
 MAX_COLLIDING_KEYS: Final = 16
-"""A dictionary compares all keys that have the same hash, and only the hashes of strings are randomized."""
+"""Maximum number of keys in a mapping that can have the same hash.
+
+A dictionary compares all such keys with each other. Python randomizes the hashes of strings but not those of
+numbers, so a document can cause collisions on purpose.
+"""
 
 STANDARD_TAG: Final = "tag:yaml.org,2002:"
 

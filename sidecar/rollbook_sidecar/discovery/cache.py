@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook.service_view import ServiceView
 
 MAX_VARIANT_BYTES: Final = 16 * 1024 * 1024
-"""Maximum memory for the filtered lists and balancers of all services, which are recreated on demand."""
+"""Maximum memory for the variants (filtered lists and balancers) of all services. They can be recreated."""
 
 
 class CachedService:
@@ -298,7 +298,7 @@ class ServiceCache:
         cached.wake_waiters()
 
     def _reserve_variant(self, size: int) -> None:
-        # Variants that have been freed still count, which at worst clears the others earlier than necessary.
+        # The total includes variants that have since been freed. At worst, the caches are cleared too early.
         if self._variant_bytes > MAX_VARIANT_BYTES:
             self._variant_bytes = 0
             for cached in self._services.values():

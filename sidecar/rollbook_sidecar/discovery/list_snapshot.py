@@ -23,12 +23,13 @@ MAX_CACHED_FILTERS: Final = 64
 """Maximum number of filtered variants to cache per instance list."""
 
 UNCOUNTED_VARIANTS: Final = 4
-"""The number of variants of a list whose values do not count toward the limit for all services.
+"""The number of variants per list that are exempt from the memory limit that all services share.
 
-Their size is proportional to the list's, and ordinary lookups of large lists must not keep evicting them.
+Without the exemption, ordinary lookups of a large list would keep clearing the caches. These variants are
+proportional in size to the list itself, and their filters still count toward the limit.
 """
 
-_REFERENCES_BYTES: Final = 16  # for an instance that is both eligible and matching
+_REFERENCES_BYTES: Final = 16  # per instance, which can be in both the eligible and the matching tuple
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -44,6 +45,7 @@ class InstanceCandidates(NamedTuple):
 class ListSnapshot:
     """An instance list at one point in time. Its revision is assigned by the sidecar, not the registry.
 
+    A variant is a value that is derived from the list and a filter, such as encoded JSON or a balancer.
     ``reserve`` is called with the approximate size in bytes of each variant before it is cached.
     """
 
@@ -95,7 +97,7 @@ class ListSnapshot:
     def cache_variant(
         self, entries: dict[K, V], key: K, value: V, *, instance_filter: InstanceFilter, size: int
     ) -> None:
-        """Add a value of ``size`` bytes that was derived from this list and a filter to ``entries``."""
+        """Store a variant of ``size`` bytes in ``entries``, and count it toward the shared memory limit."""
         if len(entries) >= UNCOUNTED_VARIANTS:
             self._reserve(estimate_filter_size(instance_filter) + size)
         elif instance_filter != NO_FILTER:

@@ -6,7 +6,7 @@ import tracemalloc
 
 
 def measure_retained_mib(action, count):
-    """Call ``action(n)`` for each number below ``count``, and return the most memory left after a call."""
+    """Call ``action(n)`` for each ``n`` below ``count``, and return the peak MiB retained between calls."""
     most = 0
     tracemalloc.start()
     try:

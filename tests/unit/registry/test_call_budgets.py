@@ -41,10 +41,10 @@ BUDGETS = {
 """The calls per operation for each API. The operations run in this order."""
 
 MIN_SHARE = 0.8
-"""An operation must use this share of its budget, so that an improvement cannot be lost unnoticed."""
+"""An operation must use at least this share of its budget, so that budgets are lowered after improvements."""
 
 ROUNDS = 3
-"""The cheapest round counts, because the others can include a cache miss or a background task."""
+"""Only the cheapest round is used, because the others can include a cache miss or a background task."""
 
 OPERATIONS_PER_ROUND = 8
 

@@ -81,7 +81,8 @@ class EndedLeases:
     def _pack_leases(self) -> None:
         for id_, ended in self._pending.items():
             key = self._ended_key(id_)
-            # Creating a lease forgets its record, so one exists only if another replica sent a late write.
+            # Creating a lease removes any record that it had ended, so an earlier record exists only if
+            # another replica sent a late write.
             former = self._ended.pop_latest(key) if self._has_replicas else None
             if former is not None and former.term > ended.term:
                 # This is a late write for an older term, so keep the higher term.

@@ -255,7 +255,8 @@ class ReplicationStream:
         """Apply the next write in the stream, and return it if the catalog needs to apply it too."""
         self.seq += 1
         applied = self._apply_write(write)
-        # The log keeps replaced metadata alive, and a pair needs much more memory than its encoding does.
+        # The log keeps replaced metadata alive, and each key-value pair uses much more memory than its
+        # encoded size suggests.
         size = len(msgspec.msgpack.encode(write))
         for record in write.put:
             size += METADATA_PAIR_BYTES * len(record.entry.metadata)

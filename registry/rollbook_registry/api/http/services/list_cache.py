@@ -83,7 +83,7 @@ class EncodedListCache(Generic[Query]):
         raise NotImplementedError
 
     def _measure_query(self, query: Query) -> int:
-        """Return the approximate memory that a query uses, which can be much more than its list does."""
+        """Return the approximate memory that a query uses, which can far exceed the size of its result."""
         raise NotImplementedError
 
     def is_large_list(self, key: ServiceKey) -> bool:

@@ -1,9 +1,9 @@
 """Handlers for the Nacos bulk operations on configurations: import, export, clone, and delete.
 
 Bulk writes are not atomic. An import or clone publishes each configuration separately, and the response lists
-everything that was left out. Each item of ``unrecognizedData`` has a separate ``reason``, whereas Nacos
-prefixes the name with it. In v1, an unreadable zip file or invalid metadata has the same result code as in
-Nacos.
+everything that was left out. Each item of ``unrecognizedData`` has a separate ``reason`` field, whereas Nacos
+puts the reason in front of the item's name. In v1, an unreadable zip file or invalid metadata produces the
+same result code as in Nacos.
 """
 
 from __future__ import annotations
