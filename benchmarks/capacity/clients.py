@@ -100,7 +100,7 @@ async def publish_configs(port: int, prefix: str, count: int, size: int, *, vers
     await run_for_each(publish, range(0, count, batch), concurrency=2)
 
 
-class _Session:
+class Session:
     def __init__(self) -> None:
         self.socket: web_socket.WebSocket
         self._frames: asyncio.Queue[protocol.RegistryFrame] = asyncio.Queue()
@@ -108,18 +108,18 @@ class _Session:
     def receive(self, _: web_socket.WebSocket, payload: bytes) -> None:
         frame = _codec.decode_registry_frame(payload)
         if isinstance(frame, protocol.Snapshot | protocol.Delta):
-            self._send(protocol.Ack(service=frame.service, revision=frame.revision))
-        if not isinstance(frame, protocol.Settled | protocol.Delta):
+            self.send(protocol.Ack(service=frame.service, revision=frame.revision))
+        if not isinstance(frame, protocol.Settled | protocol.Delta | protocol.Gone):
             self._frames.put_nowait(frame)
 
     async def ask(self, frame: protocol.ClientFrame) -> protocol.RegistryFrame:
-        self._send(frame)
+        self.send(frame)
         response = await self._frames.get()
         if isinstance(response, protocol.Refused):
             raise RuntimeError(f"the registry rejected a request: {response.problem}")  # noqa: TRY004
         return response
 
-    def _send(self, frame: protocol.ClientFrame) -> None:
+    def send(self, frame: protocol.ClientFrame) -> None:
         self.socket.write(web_socket.masked(_encode(frame)))
 
 
@@ -135,7 +135,7 @@ class Clients:
         self._registry = registry
         self._limits = limits = registry.limits
         self._connections = contextlib.ExitStack()
-        self._sessions: dict[int, _Session] = {}
+        self._sessions: dict[int, Session] = {}
         others = limits["max-connections"] + SPARE_DESCRIPTORS
         self.grpc_connections = raise_descriptor_limit(others + limits["max-nacos-connections"]) - others
         self._config_size = limits["max-config-bytes"] // limits["max-configs"] - RECORD_BYTES
@@ -197,7 +197,7 @@ class Clients:
         await expect_rejection(flag, self._registry.port, "POST", f"/services/{service}/instances", body)
 
     async def _open_session(self, number: int) -> None:
-        session = self._sessions[number] = _Session()
+        session = self._sessions[number] = Session()
         session.socket = await web_socket.connect(self._registry.session_port, session.receive)
         self._connections.callback(session.socket.close)
         await session.ask(protocol.Attach(lease=f"capacity-{number}"))

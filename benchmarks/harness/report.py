@@ -106,6 +106,15 @@ class Result:
     steady: bool = False
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Findings:
+    """The result of a soak test, the outcome of each of its checks, and the errors that occurred."""
+
+    result: Result
+    promises: dict[str, bool]
+    failures: list[str]
+
+
 def is_busy(result: Result, others: float | None) -> bool:
     """Return whether other processes used enough CPU to make the result unreliable."""
     return not result.steady and others is not None and others > machine.BUSY

@@ -6,6 +6,9 @@ misses enough heartbeats to time out, so any expiration is an error.
 
 The test prints the result of each check, writes ``build/benchmarks/soak.json``, and exits with status 1 if a
 check failed. The seed determines the changes, but not their timing.
+
+With ``--churn``, it runs the memory test in :mod:`benchmarks.soak.churn` instead, and writes
+``build/benchmarks/soak_churn.json``.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ import uvloop
 from benchmarks.clients.web_socket import WebSocket, connect, masked
 from benchmarks.harness import machine, process, report, sample_instances
 from benchmarks.harness.process import BaselineServer, Registry
-from benchmarks.harness.report import Result, Row, Spread
+from benchmarks.harness.report import Findings, Result, Row, Spread
+from benchmarks.soak import churn
 from benchmarks.soak.changes import LOST_AFTER, ChangeLog, percentile
 from benchmarks.soak.clients import Arrivals, Publisher, Subscriber
 from rollbook import ServiceKey
@@ -107,13 +111,6 @@ class Plan:
             f"{self.sessions * self.entries + self.plain:,} instances over {self.sessions} sessions and "
             f"{self.plain} plain HTTP clients, {self.followers} subscribers; seed {self.seed}"
         )
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Findings:
-    result: Result
-    promises: dict[str, bool]
-    failures: list[str]
 
 
 class Schedule:
@@ -454,26 +451,40 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=None, help="seed for the churn (default: random)")
     parser.add_argument("--profile", action="store_true", help="profile the registry during the run")
     parser.add_argument("--out", type=Path, default=None, help="path of the JSON result file")
+    parser.add_argument(
+        "--churn", action="store_true", help="check that memory levels off while names keep changing"
+    )
     given = parser.parse_args()
     if given.seconds <= 0 or not 0 < given.scale <= 10:
         parser.error("--seconds and --scale must be positive, and --scale must be at most 10")
-    seed = random.SystemRandom().randrange(2**32) if given.seed is None else given.seed
-    plan = Plan(seconds=given.seconds, seed=seed).scaled(given.scale)
+    if given.churn and (given.seconds != Plan.seconds or given.seed is not None):
+        parser.error("--seconds and --seed do not apply to --churn, which runs a fixed list of operations")
+    name = "soak_churn" if given.churn else "soak"
     out = process.ROOT / "build" / "benchmarks"
     if given.profile:
-        process.profile_directory = out / "profile" / "soak"
-    machine.pin_load()
-    print(f"soaking for {plan.seconds:g} s, seed {seed}", flush=True)
+        process.profile_directory = out / "profile" / name
     watch = machine.BackgroundLoad()
-    findings = uvloop.run(soak(plan))
+    plan: Plan | churn.Plan
+    if given.churn:
+        plan = churn.Plan(pods=max(10, round(churn.Plan.pods * given.scale)))
+        try:
+            findings = uvloop.run(churn.run(plan))
+        except process.Skipped as reason:
+            sys.exit(f"cannot run the test: {reason}")
+    else:
+        machine.pin_load()
+        seed = random.SystemRandom().randrange(2**32) if given.seed is None else given.seed
+        plan = Plan(seconds=given.seconds, seed=seed).scaled(given.scale)
+        print(f"soaking for {plan.seconds:g} s, seed {seed}", flush=True)
+        findings = uvloop.run(soak(plan))
     others = watch.others()
-    print(report.table("soak", findings.result, others))
+    print(report.table(name, findings.result, others))
     for failure in findings.failures:
         print(f"! {failure}")
     for promise, kept in findings.promises.items():
         print(f"{'passed' if kept else 'FAILED'}  {promise}")
-    path = given.out or out / "soak.json"
-    report.save(path, "soak", findings.result, watch=watch, others=others, options=plan)
+    path = given.out or out / f"{name}.json"
+    report.save(path, name, findings.result, watch=watch, others=others, options=plan)
     document = json.loads(path.read_text()) | {"promises": findings.promises, "failures": findings.failures}
     path.write_text(json.dumps(document, indent=2) + "\n")
     sys.exit(0 if all(findings.promises.values()) else 1)

@@ -1,4 +1,4 @@
-"""A small, short run of the soak test, ``benchmarks/soak``."""
+"""Small, short runs of the soak test, ``benchmarks/soak``."""
 
 from __future__ import annotations
 
@@ -8,14 +8,18 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+from benchmarks.harness.chart import find_helm
+from benchmarks.harness.process import Skipped
+
 ROOT = Path(__file__).parents[2]
 
 
-def test_a_short_soak_passes_its_checks(tmp_path):
-    out = tmp_path / "soak.json"
-    small = ("--seconds", "20", "--scale", "0.1", "--seed", "5")
+def run_soak(directory, *flags):
+    """Return the exit status and the saved result."""
+    out = directory / "soak.json"
     done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.soak", *small, "--out", str(out)],
+        [sys.executable, "-m", "benchmarks.soak", *flags, "--out", str(out)],
         cwd=ROOT,
         env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
         capture_output=True,
@@ -24,7 +28,11 @@ def test_a_short_soak_passes_its_checks(tmp_path):
         check=False,
     )
     assert out.exists(), done.stderr
-    found = json.loads(out.read_text())
+    return done.returncode, json.loads(out.read_text())
+
+
+def test_a_short_soak_passes_its_checks(tmp_path):
+    _, found = run_soak(tmp_path, "--seconds", "20", "--scale", "0.1", "--seed", "5")
     # Latency and memory limits need a quiet machine and ten minutes.
     measured = {"p99 of pushes under 20 ms", "flat memory"}
     assert measured < set(found["promises"])
@@ -32,3 +40,17 @@ def test_a_short_soak_passes_its_checks(tmp_path):
     figures = {row["name"]: row["ours"]["median"] for row in found["rows"]}
     assert figures["changes"] > 0
     assert figures["pushes"] > 0
+
+
+@pytest.mark.timeout(300)
+def test_a_small_churn_completes_its_operations_and_reports_that_memory_is_still_growing(tmp_path):
+    try:
+        find_helm()
+    except Skipped as reason:
+        pytest.skip(str(reason))
+    status, found = run_soak(tmp_path, "--churn", "--scale", "0.02")
+    failed = {promise for promise, kept in found["promises"].items() if not kept}
+    assert {promise for promise in failed if not promise.endswith("levels off")} == set(), found
+    # So few names cannot fill the sidecar's caches.
+    assert "the sidecar's memory levels off" in failed
+    assert status == 1

@@ -1,0 +1,49 @@
+"""Runs a program whose long retention periods are measured in simulated days. SIGUSR1 starts a day.
+
+The registry remembers ended pods for a day and deleted configurations for a month, and the operator remembers
+pods for two hours, so a short run would never see them expire. Only these periods and the intervals of their
+cleanups change, not the code that applies them. The periods follow the actual length of the simulated days,
+so they cover the same number of operations on any machine.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import signal
+import sys
+import time
+from typing import Final
+
+DAY: Final = 86_400.0
+
+_PERIODS: Final = {
+    "rollbook_registry": {"naming.fencing": "FENCE_TTL", "configs.core.history_retention": "DELETED_KEPT"},
+    "rollbook_operator": {"pods.controller": "FENCE_MEMORY"},
+}
+_CLEANUP_INTERVALS: Final = {
+    "rollbook_registry": {
+        "naming.catalog": "FENCE_CLEANUP_INTERVAL",
+        "configs.publish_and_rollback": "CLEANUP_INTERVAL",
+    },
+}
+
+
+def main() -> None:
+    """Run the module that is given as the first argument."""
+    program = importlib.import_module(sys.argv.pop(1))
+    package = program.__name__.partition(".")[0]
+    for path, name in _CLEANUP_INTERVALS.get(package, {}).items():
+        setattr(importlib.import_module(f"{package}.{path}"), name, 2.0)
+    modules = {name: importlib.import_module(f"{package}.{path}") for path, name in _PERIODS[package].items()}
+    periods = {name: getattr(module, name) / DAY for name, module in modules.items()}
+    day_starts: list[float] = []
+
+    def start_day(*_: object) -> None:
+        day_starts.append(now := time.monotonic())
+        for name, days in periods.items():
+            if len(day_starts) > (whole := math.ceil(days)):
+                setattr(modules[name], name, (now - day_starts[-1 - whole]) * days / whole)
+
+    signal.signal(signal.SIGUSR1, start_day)
+    program.main()

@@ -1,0 +1,237 @@
+"""The load of the churn test: workloads that use every API, and never reuse a name or an address."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import uuid
+from typing import TYPE_CHECKING, Any, Final
+
+from tests.support.kubernetes.fake_api_server import PUBLISH, make_pod
+
+from benchmarks.capacity.clients import Session, make_text
+from benchmarks.clients import web_socket
+from benchmarks.clients.http_load import HttpLoad, request
+from benchmarks.nacos.nacos_grpc import connect_client, encode_request
+from rollbook import Entry, protocol
+from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
+from rollbook_common.nacos.payload import decode_payload
+
+if TYPE_CHECKING:
+    import aiohttp
+
+    from benchmarks.clients.grpc_client import GrpcClient
+
+INSTANCES: Final = 5
+"""Instances per workload: one for each API in its own service, and one in a long-lived service."""
+
+MAX_WORKLOADS: Final = 2**22
+"""Each workload takes four loopback addresses."""
+
+LONG_LIVED_SERVICES: Final = 100
+CONFIG_EVERY: Final = 10
+CONFIG_BYTES: Final = 1024
+CRASH_EVERY: Final = 100
+EXPIRATIONS_PER_CRASH: Final = 3
+PORT: Final = 8080
+WEIGHT: Final = 7
+TASKS: Final = 4
+"""Short-lived instances per workload. They are cheap, and they fill the largest histories within a month."""
+
+_LONG_TIMEOUTS: Final = {UNHEALTHY_AFTER_KEY: "3600000", REMOVE_AFTER_KEY: "3600000"}
+"""Lets a workload send a fixed number of heartbeats, so that a slow machine does not have more to do."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Installation:
+    """The clients and ports through which workloads reach the programs under test."""
+
+    http: aiohttp.ClientSession
+    kube: Any
+    http_port: int
+    session_port: int
+    grpc_port: int
+    sidecar_port: int
+
+    async def call(self, method: str, path: str, **arguments: Any) -> str:
+        url = f"http://127.0.0.1:{self.http_port}{path}"
+        async with self.http.request(method, url, **arguments) as response:
+            text = await response.text()
+        if not response.ok:
+            raise RuntimeError(f"{method} {path} returned {response.status}: {text}")
+        return text
+
+    async def ask_sidecar(self, path: str) -> tuple[int, str]:
+        async with self.http.get(f"http://127.0.0.1:{self.sidecar_port}{path}") as response:
+            return response.status, await response.text()
+
+
+class Workload:
+    """A pod with a session, and a native HTTP, a Nacos HTTP, and a Nacos gRPC client in the same service.
+
+    Every method raises an exception unless all its requests succeed.
+    """
+
+    def __init__(self, number: int, installation: Installation) -> None:
+        self._number = number
+        self._at = installation
+        self._uid = str(uuid.uuid4())
+        self._name = f"job-{number}-{self._uid[:8]}"
+        self._pod_ip, self._native_ip, self._nacos_ip, self._grpc_ip = (
+            _address(4 * number + n) for n in range(4)
+        )
+        self._native_path = f"/services/{self._name}/instances/{self._native_ip}:{PORT}:DEFAULT"
+        self._nacos_instance = {"serviceName": self._name, "ip": self._nacos_ip, "port": str(PORT)}
+        self._config = {"dataId": self._name, "group": "DEFAULT_GROUP"}
+        self._config_api = (
+            None if number % CONFIG_EVERY else ("native", "http", "grpc", "map")[number // CONFIG_EVERY % 4]
+        )
+        self._session = Session()
+        self._grpc: GrpcClient
+
+    async def start(self) -> None:
+        """Register all instances, and wait until the sidecar serves them and the configuration."""
+        annotations = {"register": "true", "service": self._name, "port": PORT, "weight": WEIGHT}
+        self._pod = make_pod(
+            self._name,
+            uid=self._uid,
+            annotations={f"rollbook.io/{name}": str(value) for name, value in annotations.items()},
+            status__podIP=self._pod_ip,
+            status__podIPs=[{"ip": self._pod_ip}],
+        )
+        self._at.kube.put(self._pod)
+        long_lived = f"orders-{self._number % LONG_LIVED_SERVICES}"
+        await self._register(self._name, {"version": self._name, **_LONG_TIMEOUTS}, owner=self._uid)
+        entry = Entry(service=long_lived, ip=self._native_ip, port=PORT + 1, metadata=_LONG_TIMEOUTS)
+        await self._session.ask(protocol.Register(id=2, entries=[entry]))
+        await self._session.ask(protocol.Subscribe(id=3, service=self._name))
+        self._grpc = await connect_client(
+            self._at.grpc_port, encode_request("HealthCheckRequest"), on_message=_acknowledge_push
+        )
+        await self._change_grpc_instance("registerInstance")
+        await self._call_grpc("SubscribeServiceRequest", subscribe=True, serviceName=self._name)
+        await self._at.call("GET", "/nacos/v1/ns/instance/list", params={"serviceName": self._name})
+        text = make_text(self._name, CONFIG_BYTES)
+        await self._publish_config(text)
+        listened = [{**self._config, "md5": ""}]
+        await self._call_grpc("ConfigBatchListenRequest", listen=True, configListenContexts=listened)
+        await self._at.ask_sidecar(f"/services/{long_lived}")
+        while not await self._is_served(text):
+            await asyncio.sleep(0.2)
+
+    async def _send_heartbeats(self) -> None:
+        self._session.send(protocol.Beat(term=self._term))
+        await self._at.call("PUT", f"{self._native_path}/beat?term=1")
+        await self._at.call("PUT", "/nacos/v1/ns/instance/beat", params=self._nacos_instance)
+
+    async def stop(self) -> None:
+        """Remove everything. Every third pod and gRPC client disappears without a graceful shutdown."""
+        await self._send_heartbeats()
+        await self._delete_config()
+        await self._at.call("DELETE", self._native_path)
+        await self._at.call("DELETE", "/nacos/v1/ns/instance", params=self._nacos_instance)
+        if self._number % 3:
+            await self._change_grpc_instance("deregisterInstance")
+            self._pod["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+            self._at.kube.put(self._pod)
+        released = await self._session.ask(protocol.Release(id=4))
+        assert isinstance(released, protocol.Done), released
+        self._session.socket.close()
+        self._grpc.close()
+        self._at.kube.delete("shop", self._name)
+
+    async def crash(self) -> None:
+        """Instead of starting, register instances with short timeouts and leave them to expire."""
+        await self._register(f"crashed-{self._name}", {UNHEALTHY_AFTER_KEY: "2000", REMOVE_AFTER_KEY: "3000"})
+        self._session.socket.close()
+
+    async def _register(self, service: str, metadata: dict[str, str], *, owner: str = "") -> None:
+        """Register through a new session, the native HTTP API, and the Nacos HTTP API."""
+        self._session.socket = await web_socket.connect(self._at.session_port, self._session.receive)
+        attached = await self._session.ask(protocol.Attach(lease=self._uid))
+        assert isinstance(attached, protocol.Attached)
+        self._term = attached.term
+        entry = Entry(service=service, ip=self._pod_ip, port=PORT, owner=owner, metadata=metadata)
+        await self._session.ask(protocol.Register(id=1, entries=[entry]))
+        body = {"ip": self._native_ip, "port": PORT, "metadata": metadata}
+        await self._at.call("POST", f"/services/{service}/instances", json=body)
+        form = self._nacos_instance | {"serviceName": service, "metadata": json.dumps(metadata)}
+        await self._at.call("POST", "/nacos/v1/ns/instance", data=form)
+
+    async def _is_served(self, text: str) -> bool:
+        status, body = await self._at.ask_sidecar(f"/services/{self._name}")
+        # Only the operator knows the pod's weight, so this also shows that it has registered the pod.
+        if status != 200 or sorted(i["weight"] for i in json.loads(body)["instances"]) != [1, 1, 1, WEIGHT]:
+            return False
+        status, body = await self._at.ask_sidecar(f"/configs/{self._name}")
+        return status == 200 and text in body if self._config_api else status == 404
+
+    async def _publish_config(self, text: str) -> None:
+        match self._config_api:
+            case "native":
+                await self._at.call(
+                    "POST", "/configs", json={"configs": [{"data_id": self._name, "text": text}]}
+                )
+            case "http":
+                await self._at.call("POST", "/nacos/v1/cs/configs", data={**self._config, "content": text})
+            case "grpc":
+                await self._call_grpc("ConfigPublishRequest", content=text, **self._config)
+            case "map":
+                metadata = {
+                    "namespace": "shop",
+                    "name": self._name,
+                    "uid": self._uid,
+                    "labels": {PUBLISH: "true"},
+                }
+                self._at.kube.put_config_map({"metadata": metadata, "data": {self._name: text}})
+
+    async def _delete_config(self) -> None:
+        match self._config_api:
+            case "native":
+                await self._at.call("DELETE", f"/configs/{self._name}")
+            case "http":
+                await self._at.call("DELETE", "/nacos/v1/cs/configs", params=self._config)
+            case "grpc":
+                await self._call_grpc("ConfigRemoveRequest", **self._config)
+            case "map":
+                self._at.kube.delete_config_map("shop", self._name)
+
+    async def _change_grpc_instance(self, kind: str) -> None:
+        instance = {"ip": self._grpc_ip, "port": PORT}
+        await self._call_grpc("InstanceRequest", type=kind, serviceName=self._name, instance=instance)
+
+    async def _call_grpc(self, kind: str, **fields: Any) -> None:
+        response = json.loads(decode_payload(await self._grpc.request(encode_request(kind, **fields))).body)
+        if response["resultCode"] != 200:
+            raise RuntimeError(f"{kind} failed: {response}")
+
+
+async def run_tasks(numbers: range, installation: Installation) -> None:
+    """Register short-lived instances in new services, look up the services, and deregister the instances."""
+    tasks = [(f"task-{n // 2}", _address(n)) for n in range(TASKS * numbers.start, TASKS * numbers.stop)]
+    registrations, deregistrations = [], []
+    for service, ip in tasks:
+        body = json.dumps({"ip": ip, "port": PORT + 2, "metadata": _LONG_TIMEOUTS}).encode()
+        registrations.append(request("POST", f"/services/{service}/instances", body))
+        deregistrations.append(request("DELETE", f"/services/{service}/instances/{ip}:{PORT + 2}:DEFAULT"))
+    lookups = [request("GET", f"/services/{service}") for service, _ in tasks[::2]]
+    for port, requests, status in (
+        (installation.http_port, registrations, 201),
+        (installation.sidecar_port, lookups, 200),
+        (installation.http_port, deregistrations, 204),
+    ):
+        await HttpLoad(port, iter(requests), status).until(len(requests))
+
+
+def _address(number: int) -> str:
+    number += 256  # skip 127.0.0.0
+    return f"127.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+
+
+def _acknowledge_push(client: GrpcClient, data: bytes) -> None:
+    push = decode_payload(data)
+    request_id = json.loads(push.body)["requestId"]
+    client.write(
+        encode_request(push.type.replace("Request", "Response"), requestId=request_id, resultCode=200)
+    )
