@@ -326,10 +326,13 @@ class Registry:
         return drift.count_drifting_pods(self.catalog, self.now(), stuck_after=self.settings.stuck_after)
 
     def record_http_heartbeat(self, lease: LeaseId, ref: EntryRef, *, term: int) -> None:
-        if self.other_replicas is None:
-            self.apply(lambda c, now: c.http_instances.renew_http_instance(lease, ref, term=term, now=now))
-        else:
+        if self.other_replicas is not None:
             self.other_replicas.handle_http_heartbeat(lease, ref, term)
+            return
+        try:
+            self.catalog.http_instances.renew_http_instance(lease, ref, term=term, now=self.now())
+        finally:
+            self._dispatch_events()
 
     def add_barrier(
         self,

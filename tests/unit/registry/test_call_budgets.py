@@ -27,8 +27,8 @@ from rollbook import protocol
 LOOPS = ("uvloop",)
 
 BUDGETS = {
-    "http": {"registration": 88, "heartbeat": 29, "lookup": 22, "deregistration": 85, "publish": 260},
-    "nacos_http": {"registration": 69, "heartbeat": 28, "lookup": 19, "deregistration": 63, "publish": 290},
+    "http": {"registration": 88, "heartbeat": 27, "lookup": 22, "deregistration": 85, "publish": 260},
+    "nacos_http": {"registration": 69, "heartbeat": 26, "lookup": 19, "deregistration": 63, "publish": 290},
     "nacos_grpc": {
         "registration": 250,
         "heartbeat": 92,

@@ -380,7 +380,7 @@ class NacosHttpApi:
         is_open = self._is_open and call not in self._config_calls
         takes_forms = method in _METHODS_WITH_BODY
         try:
-            parsed, prepared = _prepare_query(call, prepare, query, codec)
+            parsed, prepared = _prepare_query(call, prepare, query, codec, is_open=is_open)
         except NacosError:
             # The query is not valid by itself, but a form body may supply the missing parameters.
             parsed, prepared = None, None
@@ -414,7 +414,12 @@ def _record_rejection(request: web.Request, error: NacosError | AccessDenied) ->
 
 
 def _prepare_query(
-    call: NacosCall, prepare: Callable[[Parameters, V1Codec], PreparedCall], query: str, codec: V1Codec
+    call: NacosCall,
+    prepare: Callable[[Parameters, V1Codec], PreparedCall],
+    query: str,
+    codec: V1Codec,
+    *,
+    is_open: bool,
 ) -> tuple[Parameters, PreparedCall]:
     """Prepare a call from its query string, and also return the parameters needed for authorization."""
     # A large fleet sends more distinct heartbeats than the request line cache can hold, so cache misses must
@@ -424,7 +429,9 @@ def _prepare_query(
         if instance is not None:
             entry, common = instance
             if "beat" not in common:  # the parameter name may have been percent-encoded
-                return _with_service(common, entry.service_key), call.prepare_entry(entry)
+                # In an open registry, permissions do not depend on the service.
+                parameters = common if is_open else _with_service(common, entry.service_key)
+                return parameters, call.prepare_entry(entry)
     parameters = codec.normalize(Parameters(query))
     return parameters, prepare(parameters, codec)
 
