@@ -118,6 +118,15 @@ def test_smooth_weighted_round_robin_deviates_by_less_than_one_pick(weights, see
             assert abs(taken[key] * total - n * weight) < total, (key, n)
 
 
+def test_the_first_picks_of_many_callers_follow_the_weights():
+    """The sidecar also creates a strategy for each pick if an application cycles through many filters."""
+    instances, rng = weighted({"a": 2, "b": 1, "c": 1}), random.Random(0)
+    first = collections.Counter(
+        balance.SmoothWeightedRoundRobin(rng).pick(instances).key for _ in range(2000)
+    )
+    assert first == pytest.approx({"a": 1000, "b": 500, "c": 500}, rel=0.15)
+
+
 @given(st.dictionaries(st.sampled_from("abcdefgh"), st.floats(0.001, 10_000), min_size=1))
 def test_smooth_weighted_round_robin_keeps_shares_for_any_weights(weights):
     instances = tuple(an_instance(k, weight=w) for k, w in weights.items())
