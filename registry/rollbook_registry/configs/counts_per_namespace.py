@@ -56,7 +56,7 @@ class ReadableCounts:
         # The catalog's totals lack the configurations that are being reloaded.
         if not catalog.is_reloading and all(grant.group == grant.data_id == WILDCARD for grant in grants):
             async for namespace, count in paced(list(catalog.counts.items())):
-                if count and any(matches_wildcards(grant.namespace, namespace) for grant in grants):
+                if any(matches_wildcards(grant.namespace, namespace) for grant in grants):
                     counts[namespace] = count
             return counts
         async for key in paced(catalog.list_keys()):

@@ -161,10 +161,15 @@ class ConfigCatalog:
                 changed[config] = None
                 is_served = version.served is not None or self._is_served(config)
                 if is_served is not was_served:
-                    self.counts[config.namespace] += is_served - was_served
+                    self._count_config(config.namespace, is_served - was_served)
             if version.record is None:
                 self._drop_empty(config, key.gray)
         return [key for key in changed if key not in self._reloading] if self._reloading else list(changed)
+
+    def _count_config(self, namespace: str, difference: int) -> None:
+        self.counts[namespace] += difference
+        if not self.counts[namespace]:
+            del self.counts[namespace]  # Clients can use any number of namespaces over time.
 
     def discard_outdated(self, deletions: Sequence[RecordChange]) -> None:
         """Free records that a reload will replace, and stop serving their configurations until it ends."""

@@ -36,3 +36,11 @@ async def test_peak_memory_is_proportional_to_the_content(tmp_path, shape):
         assert await registry.has_content(shape)
         assert registry.peak_mib() < limit
     assert measure_files(tmp_path / "book", "rulings.db") < 1.4 * shape.mib
+
+
+async def test_a_namespace_is_forgotten_with_its_last_configuration(registry):
+    counts = registry.server.configs.catalog.counts
+    await registry.exchange("PUT", "/configs/app?namespace=preview-1", data=b"a: 1")
+    assert dict(counts) == {"preview-1": 1}
+    await registry.exchange("DELETE", "/configs/app?namespace=preview-1")
+    assert dict(counts) == {}
