@@ -289,6 +289,7 @@ class RecordWriter:
         before = stored or Override()
         only_enabled = (wanted.weight, wanted.metadata) == (before.weight, before.metadata)
         self.check_may_override(ref, stored, only_enabled=only_enabled)
+        self._catalog.quotas.check_override_limits(stored, wanted)
         author, reason, now = _format_override_author(), wanted.reason, time.time()
         is_user = CURRENT_IDENTITY.get().role is Role.USER
         if is_user and not self._service_roles and has_administrator_values(before):

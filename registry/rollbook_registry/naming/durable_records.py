@@ -52,6 +52,8 @@ class DurableRecords:
         self.namespaces = self.of_kind(NAMESPACES)
         self.service_metadata_size = 0
         """Total size of the metadata of all services, in bytes."""
+        self.override_metadata_size = 0
+        """Total size of the metadata of all overrides, in bytes."""
         self.may_have_lost_settings = False
         """True during the initial sync of a registry that started without its records."""
         self._deleted_settings: set[ServiceKey] = set()

@@ -1,4 +1,4 @@
-"""How much the metadata of instances and services counts toward the metadata quota."""
+"""How much the metadata of instances, overrides, and services counts toward the metadata quota."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from rollbook.model.records import ServiceSettings
+    from rollbook_registry.naming.record_kinds import Override
 
 METADATA_PAIR_BYTES: Final = 128
 """Memory overhead of a metadata pair, in addition to its key and value."""
@@ -24,6 +25,10 @@ def metadata_size(metadata: dict[str, str]) -> int:
         size += len(name) if name.isascii() else WIDE_CHARACTER_BYTES * len(name)
         size += len(value) if value.isascii() else WIDE_CHARACTER_BYTES * len(value)
     return size
+
+
+def override_size(override: Override | None) -> int:
+    return 0 if override is None else metadata_size(override.metadata)
 
 
 def settings_size(settings: ServiceSettings | None) -> int:

@@ -20,6 +20,7 @@ from rollbook_registry.naming.metadata_size import (
     METADATA_PAIR_BYTES,
     WIDE_CHARACTER_BYTES,
     metadata_size,
+    override_size,
     settings_size,
 )
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.durable_records import DurableRecords
-    from rollbook_registry.naming.record_kinds import Namespace
+    from rollbook_registry.naming.record_kinds import Namespace, Override
     from rollbook_registry.naming.services import ServiceIndex
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.lease_table import LeaseTable
@@ -183,6 +184,17 @@ class QuotaChecks:
         known = self._durable_records.service_settings.get(key)
         more = max(0, settings_size(settings) - settings_size(known))
         self.check_demand(Counter({_METADATA: more, _PODLESS_METADATA: more}), trusted=trusted)
+
+    def check_override_limits(self, stored: Override | None, wanted: Override) -> None:
+        """Limit the metadata of overrides, which is stored even if their instances do not exist.
+
+        This quota is separate from that of the instances, so that overrides cannot prevent registrations.
+        """
+        used = self._durable_records.override_metadata_size
+        more = max(0, override_size(wanted) - override_size(stored))
+        _check_quota(
+            "bytes of metadata in overrides", used, more, self.limits.max_metadata, flags=(_METADATA_FLAG,)
+        )
 
     @contextlib.contextmanager
     def use_namespace_quotas(self, namespaces: Mapping[str, Namespace]) -> Iterator[None]:

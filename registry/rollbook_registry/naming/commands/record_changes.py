@@ -8,7 +8,7 @@ import msgspec
 
 from rollbook_registry.naming.events import EntryEvent, Event, EventReason
 from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
-from rollbook_registry.naming.metadata_size import settings_size
+from rollbook_registry.naming.metadata_size import override_size, settings_size
 from rollbook_registry.naming.record_kinds import (
     NAMESPACES,
     OVERRIDES,
@@ -74,7 +74,9 @@ class RecordCommands:
             self._instance_lists.publish_settings(key, now)
 
     def _apply_override(self, ref: EntryRef, override: Override | None) -> None:
-        if self._durable_records.set_record(OVERRIDES, ref, override) != override:
+        previous = self._durable_records.set_record(OVERRIDES, ref, override)
+        self._durable_records.override_metadata_size += override_size(override) - override_size(previous)
+        if previous != override:
             reason = EventReason.OVERRIDE_LIFTED if override is None else EventReason.OVERRIDDEN
             self._events.append(EntryEvent(ref.service_key, ref, PERSISTENT_LEASE_ID, reason))
             self._groups.schedule_merge(ref)
