@@ -167,7 +167,7 @@ async def _start_programs(
     ]
     flags += ["--host=127.0.0.1", f"--grpc-port={grpc_port}", "--udp-port=0", "--auth=none"]
     # The sessions send no pings, and a minute of empty services would amount to several simulated days.
-    flags += ["--idle-timeout=1h", "--empty-service-after=5s"]
+    flags += ["--idle-timeout=1h", "--empty-service-after=1s"]
     aging = (sys.executable, "-m", "benchmarks.harness.lean_program", "benchmarks.soak.aging")
     registry = Registry(command=(*aging, "rollbook_registry.app.cli", *flags))
     sidecar = Sidecar(registry.session_port, {"ROLLBOOK_CACHE_DIR": str(directory / "cache")})

@@ -116,7 +116,11 @@ class Workload:
         await self._publish_config(text)
         listened = [{**self._config, "md5": ""}]
         await self._call_grpc("ConfigBatchListenRequest", listen=True, configListenContexts=listened)
-        await self._at.ask_sidecar(f"/services/{long_lived}")
+        await self._wait_for_status(f"/services/{long_lived}", 200)
+        # Frameworks also ask for names that do not exist. These fill the name caches well within a month.
+        missing = f"{self._name}-dev"
+        await self._at.call("GET", "/nacos/v1/ns/instance/list", params={"serviceName": missing})
+        await self._wait_for_status(f"/configs/{missing}", 404)
         while not await self._is_served(text):
             await asyncio.sleep(0.2)
 
@@ -158,6 +162,11 @@ class Workload:
         await self._at.call("POST", f"/services/{service}/instances", json=body)
         form = self._nacos_instance | {"serviceName": service, "metadata": json.dumps(metadata)}
         await self._at.call("POST", "/nacos/v1/ns/instance", data=form)
+
+    async def _wait_for_status(self, path: str, status: int) -> None:
+        # The sidecar's first lookup of a name returns 503 if the registry is slow to respond.
+        while (await self._at.ask_sidecar(path))[0] != status:
+            await asyncio.sleep(0.2)
 
     async def _is_served(self, text: str) -> bool:
         status, body = await self._at.ask_sidecar(f"/services/{self._name}")
