@@ -7,9 +7,9 @@ lease's owner, and the author in a `ChangeNotice` from the replica that served t
 from __future__ import annotations
 
 import contextlib
-from collections import deque
-from itertools import groupby, takewhile
-from operator import attrgetter, indexOf
+from collections import defaultdict, deque
+from itertools import takewhile
+from operator import indexOf
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -54,7 +54,6 @@ REMOVAL_REASONS: Final = {
 }
 
 _ARRIVALS: Final = {EventReason.REGISTERED, EventReason.DEFINED}
-_get_service: Final = attrgetter("service")
 
 
 class ChangeNotice(msgspec.Struct, frozen=True, gc=False):
@@ -124,7 +123,10 @@ class EventHistory:
     def _pack_events(self) -> PackedLog[ServiceKey, PastEvent]:
         """Add the latest events to the log, and return the log."""
         self._recent += self._pending
-        for service, events in groupby(self._pending, _get_service):
+        by_service: defaultdict[ServiceKey, list[PastEvent]] = defaultdict(list)
+        for event in self._pending:
+            by_service[event.service].append(event)
+        for service, events in by_service.items():
             self._packed.append(service, *events)
         self._pending.clear()
         return self._packed

@@ -62,7 +62,7 @@ class PackedLog(Generic[K, V]):
         self._capacity = capacity
         self._max_bytes = max(MIN_BYTE_LIMIT, capacity * BYTES_PER_RECORD)
         self._bytes = 0
-        self._per_key = per_key or capacity + 1
+        self._per_key = per_key
         self._shortest_line = sys.maxsize
         # A buffer starts with a newline, and each line ends with one. The buffers are created together, so
         # that their headers share a few pages.
@@ -82,16 +82,17 @@ class PackedLog(Generic[K, V]):
         lines = b"%b%b\n" % (prefix[1:], prefix.join(encoded))
         buffer += lines
         self._bytes += len(lines)
-        self._shortest_line = min(self._shortest_line, len(prefix) + min(map(len, encoded)))
         added = len(values)
-        # Counting is slow, so first check whether the buffer is large enough to exceed the limit.
-        if len(buffer) > self._per_key * self._shortest_line:
-            for _ in range(buffer.count(prefix) - self._per_key):
-                start = buffer.index(prefix)
-                end = buffer.index(b"\n", start + 1)
-                del buffer[start:end]
-                self._bytes -= end - start
-                added -= 1
+        if self._per_key is not None:
+            self._shortest_line = min(self._shortest_line, len(prefix) + min(map(len, encoded)))
+            # Counting is slow, so first check whether the buffer is large enough to exceed the limit.
+            if len(buffer) > self._per_key * self._shortest_line:
+                for _ in range(buffer.count(prefix) - self._per_key):
+                    start = buffer.index(prefix)
+                    end = buffer.index(b"\n", start + 1)
+                    del buffer[start:end]
+                    self._bytes -= end - start
+                    added -= 1
         self._order += (hash(prefix) % len(self._buffers)).to_bytes(_INDEX_BYTES) * added
         while len(self._order) > self._capacity * _INDEX_BYTES or self._bytes > self._max_bytes:
             self._remove_oldest()
