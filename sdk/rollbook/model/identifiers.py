@@ -119,7 +119,6 @@ def check_group(value: str, field: str = "group") -> str:
     return value
 
 
-@cache_names(maxsize=16_384)
 def check_service(value: str, field: str = "service") -> str:
     # "." and ".." cannot be used in URLs, because clients and proxies remove them when they normalize paths.
     if len(value) > MAX_NAME_LENGTH or "@@" in value or value in {".", ".."} or not _SERVICE.fullmatch(value):

@@ -19,7 +19,12 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.name_caches import cache_names
 from rollbook_registry.api.nacos.http.errors import NacosError
-from rollbook_registry.api.nacos.http.parameters import MAX_CACHED_LENGTH, Parameters, parse_port_parameter
+from rollbook_registry.api.nacos.http.parameters import (
+    MAX_CACHED_LENGTH,
+    Parameters,
+    decode_percent,
+    parse_port_parameter,
+)
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput
 from rollbook_registry.api.nacos.service_names import parse_service_key
 
@@ -72,6 +77,8 @@ def read_instance_query(query: str, codec: V1Codec) -> tuple[Entry, Parameters] 
         number = parse_port_parameter(port)
     except NacosError:
         return None  # for example, a parameter is missing
+    if key is None:
+        return None
     entry = msgspec.structs.replace(
         template, service=key.name, namespace=key.namespace, group=key.group, ip=ip, port=number
     )
@@ -92,9 +99,9 @@ def _parse_common_parameters(text: str, codec: V1Codec) -> _CommonParameters | N
 
 
 @cache_names(maxsize=4096)
-def _parse_encoded_service(text: str, group: str, namespace: str) -> ServiceKey:
-    name = Parameters(f"serviceName={text}").require_text("serviceName")
-    return parse_service_key(name, group, namespace)
+def _parse_encoded_service(text: str, group: str, namespace: str) -> ServiceKey | None:
+    name = decode_percent(text).strip()
+    return parse_service_key(name, group, namespace) if name else None
 
 
 def _read_entry(parameters: Parameters, service: ServiceKey, ip: str, port: int) -> Entry:

@@ -261,7 +261,7 @@ def _invalid_number(text: str) -> NacosError:
     return NacosError(f'For input string: "{text}"', code=NacosErrorCode.INVALID)
 
 
-def _decode_percent(text: str) -> str:
+def decode_percent(text: str) -> str:
     try:
         return decode_form_value(text)
     except UnicodeDecodeError:
@@ -271,8 +271,8 @@ def _decode_percent(text: str) -> str:
     raise NacosError(reason, code=NacosErrorCode.INVALID)
 
 
-_cached_decode_percent: Final = cache_names(maxsize=4096)(_decode_percent)
+_cached_decode_percent: Final = cache_names(maxsize=4096)(decode_percent)
 
 
 def _decode_parameter(text: str) -> str:
-    return _cached_decode_percent(text) if len(text) <= MAX_CACHED_LENGTH else _decode_percent(text)
+    return _cached_decode_percent(text) if len(text) <= MAX_CACHED_LENGTH else decode_percent(text)
