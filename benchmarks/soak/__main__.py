@@ -7,7 +7,7 @@ misses enough heartbeats to time out, so any expiration is an error.
 The test prints the result of each check, writes ``build/benchmarks/soak.json``, and exits with status 1 if a
 check failed. The seed determines the changes, but not their timing.
 
-With ``--churn``, it runs the memory test in :mod:`benchmarks.soak.churn` instead, and writes
+With ``--churn``, this command runs the memory test in :mod:`benchmarks.soak.churn` instead and writes
 ``build/benchmarks/soak_churn.json``.
 """
 
@@ -446,9 +446,9 @@ async def soak(plan: Plan) -> Findings:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=Plan.seconds, help="duration of the churn")
-    parser.add_argument("--scale", type=float, default=1.0, help="scale factor for the fleet and its churn")
-    parser.add_argument("--seed", type=int, default=None, help="seed for the churn (default: random)")
+    parser.add_argument("--seconds", type=float, default=Plan.seconds, help="duration of the test")
+    parser.add_argument("--scale", type=float, default=1.0, help="scale factor for the fleet and its load")
+    parser.add_argument("--seed", type=int, default=None, help="seed for the changes (default: random)")
     parser.add_argument("--profile", action="store_true", help="profile the registry during the run")
     parser.add_argument("--out", type=Path, default=None, help="path of the JSON result file")
     parser.add_argument(

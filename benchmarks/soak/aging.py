@@ -1,9 +1,10 @@
-"""Runs a program whose long retention periods are measured in simulated days. SIGUSR1 starts a day.
+"""Runs a program with its long retention periods measured in simulated days. SIGUSR1 starts a new day.
 
-The registry remembers ended pods for a day and deleted configurations for a month, and the operator remembers
-pods for two hours, so a short run would never see them expire. Only these periods and the intervals of their
-cleanups change, not the code that applies them. The periods follow the actual length of the simulated days,
-so they cover the same number of operations on any machine.
+The registry remembers terminated pods for a day and deleted configurations for a month, and the operator
+remembers terminated pods for two hours, so none of these records would expire during a short run. This module
+shortens the retention periods and the cleanup intervals, but does not change the code that uses them. It
+scales each period to the measured length of recent simulated days, so that the period covers the same number
+of operations on any machine.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _CLEANUP_INTERVALS: Final = {
 
 
 def main() -> None:
-    """Run the module that is given as the first argument."""
+    """Run the module named by the first command-line argument."""
     program = importlib.import_module(sys.argv.pop(1))
     package = program.__name__.partition(".")[0]
     for path, name in _CLEANUP_INTERVALS.get(package, {}).items():

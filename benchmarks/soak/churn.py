@@ -1,18 +1,20 @@
 """Checks that the memory of the registry, a sidecar, and the operator levels off while names keep changing.
 
-The test simulates a cluster of 500 pods that are all replaced every day, so a month is 15,000 pods. Each pod
-comes with a new service, three clients outside Kubernetes, and four short-lived instances, and every tenth
-pod comes with a configuration (see ``workloads.py``). One sidecar looks up all these names, which is far more
-than a real application would do.
+The test simulates a Kubernetes cluster whose 500 pods are all replaced every day, or 15,000 pods a month. For
+each pod, it adds a new service, three clients outside Kubernetes, and four short-lived instances. For every
+tenth pod, it also publishes a configuration (see ``workloads.py``). A single sidecar looks up all these
+names, far more than a real application would use.
 
-A day ends when its operations are done, however long they take. The registry retains deleted configurations
-for 30 days, so the test runs for another 12 days and compares the last six with the six before them. Ended
-pods and deleted configurations expire in simulated days (see ``aging.py``). The other retention periods pass
-in real time, so their containers hold more than they would in such a cluster.
+A simulated day ends when its operations are complete, however long they take. The registry retains deleted
+configurations for 30 days, so the test runs for 12 days beyond that and compares the memory usage of the last
+six days with that of the previous six. The retention periods of terminated pods and deleted configurations
+are measured in simulated days (see ``aging.py``). All other periods elapse in real time, so the programs
+retain more of that data than they would in a real cluster.
 
-The programs use the chart's flags and the allocators of their images, except for a few timeouts. The registry
-runs as a single replica on SQLite, without authentication or TLS, and the operator watches a fake API server.
-A run with a small ``--scale`` does not fill the caches, so it fails the checks that memory levels off.
+Apart from a few timeouts, the programs use the chart's flags. They also use the same memory allocators as
+their images. The registry runs as a single replica on SQLite, without authentication or TLS, and the operator
+watches a fake API server. A run with a small ``--scale`` never fills the caches, so its memory keeps growing
+and the test fails.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
 CONFIG_DAYS: Final = round(DELETED_KEPT / DAY)
 WINDOW_DAYS: Final = 6
 MAX_GROWTH_BYTES: Final = 512
-"""The allowed growth from one window to the next, per replaced pod. This is 1.5 MiB at full scale."""
+"""The allowed memory growth between windows, per replaced pod. At full scale, the total is 1.5 MiB."""
 
 TIMEOUT: Final = 120.0
 
@@ -78,7 +80,7 @@ class Churn:
         self.memory: dict[str, list[float]] = {program.name: [] for program in programs}
 
     async def run(self) -> dict[str, bool]:
-        """Simulate all days, and return whether the registry's metrics confirm what the load has done."""
+        """Simulate all days, then check the registry's metrics and return the outcome of each check."""
         pods, kube = self._plan.pods, self._installation.kube
         for day in range(self._plan.days + 1):
             for program in self._programs:
@@ -97,7 +99,7 @@ class Churn:
             if old := self._live.pop(number - self._plan.pods, None):
                 await old.stop()
             if number % workloads.CRASH_EVERY == 0:
-                # Use other addresses, because the removal of a pod also removes instances at its address.
+                # Use separate addresses, because removing a pod also removes the instances at its address.
                 await Workload(number + workloads.MAX_WORKLOADS // 2, self._installation).crash()
             self._live[number] = Workload(number, self._installation)
             await self._live[number].start()
@@ -131,7 +133,7 @@ class Churn:
             'rollbook_config_changes_total{change="published"}': published,
             'rollbook_config_changes_total{change="deleted"}': deleted,
         }
-        # The registry must forget all ended pods, and retain at most a month of deleted configurations.
+        # The registry must forget all terminated pods and retain at most a month of deleted configurations.
         ceilings = {"rollbook_pods_fenced": 0, "rollbook_config_bytes": self._config_bytes[CONFIG_DAYS]}
         deadline = time.monotonic() + TIMEOUT
         checks = {}
@@ -166,7 +168,8 @@ async def _start_programs(
         f for f in chart.workloads["registry"].args if not f.startswith(("--http-port", "--session-port"))
     ]
     flags += ["--host=127.0.0.1", f"--grpc-port={grpc_port}", "--udp-port=0", "--auth=none"]
-    # The sessions send no pings, and a minute of empty services would amount to several simulated days.
+    # Raise the idle timeout, because the sessions send no pings. Remove empty services sooner, because the
+    # default of one minute would span several simulated days.
     flags += ["--idle-timeout=1h", "--empty-service-after=1s"]
     aging = (sys.executable, "-m", "benchmarks.harness.lean_program", "benchmarks.soak.aging")
     registry = Registry(command=(*aging, "rollbook_registry.app.cli", *flags))
@@ -178,7 +181,7 @@ async def _start_programs(
         "--pod-namespace=rollbook",
         f"--health-port={health_port}",
     ]
-    flags.append("--reconcile-interval=10s")  # each reconciliation also discards expired pods
+    flags.append("--reconcile-interval=10s")  # each reconciliation also forgets old terminated pods
     command = (*aging, "rollbook_operator.cli", *flags)
     programs = [registry, sidecar, Process(*command, name="operator", port=health_port, ready="/readyz")]
     for process in programs:

@@ -1,4 +1,4 @@
-"""The load of the churn test: workloads that use every API, and never reuse a name or an address."""
+"""The load of the churn test: workloads that use every API and never reuse a name or an address."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from benchmarks.clients.grpc_client import GrpcClient
 
 INSTANCES: Final = 5
-"""Instances per workload: one for each API in its own service, and one in a long-lived service."""
+"""Instances per workload: four in its own service (one per API), and one in a long-lived service."""
 
 MAX_WORKLOADS: Final = 2**22
-"""Each workload takes four loopback addresses."""
+"""Limited by the size of 127.0.0.0/8, because each workload uses four loopback addresses."""
 
 LONG_LIVED_SERVICES: Final = 100
 CONFIG_EVERY: Final = 10
@@ -40,7 +40,7 @@ TASKS: Final = 4
 """Short-lived instances per workload. They are cheap, and they fill the largest histories within a month."""
 
 _LONG_TIMEOUTS: Final = {UNHEALTHY_AFTER_KEY: "3600000", REMOVE_AFTER_KEY: "3600000"}
-"""Lets a workload send a fixed number of heartbeats, so that a slow machine does not have more to do."""
+"""Timeouts that make periodic heartbeats unnecessary, so the load does not depend on the machine's speed."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -68,9 +68,10 @@ class Installation:
 
 
 class Workload:
-    """A pod with a session, and a native HTTP, a Nacos HTTP, and a Nacos gRPC client in the same service.
+    """A pod and three other clients that register instances in the same service.
 
-    Every method raises an exception unless all its requests succeed.
+    The pod uses a session, and the other clients use the native HTTP API, the Nacos HTTP API, and the Nacos
+    gRPC API. Every method raises an exception if one of its requests fails.
     """
 
     def __init__(self, number: int, installation: Installation) -> None:
@@ -117,7 +118,7 @@ class Workload:
         listened = [{**self._config, "md5": ""}]
         await self._call_grpc("ConfigBatchListenRequest", listen=True, configListenContexts=listened)
         await self._wait_for_status(f"/services/{long_lived}", 200)
-        # Frameworks also ask for names that do not exist. These fill the name caches well within a month.
+        # Frameworks also look up names that do not exist. This fills the name caches in well under a month.
         missing = f"{self._name}-dev"
         await self._at.call("GET", "/nacos/v1/ns/instance/list", params={"serviceName": missing})
         await self._wait_for_status(f"/configs/{missing}", 404)
@@ -146,7 +147,7 @@ class Workload:
         self._at.kube.delete("shop", self._name)
 
     async def crash(self) -> None:
-        """Instead of starting, register instances with short timeouts and leave them to expire."""
+        """Register instances with short timeouts and let them expire. Call this instead of `start`."""
         await self._register(f"crashed-{self._name}", {UNHEALTHY_AFTER_KEY: "2000", REMOVE_AFTER_KEY: "3000"})
         self._session.socket.close()
 
@@ -234,7 +235,7 @@ async def run_tasks(numbers: range, installation: Installation) -> None:
 
 
 def _address(number: int) -> str:
-    number += 256  # skip 127.0.0.0
+    number += 256  # skip 127.0.0.0/24
     return f"127.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
 
 

@@ -43,7 +43,7 @@ def test_a_short_soak_passes_its_checks(tmp_path):
 
 
 @pytest.mark.timeout(300)
-def test_a_small_churn_completes_its_operations_and_reports_that_memory_is_still_growing(tmp_path):
+def test_a_small_churn_run_completes_and_reports_that_memory_is_still_growing(tmp_path):
     try:
         find_helm()
     except Skipped as reason:
@@ -51,6 +51,6 @@ def test_a_small_churn_completes_its_operations_and_reports_that_memory_is_still
     status, found = run_soak(tmp_path, "--churn", "--scale", "0.02")
     failed = {promise for promise, kept in found["promises"].items() if not kept}
     assert {promise for promise in failed if not promise.endswith("levels off")} == set(), found
-    # So few names cannot fill the sidecar's caches.
+    # This run uses too few names to fill the sidecar's caches.
     assert "the sidecar's memory levels off" in failed
     assert status == 1

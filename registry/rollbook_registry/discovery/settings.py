@@ -150,9 +150,9 @@ class DiscoverySettings(SettingsGroup):
     )
     max_metadata_bytes: int = setting(
         256 * 1024 * 1024,
-        "Maximum memory used by all metadata, counted as the length of the keys and values plus 128 bytes "
-        "per pair. A key or value that is not ASCII counts five bytes per character. The metadata of "
-        "overrides has a separate limit of the same size.",
+        "Maximum memory used by the metadata of instances and services, counted as the length of the keys "
+        "and values plus 128 bytes per pair. A key or value that is not ASCII counts five bytes per "
+        "character. The metadata of overrides has a separate limit of the same size.",
         unit="bytes",
         minimum=1024 * 1024,
         maximum=2**40,

@@ -1,4 +1,4 @@
-"""How much the metadata of instances, overrides, and services counts toward the metadata quota."""
+"""How much the metadata of instances, overrides, and services counts toward the metadata quotas."""
 
 from __future__ import annotations
 

@@ -186,9 +186,10 @@ class QuotaChecks:
         self.check_demand(Counter({_METADATA: more, _PODLESS_METADATA: more}), trusted=trusted)
 
     def check_override_limits(self, stored: Override | None, wanted: Override) -> None:
-        """Limit the metadata of overrides, which is stored even if their instances do not exist.
+        """Raise ``limit_reached`` if the change would exceed the quota for override metadata.
 
-        This quota is separate from that of the instances, so that overrides cannot prevent registrations.
+        Overrides are stored even for instances that do not exist. They have their own quota so that they
+        cannot block registrations.
         """
         used = self._durable_records.override_metadata_size
         more = max(0, override_size(wanted) - override_size(stored))

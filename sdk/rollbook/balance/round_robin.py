@@ -143,8 +143,9 @@ class SmoothWeightedRoundRobin:
             times = (s / i.weight for s, i in zip(self._surplus_picks, order, strict=True))
             self._waiting = [(time, n) for n, time in enumerate(times)]
             if order and not surplus and self._rng is not None:
-                # Draw the first pick by weight. It would otherwise always be the heaviest instance, which
-                # would receive all requests of short-lived callers. The bound holds for any first pick.
+                # Make the first pick a weighted random choice. Otherwise, callers that pick only once would
+                # all use the heaviest instance. Whichever instance comes first, every instance still stays
+                # within one pick of its share.
                 (first,) = self._rng.choices(range(len(order)), [i.weight for i in order])
                 self._ready.append(self._waiting.pop(first))
             heapq.heapify(self._waiting)

@@ -5,7 +5,7 @@ operations well. If a change exceeds a budget, first try to skip the new work wh
 If you must raise the budget, run the benchmarks, and state the cost in the commit message.
 
 A call is counted if either the caller or the called function is part of Rollbook, so the internals of a
-library do not affect the result. The count includes the threads that write to the disk.
+library do not affect the result. Calls in the threads that write to disk are included.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BUDGETS = {
     },
     "session": {"registration": 113, "heartbeat": 29, "deregistration": 93},
 }
-"""The calls per operation for each API. The operations run in this order."""
+"""The maximum number of calls per operation for each API. The operations run in this order."""
 
 MIN_SHARE = 0.8
 """An operation must use at least this share of its budget, so that budgets are lowered after improvements."""
@@ -49,7 +49,7 @@ ROUNDS = 3
 OPERATIONS_PER_ROUND = 8
 
 COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>"}
-"""Python 3.12 and later run these without a call."""
+"""Not counted, because Python 3.12 and later inline comprehensions."""
 
 
 class CallCounter:
@@ -59,7 +59,7 @@ class CallCounter:
     def __call__(self, frame, event, _):
         if event != "call" or frame.f_code.co_name in COMPREHENSIONS:
             return
-        # Find the code that called into Rollbook, because the test's clients also use some of its functions.
+        # The test's clients also use Rollbook functions. To exclude those calls, find the outside caller.
         entry = frame if is_rollbook(frame) else frame.f_back
         if not is_rollbook(entry):
             return
@@ -79,7 +79,7 @@ def is_rollbook(frame):
 
 @pytest.fixture
 def counter():
-    """A counter of the calls in this thread and in all threads that start later, at the default log level."""
+    """Set the default log level, and return a call counter that is installed in every new thread."""
     counter = CallCounter()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
     threading.setprofile(counter)
@@ -88,7 +88,7 @@ def counter():
 
 
 async def count_calls(counter, operation):
-    """Return the calls per operation for each function."""
+    """Return the average number of calls to each function per operation, in the cheapest round."""
     rounds = []
     numbers = itertools.count(1)
     for _ in range(ROUNDS):

@@ -169,7 +169,8 @@ class ConfigCatalog:
     def _count_config(self, namespace: str, difference: int) -> None:
         self.counts[namespace] += difference
         if not self.counts[namespace]:
-            del self.counts[namespace]  # Clients can use any number of namespaces over time.
+            # Drop zero counts, because clients can use any number of namespaces over time.
+            del self.counts[namespace]
 
     def discard_outdated(self, deletions: Sequence[RecordChange]) -> None:
         """Free records that a reload will replace, and stop serving their configurations until it ends."""

@@ -38,7 +38,7 @@ async def test_peak_memory_is_proportional_to_the_content(tmp_path, shape):
     assert measure_files(tmp_path / "book", "rulings.db") < 1.4 * shape.mib
 
 
-async def test_a_namespace_is_forgotten_with_its_last_configuration(registry):
+async def test_deleting_the_last_configuration_of_a_namespace_drops_its_count(registry):
     counts = registry.server.configs.catalog.counts
     await registry.exchange("PUT", "/configs/app?namespace=preview-1", data=b"a: 1")
     assert dict(counts) == {"preview-1": 1}

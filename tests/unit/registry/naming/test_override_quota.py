@@ -1,4 +1,4 @@
-"""The metadata of overrides is limited, even if their instances do not exist."""
+"""Tests the quota for override metadata, which also covers overrides of instances that do not exist."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def test_overrides_are_rejected_at_the_limit_until_one_is_deleted(start):
     assert (await registry.request("PUT", override_path(80), json={"metadata": METADATA}))[0] == 200
 
 
-async def test_the_limit_applies_to_nacos_updates_but_not_to_registrations_or_going_offline(start):
+async def test_the_limit_applies_to_nacos_updates_but_not_to_registering_or_disabling(start):
     registry = await fill_overrides(start)
     instance = "/nacos/v1/ns/instance?serviceName=orders&ip=127.0.0.1&port=80"
     form = {"metadata": json.dumps(METADATA)}
@@ -47,7 +47,7 @@ async def test_the_limit_applies_to_nacos_updates_but_not_to_registrations_or_go
     assert (await registry.request("PUT", override_path(1), json=offline))[0] == 200
 
 
-async def test_stored_overrides_count_after_a_restart(start):
+async def test_stored_overrides_count_toward_the_limit_after_a_restart(start):
     await (await fill_overrides(start)).server.__aexit__(None, None, None)
     registry = await start(max_metadata_bytes=LIMIT)
     problem = await registry.problem("PUT", override_path(80), json={"metadata": METADATA})

@@ -119,7 +119,7 @@ def test_smooth_weighted_round_robin_deviates_by_less_than_one_pick(weights, see
 
 
 def test_the_first_picks_of_many_callers_follow_the_weights():
-    """The sidecar also creates a strategy for each pick if an application cycles through many filters."""
+    """If an application uses more filters than the sidecar caches, every pick can be a first pick."""
     instances, rng = weighted({"a": 2, "b": 1, "c": 1}), random.Random(0)
     first = collections.Counter(
         balance.SmoothWeightedRoundRobin(rng).pick(instances).key for _ in range(2000)

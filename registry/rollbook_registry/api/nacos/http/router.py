@@ -429,7 +429,7 @@ def _prepare_query(
         if instance is not None:
             entry, common = instance
             if "beat" not in common:  # the parameter name may have been percent-encoded
-                # In an open registry, permissions do not depend on the service.
+                # An open registry does not need the service name for authorization.
                 parameters = common if is_open else _with_service(common, entry.service_key)
                 return parameters, call.prepare_entry(entry)
     parameters = codec.normalize(Parameters(query))
