@@ -229,10 +229,10 @@ async def test_rejections_are_counted_once(registry, connect):
 async def test_internal_error_is_returned_and_logged_without_the_query(
     registry, connect, monkeypatch, capsys
 ):
-    def fails(*_):
+    def fails(*_, **__):
         raise RuntimeError("broken")
 
-    monkeypatch.setattr(registry.core, "apply", fails)
+    monkeypatch.setattr(registry.catalog.http_instances, "renew_http_instance", fails)
     raw = await connect(registry.server.http_port)
     await raw.say(b"PUT /services/orders/instances/10.0.0.1:80/beat?term=4711 HTTP/1.1\r\nHost: a\r\n\r\n")
     assert (await raw.problem())[0]["code"] == "internal"
