@@ -21,7 +21,7 @@ from benchmarks.nacos.nacos_grpc import connect_client, encode_request
 from rollbook import protocol
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
-from rollbook_registry.naming.metadata_size import metadata_size
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

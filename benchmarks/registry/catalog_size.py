@@ -20,13 +20,13 @@ from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import LeaseChanged, LeaseDeadline
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.events import LeaseChanged, LeaseDeadline
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
     from collections.abc import Callable

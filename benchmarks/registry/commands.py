@@ -31,7 +31,7 @@ from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options

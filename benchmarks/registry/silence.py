@@ -15,7 +15,7 @@ from benchmarks.harness.report import Result, Row, Spread
 from rollbook_common.program.logs import configure_logging
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options

@@ -19,8 +19,8 @@ from rollbook_common.program import logs
 from rollbook_registry.discovery.snapshots.core import snapshot_format
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import LeaseKind, LeaseWrite
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import LeaseKind, LeaseWrite
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore

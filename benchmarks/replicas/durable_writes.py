@@ -26,7 +26,7 @@ from benchmarks.harness.report import Result, Row, Spread
 from benchmarks.registry.push_latency import percentile
 from rollbook import protocol
 from rollbook.model.records import Check, PersistentInstance
-from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.model.record_kinds import Override, OverrideChange, PersistentInstanceChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.etcd.core import json_codec
 

@@ -20,7 +20,7 @@ from benchmarks.harness import sample_instances
 from benchmarks.harness.process import Process
 from benchmarks.harness.replicas import COUNT, TIMEOUT, Replicas, instances
 from benchmarks.harness.report import Result, Row, Spread
-from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, http_lease_id
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, http_lease_id
 
 if TYPE_CHECKING:
     from benchmarks.harness.comparison import Options
@@ -68,7 +68,7 @@ _DECODING: Final = """
 import sys
 from pathlib import Path
 import msgspec
-from rollbook_registry.naming.leases import LeaseWrite
+from rollbook_registry.naming.model.leases import LeaseWrite
 msgspec.msgpack.decode(Path(sys.argv[1]).read_bytes(), type=list[LeaseWrite])
 """
 

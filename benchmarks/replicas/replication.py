@@ -17,7 +17,7 @@ from benchmarks.clients.http_load import HttpLoad, request
 from benchmarks.harness import sample_instances
 from benchmarks.harness.replicas import COUNT, Replicas
 from benchmarks.harness.report import Result, Row, Spread
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.replication.core import membership
 
 if TYPE_CHECKING:

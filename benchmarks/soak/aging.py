@@ -19,7 +19,10 @@ from typing import Final
 DAY: Final = 86_400.0
 
 _PERIODS: Final = {
-    "rollbook_registry": {"naming.fencing": "FENCE_TTL", "configs.core.history_retention": "DELETED_KEPT"},
+    "rollbook_registry": {
+        "naming.model.fencing": "FENCE_TTL",
+        "configs.core.history_retention": "DELETED_KEPT",
+    },
     "rollbook_operator": {"pods.controller": "FENCE_MEMORY"},
 }
 _CLEANUP_INTERVALS: Final = {

@@ -11,7 +11,7 @@ from rollbook_registry.auth.core.logout_records import LOGOUTS
 from rollbook_registry.auth.core.role_records import ROLES
 from rollbook_registry.auth.core.user_records import SIGNING_KEYS, USERS
 from rollbook_registry.configs.core.records import CONFIG_HISTORY, CONFIG_TEXTS, CONFIGS
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.record_kinds import (
     NAMESPACES,
     OVERRIDES,
     PERSISTENT_INSTANCES,

@@ -13,7 +13,7 @@ from rollbook.model import Entry
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.auth.password_verification import PasswordHasher
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 PASSWORD = "correct horse"
 

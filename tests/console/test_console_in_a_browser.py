@@ -12,7 +12,7 @@ from tests.support.console.chromium import fill_with_samples, register
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
 
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 ORDERS = "/console/services/public/DEFAULT_GROUP/orders"
 

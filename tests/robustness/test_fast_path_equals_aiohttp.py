@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
 
-from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 pytestmark = pytest.mark.timeout(300)

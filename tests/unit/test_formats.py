@@ -35,7 +35,7 @@ from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, History
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory
-from rollbook_registry.naming.record_kinds import PersistentInstanceChange
+from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import digest_encoding, messages, peer_handshake
 from rollbook_registry.storage.core import codec

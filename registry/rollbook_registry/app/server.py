@@ -25,8 +25,8 @@ from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
 from rollbook_registry.discovery.subscriptions.subscriptions import UdpSource
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
-from rollbook_registry.naming.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
-from rollbook_registry.naming.record_creators import warn_of_unowned_records
+from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.reports.record_creators import warn_of_unowned_records
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.storage.directory_lock import keep_out_older_versions, lock_directory
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket, serve_summary_socket

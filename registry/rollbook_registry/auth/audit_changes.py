@@ -13,7 +13,7 @@ import msgspec
 from rollbook_registry.auth.audit import clean_text, get_audited_request, note_effect
 from rollbook_registry.auth.core.role_records import ROLES, Grant, ServiceGrant
 from rollbook_registry.auth.core.user_records import USERS
-from rollbook_registry.naming.record_kinds import NAMESPACES, OVERRIDES, SERVICE_SETTINGS, Override
+from rollbook_registry.naming.model.record_kinds import NAMESPACES, OVERRIDES, SERVICE_SETTINGS, Override
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -25,7 +25,7 @@ from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, Role
 from rollbook_registry.auth.core.logout_records import LogoutsChange
 from rollbook_registry.auth.core.role_records import RoleChange
 from rollbook_registry.auth.core.user_records import SigningKeyChange, UserChange
-from rollbook_registry.naming.timer_wheel import TimerWheel
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

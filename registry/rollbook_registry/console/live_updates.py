@@ -18,8 +18,8 @@ from rollbook.model.configs import make_config_key
 from rollbook.model.identifiers import check_group, check_namespace, check_service, intern_service_key
 from rollbook_registry.auth.core.config_access import READ
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.naming.event_history import ChangeNotice
-from rollbook_registry.naming.events import EntryEvent, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.events import EntryEvent, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.reports.event_history import ChangeNotice
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.revocation import AccessEnd
     from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.framework.page_types import PageRequest
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 KEEPALIVE_SECONDS: Final = 15.0
 """Interval between keepalive comments. Proxies often close idle connections within a minute."""

@@ -18,8 +18,8 @@ from rollbook_registry.console.framework.forms import FormField, FormValues, dro
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import format_namespace
 from rollbook_registry.console.text.translation import format_quantity, gettext
-from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
-from rollbook_registry.naming.record_kinds import Namespace
+from rollbook_registry.naming.model.record_kinds import Namespace
+from rollbook_registry.naming.reports.namespaces import count_readable_usage, find_namespaces
 
 if TYPE_CHECKING:
     from aiohttp import web

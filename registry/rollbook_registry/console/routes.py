@@ -63,7 +63,7 @@ from rollbook_registry.console.text.translation import LANGUAGE, LANGUAGE_COOKIE
 if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.framework.context import ConsoleContext
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 class Console:

@@ -12,7 +12,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.program.pausable_computations import split_into_steps
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

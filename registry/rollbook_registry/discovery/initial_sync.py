@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.model.identifiers import ServiceKey
-from rollbook_registry.naming.packed_log import PackedLog
+from rollbook_registry.naming.containers.packed_log import PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.events import PodsEnded, ServiceRemoved
+    from rollbook_registry.naming.model.events import PodsEnded, ServiceRemoved
 
 log = structlog.get_logger("rollbook.registry")
 

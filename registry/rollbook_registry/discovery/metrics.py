@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.runtime.metrics import LATENCY_BUCKETS, MetricsRegistry, ScrapedGauge, StaticCounter
 
 if TYPE_CHECKING:
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.outage_detection import OutageTracker
     from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.drift import DriftKind
+    from rollbook_registry.naming.model.services import ServiceIndex
+    from rollbook_registry.naming.reports.drift import DriftKind
     from rollbook_registry.naming.self_preservation import SelfPreservation
-    from rollbook_registry.naming.services import ServiceIndex
 
 MAX_NAMESPACES: Final = 100
 """Maximum number of namespaces with their own label value, because clients can create namespaces freely."""

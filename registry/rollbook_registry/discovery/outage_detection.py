@@ -25,16 +25,16 @@ import msgspec
 from rollbook.model.identifiers import ServiceKey
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.outages import Outage, SubscribedService
-from rollbook_registry.naming.events import EventReason, ServiceChanged
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.events import EventReason, ServiceChanged
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
-    from rollbook_registry.naming.event_history import EventHistory
-    from rollbook_registry.naming.events import EntryEvent, Event
-    from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.services import Service, ServiceIndex
+    from rollbook_registry.naming.model.events import EntryEvent, Event
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.services import Service, ServiceIndex
+    from rollbook_registry.naming.reports.event_history import EventHistory
 
 MAX_OUTAGES: Final = 1000
 MAX_UNREGISTERED: Final = 100

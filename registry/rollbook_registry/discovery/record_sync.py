@@ -11,8 +11,8 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import get_audited_request
-from rollbook_registry.naming.events import EventReason, PodsEnded
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.events import EventReason, PodsEnded
+from rollbook_registry.naming.model.record_kinds import (
     CatalogChange,
     OverrideChange,
     PersistentInstanceChange,

@@ -24,21 +24,21 @@ from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.auth.audit_changes import audit_replacement
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import CURRENT_IDENTITY, Role, format_record_creator
-from rollbook_registry.naming.explanations import find_listed_instance
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID
-from rollbook_registry.naming.record_creators import (
-    POD_CREATOR,
-    anonymous_creator_address,
-    get_override_author,
-    has_administrator_values,
-    override_creator_role,
-)
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID
+from rollbook_registry.naming.model.record_kinds import (
     NamespaceChange,
     Override,
     OverrideChange,
     PersistentInstanceChange,
     ServiceSettingsChange,
+)
+from rollbook_registry.naming.reports.explanations import find_listed_instance
+from rollbook_registry.naming.reports.record_creators import (
+    POD_CREATOR,
+    anonymous_creator_address,
+    get_override_author,
+    has_administrator_values,
+    override_creator_role,
 )
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
@@ -52,9 +52,9 @@ if TYPE_CHECKING:
     from rollbook.model.records import Check
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.registry import Registry
+    from rollbook_registry.naming.model.record_kinds import CatalogChange, Namespace
     from rollbook_registry.naming.quotas import Demand
-    from rollbook_registry.naming.record_creators import CreatedRecord
-    from rollbook_registry.naming.record_kinds import CatalogChange, Namespace
+    from rollbook_registry.naming.reports.record_creators import CreatedRecord
     from rollbook_registry.storage.record_service import RecordService
 
 MAX_CLIENT_OVERRIDES: Final = 10_000

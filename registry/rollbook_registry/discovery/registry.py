@@ -21,15 +21,10 @@ from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming import drift
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.event_history import (
-    ADDRESS_AUTHOR_PREFIX,
-    ChangeNotice,
-    EventHistory,
-    PastEvent,
-)
-from rollbook_registry.naming.events import (
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
+from rollbook_registry.naming.expiry import LeaseExpiry
+from rollbook_registry.naming.model.events import (
     EntryEvent,
     EventReason,
     InstanceRegistered,
@@ -40,11 +35,16 @@ from rollbook_registry.naming.events import (
     ServiceChanged,
     ServiceRemoved,
 )
-from rollbook_registry.naming.expiry import LeaseExpiry
-from rollbook_registry.naming.health_history import HealthHistory
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings, make_heartbeat_clock
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, make_heartbeat_clock
+from rollbook_registry.naming.reports import drift
+from rollbook_registry.naming.reports.event_history import (
+    ADDRESS_AUTHOR_PREFIX,
+    ChangeNotice,
+    EventHistory,
+    PastEvent,
+)
+from rollbook_registry.naming.reports.health_history import HealthHistory
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.settings import DiscoverySettings
-    from rollbook_registry.naming.leases import Registration
+    from rollbook_registry.naming.model.leases import Registration
 
     class OtherReplicas(Protocol):
         def handle_http_heartbeat(self, lease: LeaseId, ref: EntryRef, term: int) -> None: ...

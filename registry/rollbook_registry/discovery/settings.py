@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from rollbook_common.settings.declarations import setting
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 from rollbook_registry.runtime.settings_group import SettingsGroup

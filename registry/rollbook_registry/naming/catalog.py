@@ -16,13 +16,13 @@ from rollbook_registry.naming.commands.registrations import RegistrationCommands
 from rollbook_registry.naming.commands.replicated_writes import ReplicatedWriteCommands
 from rollbook_registry.naming.commands.restored_leases import RestoreCommands
 from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-from rollbook_registry.naming.durable_records import DurableRecords
-from rollbook_registry.naming.events import Event, InstanceRegistered
 from rollbook_registry.naming.expiry import ExpiryCommands
-from rollbook_registry.naming.fencing import EndedPods
-from rollbook_registry.naming.merge import group_key, separate_instance_key
+from rollbook_registry.naming.model.events import Event, InstanceRegistered
+from rollbook_registry.naming.model.fencing import EndedPods
+from rollbook_registry.naming.model.merge import group_key, separate_instance_key
+from rollbook_registry.naming.model.services import ServiceIndex
 from rollbook_registry.naming.quotas import QuotaChecks, Quotas
-from rollbook_registry.naming.services import ServiceIndex
+from rollbook_registry.naming.state.durable_records import DurableRecords
 from rollbook_registry.naming.state.ended_leases import EndedLeases
 from rollbook_registry.naming.state.entry_groups import EntryGroups
 from rollbook_registry.naming.state.entry_table import EntryTable
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.leases import Lease
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.leases import Lease
 
 FENCE_CLEANUP_INTERVAL: Final = 60.0
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.naming.events import (
+from rollbook_registry.naming.model.events import (
     Event,
     EventReason,
     InstanceRegistered,
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.leases import Lease
+    from rollbook_registry.naming.containers.timer_wheel import TimerWheel
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.leases import Lease
     from rollbook_registry.naming.self_preservation import SelfPreservation
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
-    from rollbook_registry.naming.timer_wheel import TimerWheel
 
 
 class ExpiryCommands:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, limits
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseEntry
-from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.metadata_size import (
+from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseEntry
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.model.metadata_size import (
     METADATA_PAIR_BYTES,
     WIDE_CHARACTER_BYTES,
     metadata_size,
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.durable_records import DurableRecords
-    from rollbook_registry.naming.record_kinds import Namespace, Override
-    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.model.record_kinds import Namespace, Override
+    from rollbook_registry.naming.model.services import ServiceIndex
+    from rollbook_registry.naming.state.durable_records import DurableRecords
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.lease_table import LeaseTable
 

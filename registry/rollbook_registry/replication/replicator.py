@@ -26,7 +26,7 @@ from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.configs.core.pod_health import PodHealthReport
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.naming.events import LeaseWritten, PodsEnded
+from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.distro import DistroProtocol
 from rollbook_registry.replication.core.membership import choose_instance_checker
@@ -62,9 +62,9 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.outage_detection import OutageState
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.event_history import ChangeNotice
-    from rollbook_registry.naming.events import Event, EventReason
-    from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
+    from rollbook_registry.naming.model.events import Event, EventReason
+    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
+    from rollbook_registry.naming.reports.event_history import ChangeNotice
     from rollbook_registry.replication.core.bootstrap import Readiness, SavedReplicaState
     from rollbook_registry.replication.core.client_queries import Question, Report
     from rollbook_registry.replication.core.hybrid_clock import HybridClock

@@ -3,7 +3,7 @@
 The C library's allocator can release any 4 KiB page that is completely empty, whereas Python's own allocator
 needs an empty arena of 1 MiB. The container image therefore sets ``PYTHONMALLOC=malloc``, even though this
 makes requests up to 10% slower. The pages do become empty, because the histories that outlive instances are
-kept in large buffers. See ``naming/packed_log.py``.
+kept in large buffers. See ``naming/containers/packed_log.py``.
 """
 
 from __future__ import annotations

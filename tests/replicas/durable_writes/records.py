@@ -13,7 +13,7 @@ from tests.support.storage.linearizability import IMPOSSIBLE
 
 from rollbook.model.configs import compute_md5
 from rollbook_registry.configs.core.records import ConfigTextChange
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.record_kinds import (
     OverrideChange,
     PersistentInstanceChange,
     ServiceSettingsChange,

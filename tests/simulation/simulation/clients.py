@@ -8,7 +8,7 @@ from rollbook.model import Entry
 from rollbook.model.digest import format_digest
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.service_view import RevisionMismatchError, ServiceView
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from simulation.replica import Unreachable
 from simulation.world import InvariantViolation
 

@@ -9,11 +9,11 @@ import msgspec
 
 from rollbook.clock import StallAwareClock
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.events import LeaseDeadline, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timer_wheel import TimerWheel
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.replication.core.messages import decode_peer_message, encode_peer_message

@@ -9,7 +9,7 @@ import msgspec
 from playwright.async_api import async_playwright
 
 from rollbook.model import Entry
-from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.model.leases import LeaseKind
 
 # Prevent the browser from reaching any host other than localhost.
 CHROMIUM_OPTIONS = (

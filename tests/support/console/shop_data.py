@@ -12,7 +12,7 @@ from rollbook.model import Entry
 from rollbook.protocol import GonePod
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 
 SETTINGS = {
     "unhealthy_after": 3000.0,

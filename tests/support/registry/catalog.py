@@ -13,7 +13,9 @@ from rollbook.model.digest import compute_list_digest
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import (
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
+from rollbook_registry.naming.expiry import LeaseExpiry
+from rollbook_registry.naming.model.events import (
     EntryEvent,
     LeaseChanged,
     LeaseDeadline,
@@ -21,11 +23,9 @@ from rollbook_registry.naming.events import (
     PodsEnded,
     ServiceChanged,
 )
-from rollbook_registry.naming.expiry import LeaseExpiry
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord, http_lease_id
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
-from rollbook_registry.naming.timer_wheel import TimerWheel
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 TICK = 0.25

@@ -36,7 +36,7 @@ from rollbook_registry.configs.core.records import (
     VersionKey,
     pack_content,
 )
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.runtime.garbage_collection import YOUNG_OBJECTS
 
 if TYPE_CHECKING:

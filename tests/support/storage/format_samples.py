@@ -42,8 +42,8 @@ from rollbook_registry.configs.core.records import (
 )
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval
-from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
+from rollbook_registry.naming.model.record_kinds import (
     Namespace,
     NamespaceChange,
     Override,

@@ -23,7 +23,7 @@ from rollbook.model.records import (
 from rollbook_operator.core.config_source_field import PublishedConfig
 from rollbook_operator.registry_client import RegistryClient
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.model.leases import LeaseKind
 
 pytestmark = pytest.mark.slow
 

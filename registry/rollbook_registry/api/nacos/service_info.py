@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.api.context import ApiContext
     from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-    from rollbook_registry.naming.durable_records import SubscriberSettings
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
+    from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""

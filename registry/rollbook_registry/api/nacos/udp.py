@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.revocation import Revocations
     from rollbook_registry.discovery.subscriptions.udp_push import UdpSubscriptions
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MIN_GZIP_BYTES: Final = 1024
 

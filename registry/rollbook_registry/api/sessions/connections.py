@@ -38,8 +38,8 @@ from rollbook_registry.api.sessions.core.transport import SessionTransport
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.auth.revocation import AccessEnd
-from rollbook_registry.naming.events import PodsEnded
-from rollbook_registry.naming.timer_wheel import TimerWheel
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
+from rollbook_registry.naming.model.events import PodsEnded
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,

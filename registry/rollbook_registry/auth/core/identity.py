@@ -7,7 +7,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rollbook.model.identifiers import unmap_ipv4
-from rollbook_registry.naming.record_creators import (
+from rollbook_registry.naming.reports.record_creators import (
     ADMINISTRATOR_CREATOR,
     ANONYMOUS_CREATOR,
     OPERATOR_CREATOR,

@@ -15,7 +15,7 @@ from rollbook.errors import Problem
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.naming.record_creators import (
+from rollbook_registry.naming.reports.record_creators import (
     ANONYMOUS_CREATOR,
     POD_CREATOR,
     describe_override_creator,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rollbook.model.records import Override
     from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.record_creators import CreatedRecord
+    from rollbook_registry.naming.reports.record_creators import CreatedRecord
 
 _UNRESTRICTED_ROLES = {Role.UNRESTRICTED, Role.OPERATOR}
 

@@ -23,14 +23,14 @@ from rollbook_registry.auth.core.grant_evaluation import (
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import READ, WRITE, WRITE_ONLY, Grant
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from rollbook_registry.auth.core import role_records
     from rollbook_registry.auth.core.settings import AuthSettings
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
     from rollbook_registry.storage.core.record_kind import RecordChange
 
 

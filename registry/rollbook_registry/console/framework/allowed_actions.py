@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.state.durable_records import DurableRecords
 
 
 class Abilities:

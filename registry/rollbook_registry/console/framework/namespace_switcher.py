@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote, urlencode
 
 from rollbook_registry.api.http.serving.service_access import prepare_filter
-from rollbook_registry.naming.namespaces import find_namespaces
+from rollbook_registry.naming.reports.namespaces import find_namespaces
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 NAMESPACE_COOKIE: Final = "rollbook-namespace"
 REFRESH_HEADER: Final = "Rollbook-Namespace"

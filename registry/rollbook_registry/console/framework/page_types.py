@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 

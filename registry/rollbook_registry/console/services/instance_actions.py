@@ -27,8 +27,8 @@ from rollbook_registry.console.framework.forms import (
 from rollbook_registry.console.framework.rendering import make_instance_url, make_service_url
 from rollbook_registry.console.services.service_settings import make_check_fields, read_check, read_service
 from rollbook_registry.console.text.translation import gettext
-from rollbook_registry.naming.explanations import find_listed_instance
-from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.naming.model.record_kinds import Override
+from rollbook_registry.naming.reports.explanations import find_listed_instance
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance

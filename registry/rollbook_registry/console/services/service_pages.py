@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.overview import Overview
     from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-    from rollbook_registry.naming.event_history import PastEvent
+    from rollbook_registry.naming.reports.event_history import PastEvent
 
 SERVICE_PATH = "/console/services/{namespace}/{group}/{service}"
 

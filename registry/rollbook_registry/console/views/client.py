@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_registry.configs.core.records import VersionKey
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rollbook_registry.configs.core.listener_reports import ConfigClientState
     from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
     from rollbook_registry.replication.client_reports import ClientReport
 
 

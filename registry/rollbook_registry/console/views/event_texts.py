@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.phrases import gettext_noop
 from rollbook_registry.console.text.translation import gettext, translate
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.event_history import PastEvent
+    from rollbook_registry.naming.reports.event_history import PastEvent
 
 EVENT_TEXTS: Final = {
     EventReason.REGISTERED: gettext_noop("registered"),

@@ -8,10 +8,10 @@ from rollbook.model.identifiers import format_url_host
 from rollbook_registry.console.text.translation import gettext, translate
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.publishers import describe_publisher
-from rollbook_registry.naming.event_history import REMOVAL_REASONS
-from rollbook_registry.naming.explanations import complete_ref, explain_with_reasons
-from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.record_creators import describe_override_creator
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
+from rollbook_registry.naming.reports.explanations import complete_ref, explain_with_reasons
+from rollbook_registry.naming.reports.record_creators import describe_override_creator
 
 if TYPE_CHECKING:
     from rollbook.model import EntryRef
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.publishers import Publisher
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.event_history import PastEvent
-    from rollbook_registry.naming.explanations import Explanation
+    from rollbook_registry.naming.reports.event_history import PastEvent
+    from rollbook_registry.naming.reports.explanations import Explanation
 
 MAX_EVENTS: Final = 50
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook_registry.console.views.publishers import Publisher, describe_publisher, find_operator_entry
 from rollbook_registry.console.views.service_list import paginate
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from rollbook.model import Instance
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.console.views.service_list import PageNumbers
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 INSTANCES_PER_PAGE: Final = 100
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook_registry.console.text.translation import format_quantity, gettext, ngettext
 from rollbook_registry.console.views.event_texts import group_events
 from rollbook_registry.console.views.service_list import limit_to_namespace, make_service_row
-from rollbook_registry.naming.drift import find_drifting_pods
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.reports.drift import find_drifting_pods
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook_registry.console.views.event_texts import EventGroup
     from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MAX_LISTED: Final = 20
 

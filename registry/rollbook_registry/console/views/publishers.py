@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.phrases import gettext_noop
 from rollbook_common.nacos_client.copy_marks import get_origin
 from rollbook_registry.console.text.translation import gettext
-from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.model.leases import LeaseKind
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from rollbook.model import Entry, Instance
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.leases import LeaseEntry
+    from rollbook_registry.naming.model.leases import LeaseEntry
 
 _PUBLISHER_TEXTS: Final = {
     LeaseKind.SESSION: gettext_noop("a sidecar or the SDK"),

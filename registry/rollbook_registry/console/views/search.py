@@ -12,7 +12,7 @@ from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.publishers import find_operator_entry
 from rollbook_registry.console.views.service_list import list_with_down, make_service_row
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.console.views.service_list import ServiceRow
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MAX_FOUND: Final = 50
 """Maximum number of results of each kind."""

@@ -14,12 +14,12 @@ from rollbook_registry.console.views.publishers import describe_publisher
 from rollbook_registry.console.views.service_list import paginate
 from rollbook_registry.console.views.subscribers import combine_reports
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
-from rollbook_registry.naming.event_history import REMOVAL_REASONS
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.explanations import explain_with_reasons
-from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.overrides import instance_ref
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.model.overrides import instance_ref
+from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS
+from rollbook_registry.naming.reports.explanations import explain_with_reasons
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.event_history import PastEvent
+    from rollbook_registry.naming.reports.event_history import PastEvent
 
 INSTANCES_PER_PAGE: Final = 100
 MAX_MISSING: Final = 20

@@ -8,8 +8,8 @@ from rollbook.model import is_protected
 from rollbook.patterns import compile_wildcards
 from rollbook_common.program.pausable_computations import finish_steps, sort_in_steps
 from rollbook_registry.configs.core.search import make_name_pattern
-from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.naming.services import Service
+from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.services import Service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.durable_records import DurableRecords
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
+    from rollbook_registry.naming.state.durable_records import DurableRecords
 
 SERVICES_PER_PAGE: Final = 50
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 SAMPLED_INSTANCES: Final = 3
 

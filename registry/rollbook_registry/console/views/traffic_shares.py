@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey
     from rollbook.model.traffic_split import SubsetShare
-    from rollbook_registry.naming.durable_records import SubscriberSettings
+    from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 _STRATEGY_TEXTS: Final = {
     "smooth-weighted-round-robin": gettext_noop("Requests are interleaved in proportion to weight"),

@@ -15,10 +15,10 @@ import msgspec
 from rollbook.model.identifiers import LeaseId
 from rollbook.model.records import Check
 from rollbook_registry.discovery.checks.core.verdict import VerdictReason
-from rollbook_registry.naming.leases import CHECK_FAILURE_KEY, CHECKER_LEASE_PREFIX, LeaseKind
-from rollbook_registry.naming.merge import group_key, newest_check_result
-from rollbook_registry.naming.record_creators import anonymous_creator_address
-from rollbook_registry.naming.record_kinds import PersistentInstanceChange, ServiceSettingsChange
+from rollbook_registry.naming.model.leases import CHECK_FAILURE_KEY, CHECKER_LEASE_PREFIX, LeaseKind
+from rollbook_registry.naming.model.merge import group_key, newest_check_result
+from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange, ServiceSettingsChange
+from rollbook_registry.naming.reports.record_creators import anonymous_creator_address
 from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
     from rollbook_registry.discovery.checks.core.verdict import HealthVerdict
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.leases import LeaseEntry
+    from rollbook_registry.naming.model.leases import LeaseEntry
     from rollbook_registry.storage.core.record_kind import RecordChange
 
 HANDOVER_POLL_INTERVAL: Final = 1.0

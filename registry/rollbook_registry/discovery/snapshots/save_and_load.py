@@ -36,14 +36,14 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     UnusableFileError,
 )
 from rollbook_registry.discovery.snapshots.disk_timeout import DiskThread
-from rollbook_registry.naming.events import LeaseWritten, PodsEnded
+from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from rollbook_registry.naming.events import Event, ServiceChanged
-    from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+    from rollbook_registry.naming.model.events import Event, ServiceChanged
+    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from rollbook_registry.discovery.subscriptions.initial_list_queue import Notice
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import SUBSCRIPTION_COST
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import NO_LIST
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable

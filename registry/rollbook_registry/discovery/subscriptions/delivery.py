@@ -34,7 +34,7 @@ if TYPE_CHECKING:
         Topic,
     )
     from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
 
 
 class _ChangeDelivery(NamedTuple):

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.durable_records import SubscriberSettings
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
+    from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 NO_VERSION: Final = -1
 """The version of a subscriber that has no list yet and therefore needs a full one."""

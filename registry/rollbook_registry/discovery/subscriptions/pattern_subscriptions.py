@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
     from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
 
 
 class PatternSubscriptions:

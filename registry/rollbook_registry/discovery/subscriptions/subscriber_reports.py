@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
 
 
 class SubscriberProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

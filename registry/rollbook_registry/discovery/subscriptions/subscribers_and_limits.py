@@ -12,7 +12,7 @@ from rollbook.errors import Problem, over_limit
 from rollbook_common.api.split_callers import FULL_SUPPORT
 from rollbook_common.program.pausable_computations import split_into_steps
 from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION, EncodedList
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rollbook.patterns import Pattern
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.discovery.subscriptions.list_frames import ListEncoding
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 class KnownList(NamedTuple):

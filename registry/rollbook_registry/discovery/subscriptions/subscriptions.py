@@ -24,7 +24,7 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
 )
 from rollbook_registry.discovery.subscriptions.subscription_table import SubscriptionTable
 from rollbook_registry.discovery.subscriptions.version_barriers import BarrierHold, VersionBarriers
-from rollbook_registry.naming.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
+from rollbook_registry.naming.state.durable_records import DEFAULT_SUBSCRIBER_SETTINGS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.subscriptions.subscriber_reports import ClientSubscription
     from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber, Subscription
-    from rollbook_registry.naming.durable_records import SubscriberSettings
-    from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
+    from rollbook_registry.naming.model.services import Service
+    from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 PROXY_DELAY: Final = 4.0
 """Seconds that a barrier allows for a change to reach the proxies behind the operator's EndpointSlices.

@@ -20,13 +20,13 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from rollbook.errors import bad_value, over_limit
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MAX_DATAGRAM_BYTES: Final = 65_507
 """Maximum UDP payload: 65,535 bytes minus the IPv4 and UDP headers."""

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
-from rollbook_registry.naming.leases import Lease, LeaseKind
+from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.model.leases import Lease, LeaseKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

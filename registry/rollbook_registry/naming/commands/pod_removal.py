@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.naming.events import Event, EventReason, PodsEnded
-from rollbook_registry.naming.leases import PodRecord
-from rollbook_registry.naming.merge import GroupKey, is_pod_group
+from rollbook_registry.naming.model.events import Event, EventReason, PodsEnded
+from rollbook_registry.naming.model.leases import PodRecord
+from rollbook_registry.naming.model.merge import GroupKey, is_pod_group
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.protocol import GonePod
-    from rollbook_registry.naming.fencing import EndedPods
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.fencing import EndedPods
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rollbook_registry.naming.events import EntryEvent, Event, EventReason
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
-from rollbook_registry.naming.metadata_size import override_size, settings_size
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason
+from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, Lease, LeaseEntry, LeaseKind
+from rollbook_registry.naming.model.metadata_size import override_size, settings_size
+from rollbook_registry.naming.model.record_kinds import (
     NAMESPACES,
     OVERRIDES,
     CatalogChange,
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import PersistentInstance, ServiceSettings
-    from rollbook_registry.naming.durable_records import DurableRecords
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.state.durable_records import DurableRecords
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.instance_lists import InstanceLists

@@ -8,8 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.events import EntryEvent, Event, EventReason, InstanceRegistered, LeaseWritten
-from rollbook_registry.naming.leases import (
+from rollbook_registry.naming.model.events import (
+    EntryEvent,
+    Event,
+    EventReason,
+    InstanceRegistered,
+    LeaseWritten,
+)
+from rollbook_registry.naming.model.leases import (
     EntryRecord,
     Lease,
     LeaseEntry,
@@ -18,13 +24,13 @@ from rollbook_registry.naming.leases import (
     make_entry_record,
     make_lease_write,
 )
-from rollbook_registry.naming.merge import ListedInstance, make_instance
+from rollbook_registry.naming.model.merge import ListedInstance, make_instance
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import LeaseId, ServiceKey
-    from rollbook_registry.naming.durable_records import DurableRecords
-    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.model.services import ServiceIndex
+    from rollbook_registry.naming.state.durable_records import DurableRecords
     from rollbook_registry.naming.state.ended_leases import EndedLeases
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable

@@ -9,9 +9,9 @@ import contextlib
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from rollbook.errors import Problem
-from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
-from rollbook_registry.naming.leases import NO_REFS, Lease, LeaseEntry, LeaseKind, Registration
-from rollbook_registry.naming.merge import group_key
+from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.model.leases import NO_REFS, Lease, LeaseEntry, LeaseKind, Registration
+from rollbook_registry.naming.model.merge import group_key
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.commands.operator_leases import OperatorCommands
     from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-    from rollbook_registry.naming.fencing import EndedPods
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.fencing import EndedPods
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.quotas import Demand, QuotaChecks
     from rollbook_registry.naming.state.ended_leases import EndedLeases
     from rollbook_registry.naming.state.entry_groups import EntryGroups

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook_registry.naming.events import Event, EventReason, LeaseChanged, LeaseWritten
-from rollbook_registry.naming.leases import (
+from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged, LeaseWritten
+from rollbook_registry.naming.model.leases import (
     YIELDED,
     EntryRecord,
     Lease,
@@ -20,8 +20,8 @@ from rollbook_registry.naming.leases import (
     LeaseWrite,
     make_lease_write,
 )
+from rollbook_registry.naming.model.write_conflicts import write_wins
 from rollbook_registry.naming.state.ended_leases import EndedLease, EndedLeases
-from rollbook_registry.naming.write_conflicts import write_wins
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.commands.operator_leases import OperatorCommands
     from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
     from rollbook_registry.naming.commands.superseded_entries import SupersededEntries
-    from rollbook_registry.naming.fencing import EndedPods
+    from rollbook_registry.naming.model.fencing import EndedPods
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable

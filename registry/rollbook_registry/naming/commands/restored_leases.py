@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.naming.events import Event, EventReason, LeaseChanged
-from rollbook_registry.naming.leases import EntryRecord, Lease, LeaseKind, LeaseWrite, PodRecord
-from rollbook_registry.naming.write_conflicts import saved_write_wins
+from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
+from rollbook_registry.naming.model.leases import EntryRecord, Lease, LeaseKind, LeaseWrite, PodRecord
+from rollbook_registry.naming.model.write_conflicts import saved_write_wins
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.commands.operator_leases import OperatorCommands
     from rollbook_registry.naming.commands.pod_removal import PodRemovalCommands
     from rollbook_registry.naming.commands.registration_fast_path import SingleEntryCommands
-    from rollbook_registry.naming.fencing import EndedPods
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.fencing import EndedPods
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
     from rollbook_registry.naming.state.pending_writes import PendingWrites

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.merge import GroupKey, group_key
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.merge import GroupKey, group_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from rollbook_registry.naming.leases import Lease, LeaseEntry
+    from rollbook_registry.naming.model.leases import Lease, LeaseEntry
     from rollbook_registry.naming.state.entry_groups import EntryGroups
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable

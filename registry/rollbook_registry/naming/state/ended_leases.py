@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.packed_log import BATCH_SIZE, PackedLog
+from rollbook_registry.naming.containers.packed_log import BATCH_SIZE, PackedLog
+from rollbook_registry.naming.model.events import EventReason
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_registry.naming.leases import LeaseEntry
-from rollbook_registry.naming.merge import (
+from rollbook_registry.naming.containers.staggered_index import make_staggered_index
+from rollbook_registry.naming.model.leases import LeaseEntry
+from rollbook_registry.naming.model.merge import (
     GroupKey,
     ListedInstance,
     ListedInstances,
@@ -14,15 +15,14 @@ from rollbook_registry.naming.merge import (
     is_pod_group,
     merge_entries,
 )
-from rollbook_registry.naming.metadata_size import metadata_size
-from rollbook_registry.naming.staggered_index import make_staggered_index
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from rollbook.model import Entry, EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.naming.services import ServiceTotals
+    from rollbook_registry.naming.model.services import ServiceTotals
 
 DEPARTURE_MEMORY: Final = 120.0
 """Seconds for which a pod's drain still waits for the subscribers of a service that the pod has left."""

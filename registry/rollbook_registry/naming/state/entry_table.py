@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.events import EntryEvent, Event, EventReason
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings, silence_limits
-from rollbook_registry.naming.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
+from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, silence_limits
+from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef

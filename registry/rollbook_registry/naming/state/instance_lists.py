@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_registry.naming.events import Event, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.durable_records import DurableRecords
-    from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-    from rollbook_registry.naming.merge import GroupKey, ListedInstances
-    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+    from rollbook_registry.naming.model.merge import GroupKey, ListedInstances
+    from rollbook_registry.naming.model.services import ServiceIndex
+    from rollbook_registry.naming.state.durable_records import DurableRecords
     from rollbook_registry.naming.state.entry_groups import EntryGroups
 
 

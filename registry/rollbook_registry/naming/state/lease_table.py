@@ -6,8 +6,14 @@ from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.naming.events import Event, EventReason, LeaseChanged, LeaseDeadline, LeaseWritten
-from rollbook_registry.naming.leases import (
+from rollbook_registry.naming.model.events import (
+    Event,
+    EventReason,
+    LeaseChanged,
+    LeaseDeadline,
+    LeaseWritten,
+)
+from rollbook_registry.naming.model.leases import (
     Lease,
     LeaseEntry,
     LeaseKind,

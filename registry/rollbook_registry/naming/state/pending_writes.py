@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from rollbook.model import EntryRef
-from rollbook_registry.naming.events import Event, EventReason, LeaseWritten
-from rollbook_registry.naming.leases import Lease, make_entry_record, make_lease_write
+from rollbook_registry.naming.model.events import Event, EventReason, LeaseWritten
+from rollbook_registry.naming.model.leases import Lease, make_entry_record, make_lease_write
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

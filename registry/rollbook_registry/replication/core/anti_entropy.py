@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import LeaseId
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.leases import LeaseWrite
+    from rollbook_registry.naming.model.leases import LeaseWrite
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.core.outbox import Outbox

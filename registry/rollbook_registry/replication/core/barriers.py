@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.leases import PodRecord
+    from rollbook_registry.naming.model.leases import PodRecord
     from rollbook_registry.replication.core.anti_entropy import AntiEntropy
     from rollbook_registry.replication.core.membership import Membership, ReplicaPeer
     from rollbook_registry.replication.core.outbox import Outbox

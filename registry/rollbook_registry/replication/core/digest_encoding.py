@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from rollbook.model import Entry
-from rollbook_registry.naming.leases import EntryRecord, LeaseWrite
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseWrite
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping

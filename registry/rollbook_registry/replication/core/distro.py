@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.replication.core.anti_entropy import AntiEntropy
 from rollbook_registry.replication.core.barriers import ReplicaBarriers
 from rollbook_registry.replication.core.bootstrap import Bootstrap, Readiness, ReadinessReason
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
+    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
     from rollbook_registry.replication.core.bootstrap import SavedReplicaState
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.membership import ReplicaPeer

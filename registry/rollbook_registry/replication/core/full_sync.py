@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+    from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
     from rollbook_registry.replication.core.write_stream import LeaseCopy, ReplicationStream
 
 MAX_PARTS_AHEAD: Final = 4

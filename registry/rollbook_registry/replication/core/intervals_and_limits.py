@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from rollbook_common.api.encryption import NO_KEY
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

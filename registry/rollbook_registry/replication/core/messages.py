@@ -23,8 +23,8 @@ from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.configs.core.pod_health import PodHealthReport
 from rollbook_registry.discovery.outage_detection import OutageState
 from rollbook_registry.discovery.subscriptions.subscriber_reports import SubscriberReport
-from rollbook_registry.naming.event_history import ChangeNotice
-from rollbook_registry.naming.leases import LeaseWrite, PodRecord, Registration
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord, Registration
+from rollbook_registry.naming.reports.event_history import ChangeNotice
 from rollbook_registry.replication.client_reports import ClientReport
 
 PROTOCOL_VERSION: Final = 1

@@ -2,7 +2,7 @@
 
 Every replica keeps one stream per origin, including itself, and can serve any of them to a peer. Streams are
 independent of each other. If two origins have a record of the same lease, the catalog resolves the conflict
-(see :mod:`rollbook_registry.naming.write_conflicts`).
+(see :mod:`rollbook_registry.naming.model.write_conflicts`).
 
 Live writes keep arriving during a full sync, so a part of the sync can be older than a write that was already
 applied. The stream remembers those writes and replays them on top of older parts.
@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import xxhash
 
-from rollbook_registry.naming.leases import ABSENT
-from rollbook_registry.naming.metadata_size import METADATA_PAIR_BYTES
+from rollbook_registry.naming.model.leases import ABSENT
+from rollbook_registry.naming.model.metadata_size import METADATA_PAIR_BYTES
 from rollbook_registry.replication.core.digest_encoding import encode_for_digest
 from rollbook_registry.replication.core.messages import StreamDigest, StreamPosition
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import EntryRef
     from rollbook.model.identifiers import LeaseId
-    from rollbook_registry.naming.leases import EntryRecord, LeaseWrite
+    from rollbook_registry.naming.model.leases import EntryRecord, LeaseWrite
 
 MAX_TUPLE_ENTRIES: Final = 8
 """Leases with up to this many entries store them in a tuple to save memory. Most leases have one entry."""

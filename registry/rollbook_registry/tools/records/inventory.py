@@ -18,7 +18,7 @@ from rollbook_registry.configs.core.records import (
     ConfigChange,
     ConfigTextChange,
 )
-from rollbook_registry.naming.record_kinds import OVERRIDES, PERSISTENT_INSTANCES
+from rollbook_registry.naming.model.record_kinds import OVERRIDES, PERSISTENT_INSTANCES
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange

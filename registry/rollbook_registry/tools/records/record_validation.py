@@ -18,7 +18,7 @@ from rollbook.model.identifiers import MAX_PORT
 from rollbook.model.limits import MAX_WEIGHT
 from rollbook.model.records import ACCEPTED_CHECK_TYPE
 from rollbook_common.settings.declarations import find_closest_name
-from rollbook_registry.naming.record_kinds import PERSISTENT_INSTANCES
+from rollbook_registry.naming.model.record_kinds import PERSISTENT_INSTANCES
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange

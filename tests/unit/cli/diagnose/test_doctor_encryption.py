@@ -20,7 +20,7 @@ from rollbook_cli.connection.api_client import ApiClient
 from rollbook_cli.diagnose.doctor_encryption import check_encryption
 from rollbook_common.api.cluster_view import ClusterView, MemberView
 from rollbook_common.api.encryption import EncryptionStatus
-from rollbook_registry.naming.record_kinds import Namespace, NamespaceChange
+from rollbook_registry.naming.model.record_kinds import Namespace, NamespaceChange
 from rollbook_registry.tools.records import cli as records_cli
 
 SECRETS = {hashlib.sha256(secret).hexdigest()[:8]: secret for secret in (b"o" * 32, b"n" * 32)}

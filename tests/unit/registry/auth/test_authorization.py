@@ -34,7 +34,7 @@ from rollbook_registry.auth.core.identity import (
 )
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant, check_role
 from rollbook_registry.auth.core.service_roles import ServiceAccess
-from rollbook_registry.naming.record_creators import describe_override_creator
+from rollbook_registry.naming.reports.record_creators import describe_override_creator
 
 POD = ClientIdentity(Role.POD, "shop/default (orders-1)", "u")
 OPERATOR = ClientIdentity(Role.OPERATOR, "rollbook/operator", "op")

@@ -17,7 +17,7 @@ from tests.support.registry.logins import start_with_users
 
 from rollbook.model.identifiers import make_service_key
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
-from rollbook_registry.naming.events import ServiceChanged
+from rollbook_registry.naming.model.events import ServiceChanged
 
 PASSWORD = "correct horse"
 ADDRESS = {"ip": "10.0.0.1", "port": 8080}

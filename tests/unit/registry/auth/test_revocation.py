@@ -34,7 +34,7 @@ from rollbook_registry.auth.core.identity import (
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord
 from rollbook_registry.auth.core.user_records import SigningKey, SigningKeyChange, UserChange
 from rollbook_registry.auth.logins import SIGNING_KEY_NAME
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 pytestmark = pytest.mark.slow
 

@@ -20,8 +20,8 @@ from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.discovery import record_writer
-from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.naming.record_kinds import OverrideChange
+from rollbook_registry.naming.model.leases import LeaseKind
+from rollbook_registry.naming.model.record_kinds import OverrideChange
 
 USERS = ("root", "editor", "viewer", "ann")
 """An administrator, the members of the two built-in roles, and a user without a role."""

@@ -30,8 +30,8 @@ from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleChange, RoleRecord, ServiceGrant
-from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
 

@@ -17,8 +17,13 @@ from tests.support.storage.fake_etcd import serve_scripted_etcd
 from rollbook.model import Entry
 from rollbook_cli.commands import main
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.naming.event_history import NOTICE_INTERVAL, ChangeNotice, EventHistory, PastEvent
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.reports.event_history import (
+    NOTICE_INTERVAL,
+    ChangeNotice,
+    EventHistory,
+    PastEvent,
+)
 
 pytestmark = pytest.mark.slow
 

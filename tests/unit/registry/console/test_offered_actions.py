@@ -20,8 +20,8 @@ from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import make_user_identity
 from rollbook_registry.auth.core.role_records import Grant, RoleRecord, encode_access
 from rollbook_registry.configs.core.records import GrayRule
-from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.record_kinds import Namespace, Override
+from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.model.record_kinds import Namespace, Override
 
 pytestmark = pytest.mark.slow
 

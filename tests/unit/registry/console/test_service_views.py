@@ -17,8 +17,8 @@ from rollbook_registry.console.views.search import Findings
 from rollbook_registry.console.views.service import build_service_view
 from rollbook_registry.console.views.service_list import ServiceQuery, list_services, paginate
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
-from rollbook_registry.naming.durable_records import SubscriberSettings
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.state.durable_records import SubscriberSettings
 
 
 def an_instance(name, **fields):

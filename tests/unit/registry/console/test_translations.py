@@ -28,9 +28,9 @@ from rollbook_registry.configs.parse_and_diff_queue import run_by_size
 from rollbook_registry.console.framework.rendering import TEMPLATE_DIRECTORY
 from rollbook_registry.console.text.translation import LANGUAGE, choose_language, gettext, translate
 from rollbook_registry.console.views.config_text import compare_texts
-from rollbook_registry.naming.event_history import ADDRESS_AUTHOR_PREFIX, REMOVAL_REASONS, PastEvent
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.merge import MergeRule
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.merge import MergeRule
+from rollbook_registry.naming.reports.event_history import ADDRESS_AUTHOR_PREFIX, REMOVAL_REASONS, PastEvent
 
 CHINESE = {"Accept-Language": "zh-CN,zh;q=0.9,en;q=0.8"}
 IDENTIFIERS = "DEFAULT English Helm UTC admin administrator editor https ops session tcp text unset viewer"

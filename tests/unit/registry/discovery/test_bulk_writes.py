@@ -13,8 +13,8 @@ from rollbook.model import Entry
 from rollbook.model.identifiers import make_service_key
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.discovery.bulk_writes import register_in_steps
-from rollbook_registry.naming.events import LeaseChanged, ServiceChanged
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.events import LeaseChanged, ServiceChanged
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 
 pytestmark = pytest.mark.slow
 

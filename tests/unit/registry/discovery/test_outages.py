@@ -25,7 +25,7 @@ from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.discovery import outage_detection
 from rollbook_registry.discovery.outage_detection import OutageRecord, OutageState
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 ORDERS = key_of("orders")
 FAST = {"expiry_tick": 0.02}

@@ -14,8 +14,8 @@ from tests.support.registry.catalog import ORDERS, an_entry
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming.events import EventReason, LeaseWritten, PodsEnded, ServiceChanged
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.events import EventReason, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 
 
 class FakeClock:

@@ -17,8 +17,8 @@ from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.subscriptions.udp_push import MAX_DATAGRAM_BYTES, UdpPushLimits
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
-from rollbook_registry.naming.events import ServiceChanged
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.events import ServiceChanged
+from rollbook_registry.naming.model.leases import http_lease_id
 
 COMPRESSED_FROM = 1024
 

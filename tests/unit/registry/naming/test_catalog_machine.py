@@ -22,11 +22,11 @@ from tests.support.registry.catalog_oracle import CHECKER, OPERATOR, SESSION, Or
 
 from rollbook.model.records import PersistentInstance, ServiceSettings
 from rollbook.protocol import GonePod
-from rollbook_registry.naming.events import PodsEnded
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
-from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.containers.staggered_index import PADDING
+from rollbook_registry.naming.model.events import PodsEnded
+from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.model.record_kinds import (
     Namespace,
     NamespaceChange,
     Override,
@@ -34,8 +34,8 @@ from rollbook_registry.naming.record_kinds import (
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.naming.quotas import Quotas
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
-from rollbook_registry.naming.staggered_index import PADDING
 
 SESSIONS = ("a", "b", "c")
 OPERATORS = ("op1", "op2")

@@ -13,7 +13,7 @@ from tests.support.registry.catalog import (
     result_or_error_code,
 )
 
-from rollbook_registry.naming.leases import (
+from rollbook_registry.naming.model.leases import (
     CONNECTION_LEASE_PREFIX,
     LeaseKind,
     http_lease_id,

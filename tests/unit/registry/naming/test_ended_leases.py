@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from rollbook_registry.naming.packed_log import BATCH_SIZE
+from rollbook_registry.naming.containers.packed_log import BATCH_SIZE
 from rollbook_registry.naming.state.ended_leases import EndedLease, EndedLeases
 
 

@@ -11,7 +11,7 @@ from tests.support.programs.retained_memory import measure_retained_mib
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.peak_memory import MeasuredRegistry
 
-from rollbook_registry.naming.leases import EntryInterner
+from rollbook_registry.naming.model.leases import EntryInterner
 
 
 def intern_metadata(interner, metadata):

@@ -7,8 +7,8 @@ import pytest
 from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
 
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_registry.naming.explanations import explain_instance
-from rollbook_registry.naming.merge import MergeRule
+from rollbook_registry.naming.model.merge import MergeRule
+from rollbook_registry.naming.reports.explanations import explain_instance
 
 POD = {"owner": "u"}
 REASON = "the test says so"

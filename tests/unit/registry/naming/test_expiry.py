@@ -10,9 +10,9 @@ from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, a_writ
 from rollbook.errors import Problem
 from rollbook.model.records import PersistentInstance
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.naming.heartbeat_timeouts import MIN_HTTP_TIMEOUT
-from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.record_kinds import PersistentInstanceChange
+from rollbook_registry.naming.model.heartbeat_timeouts import MIN_HTTP_TIMEOUT
+from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"

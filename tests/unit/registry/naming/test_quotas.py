@@ -10,14 +10,14 @@ from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_
 from rollbook.errors import Problem
 from rollbook.model.identifiers import make_service_key
 from rollbook.model.records import ClusterSettings, PersistentInstance, ServiceSettings
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
-from rollbook_registry.naming.quotas import Quotas
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id
+from rollbook_registry.naming.model.record_kinds import (
     Namespace,
     NamespaceChange,
     PersistentInstanceChange,
     ServiceSettingsChange,
 )
+from rollbook_registry.naming.quotas import Quotas
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from tests.support.registry.catalog import TICK, SimulatedCatalog, a_ref, a_write, an_entry
 
 from rollbook.protocol import GonePod
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPreservationLimits
 
 WINDOW = 60.0

@@ -7,8 +7,8 @@ import pytest
 from rollbook.model import Entry
 from rollbook.model.identifiers import LeaseId
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import LeaseKind
 
 SIDECAR, OPERATOR = LeaseId("sidecar"), LeaseId("operator")
 ORDERS = Entry(service="orders", ip="10.0.0.1", port=80, owner="uid-1")

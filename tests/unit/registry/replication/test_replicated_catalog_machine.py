@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
 
 from rollbook.protocol import GonePod
-from rollbook_registry.naming.events import PodsEnded
+from rollbook_registry.naming.model.events import PodsEnded
 
 REPLICAS = 3
 CLIENTS = ("a", "b")

@@ -21,11 +21,11 @@ from rollbook.errors import Problem
 from rollbook.model.records import PersistentInstance
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import EntryEvent, LeaseWritten, PodsEnded, ServiceChanged
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id
-from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
-from rollbook_registry.naming.write_conflicts import saved_write_wins
+from rollbook_registry.naming.model.events import EntryEvent, LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, PodRecord, http_lease_id
+from rollbook_registry.naming.model.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.model.write_conflicts import saved_write_wins
 
 HTTP = http_lease_id(a_ref())
 

@@ -19,7 +19,7 @@ from rollbook.client import Client
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.program import log_throttle
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_registry.naming.leases import PodRecord
+from rollbook_registry.naming.model.leases import PodRecord
 from rollbook_registry.replication import peer_connections
 from rollbook_registry.replication.core import peer_handshake
 from rollbook_registry.replication.core.outbox import ClusterEvent

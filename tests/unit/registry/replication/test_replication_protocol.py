@@ -12,15 +12,15 @@ from tests.support.registry.catalog import ORDERS, a_ref, a_write, an_entry
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import (
+from rollbook_registry.naming.model.events import (
     EventReason,
     LeaseDeadline,
     LeaseWritten,
     PodsEnded,
     ServiceChanged,
 )
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 from rollbook_registry.replication.core import distro, membership
 from rollbook_registry.replication.core.bootstrap import ReadinessReason, SavedReplicaState
 from rollbook_registry.replication.core.distro import DIGESTS_PER_TICK, DistroProtocol

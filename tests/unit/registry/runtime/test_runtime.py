@@ -159,7 +159,7 @@ def test_frozen_cycles_are_collected_once_old_objects_are_known_to_form_cycles(r
 
 def block_event_loop(seconds):
     """Block the event loop from a function of the registry."""
-    from rollbook_registry.naming import timer_wheel  # noqa: PLC0415  # provides the file name for the code below
+    from rollbook_registry.naming.containers import timer_wheel  # noqa: PLC0415  # provides the file name for the code below
 
     code = "import time\ndef turn():\n end = time.monotonic() + seconds\n while time.monotonic() < end: pass"
     space = {"seconds": seconds}
@@ -205,7 +205,7 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
     )
     assert done.returncode == 0, done.stderr
     steps = [json.loads(line)["step"] for line in done.stderr.splitlines() if "loop_held" in line]
-    assert any("naming/timer_wheel.py:" in step and " turn" in step for step in steps), steps
+    assert any("naming/containers/timer_wheel.py:" in step and " turn" in step for step in steps), steps
 
 
 def test_short_pause_does_not_hide_a_much_longer_pause(runtime_metrics):

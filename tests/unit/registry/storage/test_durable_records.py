@@ -9,8 +9,8 @@ from tests.support.registry.catalog import ORDERS, SimulatedCatalog, a_ref, a_wr
 from rollbook.model import unknown_fields
 from rollbook.model.balancing_settings import Balancing
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings
-from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.leases import LeaseKind
+from rollbook_registry.naming.model.record_kinds import (
     Override,
     OverrideChange,
     PersistentInstanceChange,

@@ -17,7 +17,7 @@ from rollbook.model.balancing_settings import Balancing
 from rollbook.model.records import ServiceSettings
 from rollbook_registry.app.server import RegistryServer
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.naming.record_kinds import ServiceSettingsChange
+from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreState
 from rollbook_registry.storage.sqlite.store import SqliteStore

@@ -27,7 +27,7 @@ from rollbook.model.traffic_split import (
 )
 from rollbook.service_view import ServiceView
 from rollbook_registry.console.views.traffic_shares import compute_request_shares
-from rollbook_registry.naming.durable_records import SubscriberSettings
+from rollbook_registry.naming.state.durable_records import SubscriberSettings
 from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
 from rollbook_sidecar.discovery.picker import InstancePicker
 from rollbook_sidecar.xds.core.endpoints import TOTAL_WEIGHT, group_into_subsets

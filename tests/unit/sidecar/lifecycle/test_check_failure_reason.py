@@ -11,7 +11,7 @@ from tests.support.registry.servers import until
 
 from rollbook.model import Entry
 from rollbook_cli.commands import main
-from rollbook_registry.naming.explanations import explain_instance
+from rollbook_registry.naming.reports.explanations import explain_instance
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 

@@ -16,7 +16,7 @@ from rollbook.model.configs import POD_ID_PREFIX, PROCESS_ID_PREFIX
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.configs.core.pod_health import PodHealthReport
-from rollbook_registry.naming.client_health import ClientOrigin, describe_clients
+from rollbook_registry.naming.reports.client_health import ClientOrigin, describe_clients
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rollbook.model.config_responses import ListeningClient
     from rollbook_registry.configs.core.listener_reports import ConfigClientState
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.client_health import InstanceHealth
+    from rollbook_registry.naming.reports.client_health import InstanceHealth
 
 
 async def add_evidence(

@@ -11,7 +11,7 @@ from typing import Any, Final
 from rollbook import model
 from rollbook.model import identifiers, limits
 from rollbook.model.identifiers import DATA_ID_REGEX, MAX_GROUP_LENGTH
-from rollbook_registry.naming.heartbeat_timeouts import MIN_HTTP_TIMEOUT
+from rollbook_registry.naming.model.heartbeat_timeouts import MIN_HTTP_TIMEOUT
 
 CLUSTER_PATTERN: Final = (
     f"{identifiers.CLUSTER_REGEX.removesuffix('+')}{{1,{identifiers.MAX_CLUSTER_LENGTH}}}"

@@ -20,9 +20,9 @@ from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
-from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
-from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
+from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.reports.namespaces import count_readable_usage, find_namespaces
 from rollbook_registry.storage.core.preconditions import Precondition, compute_etag
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.records.authorization import RecordAuthorizer
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.discovery.record_writer import RecordWriter
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
     from rollbook_registry.storage.record_service import RecordService
 
 _Quota = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 0, "maximum": MAX_QUOTA})]

@@ -18,9 +18,9 @@ from rollbook_registry.api.http.records.route_builders import Description, Metad
 from rollbook_registry.api.http.serving.json_stream import make_list_response
 from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.api.http.serving.service_access import find_service_filter, read_precondition
-from rollbook_registry.naming.explanations import find_listed_instance
-from rollbook_registry.naming.record_creators import get_override_author
-from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.naming.model.record_kinds import Override
+from rollbook_registry.naming.reports.explanations import find_listed_instance
+from rollbook_registry.naming.reports.record_creators import get_override_author
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from rollbook_registry.api.http.records.route_builders import read_route, write_
 from rollbook_registry.api.http.serving.json_stream import make_list_response
 from rollbook_registry.api.http.serving.service_access import find_service_filter, read_precondition
 from rollbook_registry.auth.audit import present_record
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.record_kinds import OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
 from rollbook_registry.storage.core.preconditions import compute_etag
 
 if TYPE_CHECKING:

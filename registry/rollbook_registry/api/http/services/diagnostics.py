@@ -28,9 +28,9 @@ from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.api.http.serving.service_access import find_service_filter
 from rollbook_registry.api.rejected_clients import merge_rejections
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.naming.drift import find_drifting_pods
-from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE
-from rollbook_registry.naming.explanations import explain_instance
+from rollbook_registry.naming.reports.drift import find_drifting_pods
+from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
+from rollbook_registry.naming.reports.explanations import explain_instance
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.storage.encrypted_store import find_leftover_files
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.event_history import PastEvent
+    from rollbook_registry.naming.reports.event_history import PastEvent
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.encrypted_store import EncryptedStore
 

@@ -43,8 +43,8 @@ from rollbook_registry.api.http.serving.middleware import (
 from rollbook_registry.api.http.serving.service_access import find_service_filter
 from rollbook_registry.auth.audit import audit_as, get_audited_request, name_http_client, note_effect
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 
 if TYPE_CHECKING:
     from rollbook.filters import InstanceFilter

@@ -18,8 +18,8 @@ from rollbook.filters import NO_FILTER, InstanceFilter, estimate_filter_size
 from rollbook.model import ServiceList, is_protected
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, split_into_steps
-from rollbook_registry.naming.events import ServiceRemoved
-from rollbook_registry.naming.metadata_size import metadata_size
+from rollbook_registry.naming.model.events import ServiceRemoved
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.context import ApiContext
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
 
 MAX_CACHED_QUERIES: Final = 64
 """The maximum number of cached queries per service. Additional queries are encoded on every request."""

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.discovery.registry import Registry
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 LABEL_PREFIX: Final = "__meta_rollbook_"
 METADATA_LABEL_PREFIX: Final = f"{LABEL_PREFIX}metadata_"

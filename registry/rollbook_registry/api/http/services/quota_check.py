@@ -24,7 +24,7 @@ from rollbook_registry.api.http.declarations import schemas
 from rollbook_registry.api.http.declarations.route_types import RequestBody, ResponseSpec, Route
 from rollbook_registry.api.http.services.instances import ClusterField, IpField, MetadataField, PortField
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.naming.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
+from rollbook_registry.naming.model.record_kinds import MAX_QUOTA, Namespace, check_namespace_limits
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.declarations.parameters import build_service_key
 from rollbook_registry.auth.core.config_access import READ, WRITE
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.storage.core.preconditions import UNCONDITIONAL, Precondition
 
 if TYPE_CHECKING:
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     )
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.auth.core.service_roles import ServiceAccess
-    from rollbook_registry.naming.service_filter import ServiceFilter
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.services import Service
 
 
 def protect_routes(routes: list[Route], access: ServiceAccess) -> list[Route]:

@@ -38,9 +38,9 @@ from rollbook_registry.discovery.bulk_writes import (
     release_soon,
 )
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.leases import CONNECTION_LEASE_PREFIX, LeaseKind
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.leases import CONNECTION_LEASE_PREFIX, LeaseKind
+from rollbook_registry.naming.model.service_filter import any_service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 log = structlog.get_logger("rollbook.nacos")
 

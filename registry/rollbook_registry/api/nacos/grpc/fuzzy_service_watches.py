@@ -17,7 +17,7 @@ from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import run_paced, select_paced
 from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher, FuzzyWatches
 from rollbook_registry.api.nacos.service_names import GROUP_SEPARATOR
-from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext

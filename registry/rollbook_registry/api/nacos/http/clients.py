@@ -13,7 +13,7 @@ from rollbook_common.program.pacing import paced
 from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import TEXT
-from rollbook_registry.naming.leases import HTTP_LEASE_PREFIX
+from rollbook_registry.naming.model.leases import HTTP_LEASE_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable

@@ -19,8 +19,8 @@ from rollbook.model.records import NACOS_OVERRIDE_REASON
 from rollbook_common.program.pacing import paced
 from rollbook_registry.api.nacos.instance_normalization import normalize_timings
 from rollbook_registry.auth.audit import audit_as
-from rollbook_registry.naming.merge import group_key
-from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.naming.model.merge import group_key
+from rollbook_registry.naming.model.record_kinds import Override
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -42,9 +42,9 @@ from rollbook_registry.api.nacos.service_names import (
 )
 from rollbook_registry.auth.audit import audit_as, name_http_client, note_effect
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.metadata_size import metadata_size
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
-    from rollbook_registry.naming.record_kinds import Override
+    from rollbook_registry.naming.model.record_kinds import Override
 
 log = structlog.get_logger("rollbook.nacos")
 

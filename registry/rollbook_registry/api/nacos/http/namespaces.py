@@ -20,15 +20,15 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core import permissions
-from rollbook_registry.naming.namespaces import find_namespaces
-from rollbook_registry.naming.record_kinds import Namespace
+from rollbook_registry.naming.model.record_kinds import Namespace
+from rollbook_registry.naming.reports.namespaces import find_namespaces
 
 if TYPE_CHECKING:
     from collections import Counter
 
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 MAX_NAMED_NAMESPACES: Final = 1000
 """Maximum number of namespace records, enforced here because this API can be open to any client."""

@@ -28,7 +28,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.parameters import parse_nacos_boolean
 from rollbook_registry.api.nacos.http.response_formats import V1
 from rollbook_registry.api.nacos.service_names import grouped_service_name, parse_cluster_name
-from rollbook_registry.naming.service_filter import any_service
+from rollbook_registry.naming.model.service_filter import any_service
 from rollbook_registry.storage.core.preconditions import Precondition
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.api.nacos.service_info import HostInfo
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
 
 NO_SELECTOR: Final = {"type": "none", "contextType": "NONE"}
 

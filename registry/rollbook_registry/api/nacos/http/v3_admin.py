@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.call_types import Handler
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.api.nacos.service_info import HostInfo
-    from rollbook_registry.naming.services import Service
+    from rollbook_registry.naming.model.services import Service
 
 _UNCHANGED_CALLS: Final = (
     "POST /v2/ns/service",

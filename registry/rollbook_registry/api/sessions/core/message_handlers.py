@@ -46,8 +46,8 @@ from rollbook_registry.discovery.bulk_writes import (
     register_in_steps,
 )
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.leases import LeaseKind, is_client_lease_id
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.leases import LeaseKind, is_client_lease_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.service_roles import ServiceAccess
     from rollbook_registry.configs.core.listener import ConfigListener
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.leases import Lease
+    from rollbook_registry.naming.model.leases import Lease
 
 log = structlog.get_logger("rollbook.session")
 

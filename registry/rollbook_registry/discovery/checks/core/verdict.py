@@ -4,7 +4,7 @@ An *outcome* is the result of one probe. The *verdict* is the state derived from
 thresholds so that a single failed probe does not take an instance out of service.
 
 This applies only to the instances that the registry probes itself. The health of all other instances is
-computed in :mod:`rollbook_registry.naming.merge`.
+computed in :mod:`rollbook_registry.naming.model.merge`.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     check_file_header,
     make_file_header,
 )
-from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

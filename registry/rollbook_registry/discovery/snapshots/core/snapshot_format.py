@@ -25,7 +25,7 @@ import xxhash
 
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
-from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

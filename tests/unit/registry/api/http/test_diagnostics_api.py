@@ -10,7 +10,7 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.registry.servers import until
 
 from rollbook import protocol
-from rollbook_registry.naming.merge import MergeRule
+from rollbook_registry.naming.model.merge import MergeRule
 
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"

@@ -15,7 +15,7 @@ from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.net.browser_origin import check_browser_origin
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 OPENMETRICS = "application/openmetrics-text"
 

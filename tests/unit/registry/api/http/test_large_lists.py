@@ -16,9 +16,9 @@ from rollbook.model.records import ServiceSettings
 from rollbook_registry.api.http.services import list_cache
 from rollbook_registry.api.nacos import udp
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
-from rollbook_registry.naming import services
-from rollbook_registry.naming.leases import http_lease_id
-from rollbook_registry.naming.record_kinds import ServiceSettingsChange
+from rollbook_registry.naming.model import services
+from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
 
 pytestmark = pytest.mark.slow
 

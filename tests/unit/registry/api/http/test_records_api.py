@@ -15,7 +15,7 @@ from rollbook import protocol
 from rollbook.model import EntryRef
 from rollbook.model.records import EPOCH_HEADER
 from rollbook_registry.auth.api_server_client import ApiServerClient
-from rollbook_registry.naming.leases import LeaseKind
+from rollbook_registry.naming.model.leases import LeaseKind
 
 SERVICE = "/services/orders"
 INSTANCES = f"{SERVICE}/instances"

@@ -24,8 +24,12 @@ from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRul
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.discovery.checks.persistent_instances import effective_health_check
 from rollbook_registry.discovery.metrics import MAX_NAMESPACES
-from rollbook_registry.naming.record_creators import is_administrator_record
-from rollbook_registry.naming.record_kinds import Namespace, PersistentInstanceChange, ServiceSettingsChange
+from rollbook_registry.naming.model.record_kinds import (
+    Namespace,
+    PersistentInstanceChange,
+    ServiceSettingsChange,
+)
+from rollbook_registry.naming.reports.record_creators import is_administrator_record
 
 INSTANCE = {"serviceName": "orders", "ip": "127.0.0.1", "port": 8080}
 PERSISTENT = {**INSTANCE, "ephemeral": "false"}

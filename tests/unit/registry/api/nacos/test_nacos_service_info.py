@@ -28,8 +28,8 @@ from rollbook_registry.api.nacos.service_info import (
 )
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.record_kinds import ServiceSettingsChange
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
 
 HTTP = ServiceInfoQuery(NacosTransport.HTTP)
 

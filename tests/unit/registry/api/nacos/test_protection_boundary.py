@@ -8,7 +8,7 @@ from tests.support.registry.catalog import ORDERS, an_entry
 
 from rollbook.model import is_protected
 from rollbook.model.protect_threshold import reaches_threshold
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 
 def test_every_whole_percentage_is_reached_exactly_at_its_boundary():

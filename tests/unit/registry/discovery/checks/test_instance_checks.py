@@ -17,8 +17,8 @@ from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
 from rollbook_registry.discovery.checks.persistent_instances import InstanceChecks
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming.events import LeaseWritten, PodsEnded
-from rollbook_registry.naming.record_kinds import PersistentInstanceChange
+from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
+from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 from rollbook_registry.replication.core.membership import choose_instance_checker
 
 CHECK = Check(type="tcp", interval=0.5, timeout=0.5, failures=2, successes=2)

@@ -19,7 +19,7 @@ from rollbook import protocol
 from rollbook.model.records import PersistentInstance
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.discovery.outage_detection import RECONNECTION_GRACE
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from rollbook import timeouts
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.discovery.snapshots.core.journal_format import decode_journal
-from rollbook_registry.naming.events import LeaseWritten, PodsEnded
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
+from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     SnapshotHeader,
     UnusableFileError,
 )
-from rollbook_registry.naming.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
+from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
 
 HEADER = SnapshotHeader(saved=1000.0, boot="abcd", ordinal=2, generation=7)
 

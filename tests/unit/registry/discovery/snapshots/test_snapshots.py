@@ -28,8 +28,8 @@ from rollbook_registry.discovery.snapshots import save_and_load
 from rollbook_registry.discovery.snapshots.core.snapshot_format import SnapshotHeader
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory, SnapshotEvent
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import LeaseKind, PodRecord
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import LeaseKind, PodRecord
 
 WALL = 1_000_000.0
 

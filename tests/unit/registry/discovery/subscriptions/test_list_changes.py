@@ -19,8 +19,8 @@ from rollbook.model.identifiers import LeaseId
 from rollbook_common.program import pacing
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming import services
-from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model import services
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
     from rollbook.model import Instance

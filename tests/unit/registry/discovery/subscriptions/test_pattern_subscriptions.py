@@ -23,7 +23,7 @@ from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.patterns import Pattern
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 
 A = Pattern(service="a*")
 AB = Pattern(service="*b*")

@@ -10,7 +10,7 @@ from rollbook import protocol
 from rollbook.patterns import Pattern
 from rollbook_registry.api.sessions.core import request_ordering
 from rollbook_registry.discovery.subscriptions import pattern_cpu_budget
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
 
 NAMES = [f"a{n:02}" for n in range(40)]
 

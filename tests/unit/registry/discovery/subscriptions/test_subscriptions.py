@@ -10,8 +10,8 @@ from rollbook.model.digest import format_digest
 from rollbook.patterns import Pattern
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
-from rollbook_registry.naming.services import MAX_LOGGED_CHANGES
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.services import MAX_LOGGED_CHANGES
 
 
 class CountingCodec(protocol.FrameCodec):

@@ -16,8 +16,8 @@ from rollbook import protocol
 from rollbook_common.net.http_fast_path import FastPathHead, FastPathRequest
 from rollbook_registry.api.nacos.http import instance_overrides, namespaces
 from rollbook_registry.api.nacos.http import instances as instance_handlers
-from rollbook_registry.naming.leases import LeaseKind, http_lease_id
-from rollbook_registry.naming.record_kinds import Override
+from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
+from rollbook_registry.naming.model.record_kinds import Override
 from rollbook_registry.runtime.essential_tasks import TaskFailure
 
 INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1", "port": 8080}

@@ -20,7 +20,7 @@ from rollbook.model.digest import compute_instance_digest, compute_list_digest
 from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
-from rollbook_registry.naming.metadata_size import metadata_size
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence

@@ -15,9 +15,8 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.responses import EntryExplanation, InstanceExplanation, OverrideExplanation
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_common.nacos_client.copy_marks import get_origin
-from rollbook_registry.naming.event_history import REMOVAL_REASONS, PastEvent
-from rollbook_registry.naming.leases import CHECK_FAILURE_KEY, LeaseEntry
-from rollbook_registry.naming.merge import (
+from rollbook_registry.naming.model.leases import CHECK_FAILURE_KEY, LeaseEntry
+from rollbook_registry.naming.model.merge import (
     MergeDecision,
     MergeRule,
     apply_merge_rules,
@@ -25,7 +24,8 @@ from rollbook_registry.naming.merge import (
     is_pod_exclusion,
     newest_check_result,
 )
-from rollbook_registry.naming.record_creators import describe_override_creator
+from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
+from rollbook_registry.naming.reports.record_creators import describe_override_creator
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

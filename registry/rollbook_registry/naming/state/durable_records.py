@@ -12,9 +12,9 @@ import msgspec
 
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
 from rollbook.model.proxy_settings import DEFAULT_PROXY_SETTINGS, ProxySettings
-from rollbook_registry.naming.merge import ListedInstance
-from rollbook_registry.naming.overrides import apply_override, instance_ref
-from rollbook_registry.naming.record_kinds import (
+from rollbook_registry.naming.model.merge import ListedInstance
+from rollbook_registry.naming.model.overrides import apply_override, instance_ref
+from rollbook_registry.naming.model.record_kinds import (
     NAMESPACES,
     OVERRIDES,
     PERSISTENT_INSTANCES,
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.merge import ListedInstances
+    from rollbook_registry.naming.model.merge import ListedInstances
     from rollbook_registry.storage.core.record_kind import KeyT, RecordKind, RecordT
 
 

@@ -10,9 +10,9 @@ from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, re
 from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import PersistentInstance
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
-from rollbook_registry.naming.merge import ListedInstance, apply_merge_rules, merge_entries
-from rollbook_registry.naming.record_kinds import PersistentInstanceChange
+from rollbook_registry.naming.model.leases import LeaseEntry, LeaseKind
+from rollbook_registry.naming.model.merge import ListedInstance, apply_merge_rules, merge_entries
+from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 
 POD = {"owner": "u"}
 

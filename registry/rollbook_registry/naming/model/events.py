@@ -13,7 +13,7 @@ import msgspec
 
 from rollbook.model import EntryRef, Instance
 from rollbook.model.identifiers import InstanceKey, LeaseId, ServiceKey
-from rollbook_registry.naming.leases import LeaseWrite, PodRecord
+from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
 
 class EventReason(StrEnum):

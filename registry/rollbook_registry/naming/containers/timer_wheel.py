@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from typing import Generic, TypeVar
 
-from rollbook_registry.naming.staggered_index import make_staggered_index
+from rollbook_registry.naming.containers.staggered_index import make_staggered_index
 
 K = TypeVar("K")
 

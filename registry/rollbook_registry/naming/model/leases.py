@@ -19,7 +19,7 @@ import msgspec
 
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import LeaseId, format_url_host
-from rollbook_registry.naming.metadata_size import metadata_size
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

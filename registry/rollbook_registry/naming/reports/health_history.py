@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP, finish_steps
-from rollbook_registry.naming.packed_log import PackedLog
+from rollbook_registry.naming.containers.packed_log import PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from rollbook_common.program.pausable_computations import Steps
-    from rollbook_registry.naming.events import ServiceChanged, ServiceRemoved
-    from rollbook_registry.naming.services import Service, ServiceIndex
+    from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
+    from rollbook_registry.naming.model.services import Service, ServiceIndex
 
 MINUTES: Final = 60
 MAX_REMOVED_SERVICES: Final = 5000

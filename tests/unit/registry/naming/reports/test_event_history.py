@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.support.registry.catalog import a_ref, key_of
 
-from rollbook_registry.naming.event_history import MAX_EVENTS_PER_SERVICE, EventHistory, PastEvent
-from rollbook_registry.naming.events import EventReason
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE, EventHistory, PastEvent
 
 
 def add_event(history, service, n, reason=EventReason.REGISTERED):

@@ -9,8 +9,8 @@ from typing import Final
 from rollbook.clock import StallAwareClock
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_registry.naming.fencing import FENCE_TTL
-from rollbook_registry.naming.leases import Lease, LeaseKind
+from rollbook_registry.naming.model.fencing import FENCE_TTL
+from rollbook_registry.naming.model.leases import Lease, LeaseKind
 
 MIN_HTTP_TIMEOUT: Final = 2.0
 """Minimum heartbeat timeout for plain HTTP clients, in seconds.

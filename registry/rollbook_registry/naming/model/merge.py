@@ -38,7 +38,7 @@ from rollbook.model.identifiers import InstanceKey, ServiceKey, format_instance_
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_registry.naming.leases import LeaseEntry, LeaseKind
+from rollbook_registry.naming.model.leases import LeaseEntry, LeaseKind
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

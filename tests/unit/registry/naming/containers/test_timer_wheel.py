@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rollbook_registry.naming.timer_wheel import TimerWheel
+from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 
 TICK = 0.25
 durations = st.integers(0, 4000).map(lambda n: n / 100)

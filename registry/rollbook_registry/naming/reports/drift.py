@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.responses import DriftingPod
-from rollbook_registry.naming.service_filter import ServiceFilter, any_service
+from rollbook_registry.naming.model.service_filter import ServiceFilter, any_service
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

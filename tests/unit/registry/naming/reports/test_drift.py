@@ -7,7 +7,7 @@ from tests.support.registry.catalog import SimulatedCatalog, a_write, an_entry
 
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
-from rollbook_registry.naming.drift import DriftKind, count_drifting_pods, find_drifting_pods
+from rollbook_registry.naming.reports.drift import DriftKind, count_drifting_pods, find_drifting_pods
 
 STUCK_AFTER = 300.0
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from rollbook.model.records import ServiceSettings
-    from rollbook_registry.naming.record_kinds import Override
+    from rollbook_registry.naming.model.record_kinds import Override
 
 METADATA_PAIR_BYTES: Final = 128
 """Memory overhead of a metadata pair, in addition to its key and value."""

@@ -14,8 +14,8 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.identifiers import LeaseId, parse_instance_key
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.merge import group_key
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.merge import group_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import InstanceKey, ServiceKey
     from rollbook_common.program.pausable_computations import Steps
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.event_history import EventHistory, PastEvent
-    from rollbook_registry.naming.merge import GroupKey, ListedInstance
+    from rollbook_registry.naming.model.merge import GroupKey, ListedInstance
+    from rollbook_registry.naming.reports.event_history import EventHistory, PastEvent
 
 _FAILURES: Final = frozenset(
     {

@@ -11,11 +11,16 @@ from rollbook.errors import Problem
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.records import Check, ClusterSettings, ServiceSettings
 from rollbook_registry.naming.catalog import Catalog
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.heartbeat_timeouts import ExpiryTimings
-from rollbook_registry.naming.leases import PERSISTENT_LEASE_ID, LeaseKind, http_lease_id, is_client_lease_id
-from rollbook_registry.naming.namespaces import count_readable_usage, find_namespaces
-from rollbook_registry.naming.record_kinds import Override, OverrideChange, ServiceSettingsChange
+from rollbook_registry.naming.model.events import EventReason
+from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
+from rollbook_registry.naming.model.leases import (
+    PERSISTENT_LEASE_ID,
+    LeaseKind,
+    http_lease_id,
+    is_client_lease_id,
+)
+from rollbook_registry.naming.model.record_kinds import Override, OverrideChange, ServiceSettingsChange
+from rollbook_registry.naming.reports.namespaces import count_readable_usage, find_namespaces
 
 
 @pytest.fixture

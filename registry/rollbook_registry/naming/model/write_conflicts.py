@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import msgspec
 
-from rollbook_registry.naming.leases import Lease, LeaseKind, LeaseWrite
+from rollbook_registry.naming.model.leases import Lease, LeaseKind, LeaseWrite
 
 
 def write_wins(write: LeaseWrite, origin: int, lease: Lease) -> bool:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.programs.retained_memory import measure_retained_mib
 
-from rollbook_registry.naming.packed_log import PackedLog
+from rollbook_registry.naming.containers.packed_log import PackedLog
 
 TEXTS = ["a", "ab", "", "\n", "\t", '"a"', 'a"\t"a', '\n"a"\t', "服务"]
 texts = st.sampled_from(TEXTS)

@@ -8,7 +8,7 @@ from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import FENCE_CLEANUP_INTERVAL
-from rollbook_registry.naming.fencing import FENCE_TTL, EndedPods
+from rollbook_registry.naming.model.fencing import FENCE_TTL, EndedPods
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import xxhash
 
 from rollbook.errors import Problem
-from rollbook_registry.naming.leases import PodRecord
+from rollbook_registry.naming.model.leases import PodRecord
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

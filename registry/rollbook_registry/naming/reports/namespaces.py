@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
-from rollbook_registry.naming.service_filter import any_service
-from rollbook_registry.naming.services import NamespaceUsage
+from rollbook_registry.naming.model.service_filter import any_service
+from rollbook_registry.naming.model.services import NamespaceUsage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook_registry.naming.catalog import Catalog
-    from rollbook_registry.naming.service_filter import ServiceFilter
+    from rollbook_registry.naming.model.service_filter import ServiceFilter
 
 
 def find_namespaces(

@@ -18,13 +18,13 @@ from rollbook.model import EntryRef
 from rollbook.model.identifiers import InstanceKey, ServiceKey, parse_instance_key
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pausable_computations import Steps, sort_in_steps
-from rollbook_registry.naming.events import EventReason
-from rollbook_registry.naming.packed_log import BATCH_SIZE, PackedLog
+from rollbook_registry.naming.containers.packed_log import BATCH_SIZE, PackedLog
+from rollbook_registry.naming.model.events import EventReason
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from rollbook_registry.naming.services import ServiceIndex
+    from rollbook_registry.naming.model.services import ServiceIndex
 
 MAX_EVENTS_PER_SERVICE: Final = 200
 MAX_RECENT_EVENTS: Final = 500

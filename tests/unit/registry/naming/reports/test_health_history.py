@@ -8,8 +8,8 @@ from tests.support.registry.catalog import ORDERS, an_entry, key_of
 from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.registry import Registry
-from rollbook_registry.naming import health_history
-from rollbook_registry.naming.leases import http_lease_id
+from rollbook_registry.naming.model.leases import http_lease_id
+from rollbook_registry.naming.reports import health_history
 
 
 class World:

@@ -18,10 +18,10 @@ from rollbook.model.records import (
     ServiceSettings,
 )
 from rollbook.phrases import Phrase
-from rollbook_registry.naming.record_kinds import Namespace
+from rollbook_registry.naming.model.record_kinds import Namespace
 
 if TYPE_CHECKING:
-    from rollbook_registry.naming.durable_records import DurableRecords
+    from rollbook_registry.naming.state.durable_records import DurableRecords
 
 log = structlog.get_logger("rollbook.registry")
 

@@ -8,12 +8,12 @@ from tests.support.registry.catalog import SimulatedCatalog, a_ref, a_write, an_
 from rollbook.model.records import NACOS_OVERRIDE_REASON, PersistentInstance
 from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_registry.naming.explanations import explain_instance
-from rollbook_registry.naming.leases import LeaseKind
-from rollbook_registry.naming.merge import MergeRule
-from rollbook_registry.naming.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.containers.staggered_index import PADDING
+from rollbook_registry.naming.model.leases import LeaseKind
+from rollbook_registry.naming.model.merge import MergeRule
+from rollbook_registry.naming.model.record_kinds import Override, OverrideChange, PersistentInstanceChange
+from rollbook_registry.naming.reports.explanations import explain_instance
 from rollbook_registry.naming.self_preservation import SelfPreservationLimits
-from rollbook_registry.naming.staggered_index import PADDING
 
 POD = {"owner": "u"}
 

@@ -1,0 +1,1 @@
+"""General-purpose data structures that keep pauses short and memory use low in a large catalog."""

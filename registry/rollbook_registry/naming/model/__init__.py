@@ -1,0 +1,1 @@
+"""Leases, entries, services, records, and events, and the rules that apply to them."""
