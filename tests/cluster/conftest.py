@@ -31,7 +31,7 @@ from clusters import (
 from clusters.session import DEFAULT_TAG, build_project_images, kept, session_lock
 from clusters.tools import report_progress
 from rollbook_operator.core.resource_kinds import API_GROUP, ResourceKind
-from scenes.control_plane import Pods
+from scenes.local_processes.control_plane import Pods
 from scenes.release import CHART, installed
 from scenes.stage import IMAGE, Stage
 

@@ -27,9 +27,9 @@ from clusters import UnsupportedError, testbed
 from rollbook import Client, Entry
 from scenes.callers import count_successes, failed_requests
 from scenes.config_center import InstalledRegistry
-from scenes.control_plane import OperatorProcess
+from scenes.local_processes.control_plane import OperatorProcess
+from scenes.local_processes.rights_recorder import Permission, Recorder
 from scenes.release import CHART, RELEASE_NAMESPACE, ROOT, installed, upgrade
-from scenes.rights_recorder import Permission, Recorder
 from scenes.stage import SCRIPTS, Stage, wait_until
 from sdks import Sdk, entry
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH
-from scenes.control_plane import ControlPlane
+from scenes.local_processes.control_plane import ControlPlane
 
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1800)]
 

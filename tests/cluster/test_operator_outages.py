@@ -13,8 +13,8 @@ from tests.support.programs.processes import RegistryProcess
 from rollbook.client import Client
 from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_registry.discovery.snapshots.core import snapshot_format
-from scenes.api_server_proxy import ApiServerProxy
-from scenes.control_plane import LEASE_NAMESPACE, ControlPlane, Watcher, until
+from scenes.local_processes.api_server_proxy import ApiServerProxy
+from scenes.local_processes.control_plane import LEASE_NAMESPACE, ControlPlane, Watcher, until
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.thorough]
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 import pytest_asyncio
 
-from scenes.control_plane import NODE, ControlPlane, until
+from scenes.local_processes.control_plane import NODE, ControlPlane, until
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.thorough]
 

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.cluster import kwok_nodes
 from benchmarks.harness.machine import cpu_seconds
 
-from scenes.control_plane import ControlPlane, Pods, until
+from scenes.local_processes.control_plane import ControlPlane, Pods, until
 
 PODS = 500
 NODES = 5

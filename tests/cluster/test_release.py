@@ -24,10 +24,10 @@ from rollbook_operator.core.resource_kinds import API_GROUP, API_PATH, API_VERSI
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import PrivilegedAccounts
 from rollbook_registry.auth.service_account_tokens import ServiceAccountAuthenticator
-from scenes.control_plane import Pods, Watcher
+from scenes.local_processes.control_plane import Pods, Watcher
+from scenes.local_processes.release_processes import ComponentProcess, Release
+from scenes.local_processes.rights_recorder import Permission, Recorder
 from scenes.release import CHART, WITH_LEGACY_NAMES, WITHOUT_RESOURCES, leftover_objects
-from scenes.release_processes import ComponentProcess, Release
-from scenes.rights_recorder import Permission, Recorder
 
 pytestmark = pytest.mark.thorough
 

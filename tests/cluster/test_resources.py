@@ -14,7 +14,7 @@ from tests.support.programs.doc_examples import blocks
 
 from rollbook_common.kubernetes.kubernetes_api import MERGE_PATCH, KubeError
 from rollbook_operator.core.resource_kinds import API_PATH, ResourceKind
-from scenes.control_plane import ControlPlane, Pods, until
+from scenes.local_processes.control_plane import ControlPlane, Pods, until
 from scenes.release import RELEASE_NAMESPACE
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.thorough]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-SCRIPTS = Path(__file__).parent
+SCRIPTS = Path(__file__).with_name("pod_programs")
 POD_SCRIPTS = (
     "configs.py",
     "fragile.py",

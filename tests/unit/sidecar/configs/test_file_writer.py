@@ -12,7 +12,7 @@ import pytest
 from tests.support.platforms.markers import requires_inotify
 
 from rollbook_sidecar.configs.file_writer import ConfigDirectory, ForeignFileError
-from scenes.watcher import Watch, walk
+from scenes.pod_programs.watcher import Watch, walk
 
 SOURCES = {"a.yaml": "public/G/a.yaml", "conf/b.yaml": "public/G/b.yaml"}
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from scenes.rights_recorder import Recorder
+    from scenes.local_processes.rights_recorder import Recorder
 
 MODULES = {"operator": "rollbook_operator.cli", "webhook": "rollbook_operator.webhook.cli"}
 

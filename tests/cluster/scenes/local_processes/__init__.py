@@ -1,0 +1,1 @@
+"""Runs Rollbook's components as local processes against the test cluster's API server."""
