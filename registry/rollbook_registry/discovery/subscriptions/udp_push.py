@@ -5,7 +5,7 @@ While a push is unacknowledged, later changes are coalesced into the next one.
 
 Each datagram contains the full instance list and a token that increases with every new list. The client
 echoes the token in its acknowledgment. If it acknowledges an older token, the network may have reordered the
-datagrams, so the newest list is sent again.
+datagrams, so the newest list is sent again, once per token. The client's next poll repairs any other case.
 
 UDP source addresses can be spoofed, so the design limits reflection and amplification attacks. Only an HTTP
 request can create a subscription, and only for its own source address. Each acknowledgment triggers at most

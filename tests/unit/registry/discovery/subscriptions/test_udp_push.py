@@ -399,6 +399,10 @@ class Network(RuleBasedStateMachine):
     Some clients ignore lists older than their current list. Others, like the Nacos client for Node.js, accept
     every list. Any client that acknowledges must converge on the latest list, and the cost per subscriber
     must stay bounded.
+
+    Only the client's next poll can repair two cases, so the network never produces them: an older list
+    replaces a newer one and its acknowledgment is lost, or an older list arrives again after the one resend
+    that its token allows.
     """
 
     CLIENTS = (("10.0.0.1", 30001, True), ("10.0.0.2", 30002, False), ("10.0.0.2", 30003, False))
@@ -411,6 +415,8 @@ class Network(RuleBasedStateMachine):
         self.held = {(a, p, s): (0, 0) for a, p, _ in self.CLIENTS for s in self.SERVICES}
         self.datagrams: list = []
         self.acks: list = []
+        self.reordered: set = set()
+        """The recipients and tokens of the datagrams that replaced a newer list."""
         self.silent: collections.Counter = collections.Counter()
         """The number of datagrams sent to each subscription since its last acknowledgment or renewal."""
         self.subscribe_all()
@@ -473,6 +479,8 @@ class Network(RuleBasedStateMachine):
         held = self.held[*recipient, service]
         if not ignores_stale or number >= held[1]:
             self.held[*recipient, service] = (token, number)
+            if number < held[1]:
+                self.reordered.add((recipient, token))
         self.acks.append((recipient, token, service))
 
     @precondition(lambda self: self.datagrams)
@@ -484,17 +492,24 @@ class Network(RuleBasedStateMachine):
     @rule(data=st.data(), twice=st.booleans())
     def acknowledge(self, data, twice):
         index = data.draw(st.integers(0, len(self.acks) - 1))
-        recipient, token, service = self.acks[index] if twice else self.acks.pop(index)
-        before = self.harness.counts[UdpPushOutcome.UNKNOWN]
+        self.receive_ack(*(self.acks[index] if twice else self.acks.pop(index)))
+
+    def receive_ack(self, recipient, token, service):
+        before = self.harness.counts.copy()
         self.harness.ack(recipient, token)
-        if self.harness.counts[UdpPushOutcome.UNKNOWN] == before:
+        outcomes = self.harness.counts - before
+        if UdpPushOutcome.UNKNOWN not in outcomes:
             self.silent[recipient, service.name] = 0
+        if UdpPushOutcome.STALE in outcomes:
+            self.datagrams = [d for d in self.datagrams if d[:2] != (recipient, token)]
         self.flush()
 
     @precondition(lambda self: self.acks)
     @rule(data=st.data())
     def lose_ack(self, data):
-        self.acks.pop(data.draw(st.integers(0, len(self.acks) - 1)))
+        index = data.draw(st.integers(0, len(self.acks) - 1))
+        if self.acks[index][:2] not in self.reordered:
+            self.acks.pop(index)
 
     @invariant()
     def bounded(self):
@@ -515,10 +530,7 @@ class Network(RuleBasedStateMachine):
             while self.datagrams:
                 self.arrive(*self.datagrams.pop(0))
             while self.acks:
-                recipient, token, service = self.acks.pop(0)
-                self.silent[recipient, service.name] = 0
-                self.harness.ack(recipient, token)
-                self.flush()
+                self.receive_ack(*self.acks.pop(0))
             self.harness.now += 1.0
             self.flush()
         assert not self.harness.subscriptions._in_flight_since
