@@ -176,9 +176,17 @@ def test_published_chart_installs_the_images_of_its_release(shell, oci_registry,
         uninstall(helm)
 
 
-def test_wheel_is_complete_and_works_in_an_empty_environment(tmp_path):
-    run(["make", "wheel", f"DIST={tmp_path}"], cwd=ROOT)
+def test_wheel_from_the_source_distribution_is_complete_and_works_in_an_empty_environment(tmp_path):
+    build = [sys.executable, "-m", "hatchling", "build", f"--directory={tmp_path}", "--target"]
+    run([*build, "sdist"], cwd=ROOT)
+    run(["tar", "-xzf", f"rollbook-{__version__}.tar.gz"], cwd=tmp_path)
+    unpacked = tmp_path / f"rollbook-{__version__}"
+    assert not (unpacked / "tests").exists()
+    run([*build, "wheel"], cwd=unpacked)
     wheel = tmp_path / f"rollbook-{__version__}-py3-none-any.whl"
+    run(["make", "wheel", f"DIST={tmp_path / 'direct'}"], cwd=ROOT)
+    assert wheel.read_bytes() == (tmp_path / "direct" / wheel.name).read_bytes()
+
     sources = run(["git", "ls-files", "sdk/rollbook", ":(glob)*/rollbook_*/**"], cwd=ROOT).stdout.splitlines()
     with zipfile.ZipFile(wheel) as archive:
         assert {name.partition("/")[2] for name in sources} <= {*archive.namelist()}
