@@ -38,11 +38,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
-.PHONY: test-all test-faults test-guarantees sdks cluster cluster-down
+.PHONY: test-guarantees test-thorough test-simulation test-integration test-privileged test-cluster-all
+.PHONY: test-all test-faults sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.demo ## Run a registry, two instances and a caller locally (DEMO_SECONDS=60 stops after a minute)
 	@$(BIN)/python -m demo
@@ -76,12 +77,35 @@ test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go,
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
 
 test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
+	@tests/replicas/install-tools.sh
 	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 150
 	@ROLLBOOK_REPLICAS_SEED=$(or $(ROLLBOOK_REPLICAS_SEED),1) $(BIN)/pytest -s \
 	  tests/replicas/test_history_checker.py tests/replicas/test_guarantees.py
 
-test-all: $(VENV)/.dev ## Run every test, including simulations and fault injection; takes over an hour
-	@SDK_WORKERS=$(SDK_WORKERS) tests/everything.sh
+test-thorough: $(VENV)/.dev ## Run the unit and client tests that are too slow for CI
+	@$(BIN)/pytest tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m thorough
+	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m thorough
+
+test-simulation: $(VENV)/.dev ## Test replication under simulated faults
+	@$(BIN)/pytest tests/simulation
+
+test-integration: $(VENV)/.dev ## Test one registry with Prometheus, a fuzzer, SIGKILL and hostile clients; requires Helm and Go
+	@$(BIN)/pytest tests/integration tests/robustness -m "not privileged"
+
+test-privileged: $(VENV)/.dev ## Run the replica tests and the others that need root and Linux namespaces
+	@tests/replicas/install-tools.sh
+	@$(BIN)/pytest tests/integration tests/robustness -m privileged
+	@$(BIN)/pytest tests/replicas
+
+test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that are too slow for CI
+	@$(BIN)/pytest tests/cluster
+
+# The suites run one at a time, because most are sensitive to timing. The cluster tests install Helm, which the
+# integration tests also need.
+test-all: ## Run every suite, including simulations and fault injection; takes about three hours on two cores
+	@tests/console/install-chromium.sh
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going test test-slow test-console test-sdks test-thorough \
+	  test-simulation test-cluster-all test-integration test-privileged
 
 test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SECONDS=600, ROLLBOOK_REPLICAS_SEED=...)
 	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(BIN)/pytest tests/replicas -m chance -s
@@ -152,11 +176,12 @@ image: $(VENV)/.dev ## Build the images and load them into the test cluster
 
 requirements: | $(VENV)/bin/python ## Regenerate the pinned requirements from pyproject.toml (UPGRADE=1 also updates them)
 	@$(PIP_INSTALL) uv
-	@set -e; for part in registry sidecar operator demo dev; do \
+	@set -e; for part in registry sidecar operator demo; do \
 	  $(PIP_COMPILE) --extra $$part pyproject.toml -o requirements/$$part.txt; \
 	done
+	@$(PIP_COMPILE) --extra demo --extra operator --extra bridge --group dev pyproject.toml -o requirements/dev.txt
 	@set -e; for part in docs lint; do \
-	  $(PIP_COMPILE) --extra $$part --constraint requirements/dev.txt pyproject.toml -o requirements/$$part.txt; \
+	  $(PIP_COMPILE) --group $$part --constraint requirements/dev.txt pyproject.toml -o requirements/$$part.txt; \
 	done
 	@cd tests/conformance/clients/python && $(PIP_COMPILE) requirements.in -o requirements.txt
 

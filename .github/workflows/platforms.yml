@@ -1,18 +1,24 @@
-# Checks that cannot run in the containers of ci.yml, because they need a Mac, Docker, or extra privileges. They
-# report their results on every commit, but a release does not wait for them.
+# Checks that need a Mac, Docker, or extra privileges. They report their results on every commit, and the slowest
+# ones every night, but a release does not wait for them.
 name: Platforms
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "41 2 * * *"
   workflow_dispatch:
+    inputs:
+      thorough:
+        description: Include the nightly tests
+        type: boolean
 
 permissions:
   contents: read
 
 concurrency:
-  group: platforms-${{ github.ref }}
+  group: platforms-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 env:
@@ -34,30 +40,21 @@ jobs:
       - run: make test
 
   guarantees:
-    runs-on: ubuntu-24.04
-    container:
-      image: python:3.11-bookworm
-      # The tests create network and mount namespaces, which an unprivileged container cannot do.
-      options: --init --privileged
-    timeout-minutes: 30
-    env:
-      ROLLBOOK_ALLOW_SKIPS: false
-    steps:
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with:
-          persist-credentials: false
-      - name: Trust the checkout, which belongs to the runner's user
-        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
-        with:
-          go-version: "1.26"
-          cache: false
-      - run: tests/replicas/install-tools.sh
-      - run: make test-guarantees
+    uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
+    with:
+      target: test-guarantees
+      privileged: true
+
+  privileged:
+    if: github.event_name == 'schedule' || inputs.thorough
+    uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
+    with:
+      target: test-privileged
+      privileged: true
 
   kind:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 150
     env:
       ROLLBOOK_CLUSTER: kind
       ROLLBOOK_KEEP_CLUSTER: 1 # Reuse the cluster that is started below, because the routes point to its node.
@@ -88,7 +85,10 @@ jobs:
         run: sudo apt-get update
       - run: PYTHONPATH=tests/cluster python -m clusters up
       - run: tests/cluster/route-to-kind.sh
-      - run: make test-cluster
+      - if: github.event_name != 'schedule' && !inputs.thorough
+        run: make test-cluster
+      - if: github.event_name == 'schedule' || inputs.thorough
+        run: make test-cluster-all
       - if: failure()
         uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:

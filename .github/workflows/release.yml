@@ -19,8 +19,13 @@ jobs:
     permissions:
       contents: read
 
+  nightly:
+    uses: ./.github/workflows/nightly.yml # zizmor: ignore[self-repository]
+    permissions:
+      contents: read
+
   publish:
-    needs: test
+    needs: [test, nightly]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:

@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 from tests.support.programs.processes import RegistryProcess
 
+pytestmark = pytest.mark.privileged
+
 MOUNT_SCRIPT = """
 set -e
 volume=$1

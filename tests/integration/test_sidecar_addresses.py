@@ -16,6 +16,8 @@ from tests.support.network.ports import free_port
 
 from fleet import Network, missing_prerequisites
 
+pytestmark = pytest.mark.privileged
+
 INTERFACES = """
 link add office type veth peer name office-switch
 address add 192.168.1.7/24 dev office

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.privileged
+
 APPLICATION = """
 import signal, sys
 signal.signal(signal.SIGHUP, lambda *_: print("reloaded", flush=True))

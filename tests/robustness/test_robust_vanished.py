@@ -39,6 +39,7 @@ async def poll_until(condition, timeout=30.0):
     return value
 
 
+@pytest.mark.privileged
 async def test_vanished_peers_are_detected_long_before_the_idle_timeout(launch):
     registry = await launch(
         "--tcp-keepalive", "1s", "--keepalive-timeout", "1h", "--idle-timeout", "1h", "--ack-timeout", "1h"

@@ -1,0 +1,65 @@
+# Runs one Makefile target for the other workflows. It runs as root in a Debian 12 container, because some tests
+# download Debian 12 packages by name.
+name: Container
+
+on:
+  workflow_call:
+    inputs:
+      target:
+        description: The target, optionally followed by variables.
+        type: string
+        required: true
+      privileged:
+        description: Whether the tests can create network and mount namespaces.
+        type: boolean
+        default: false
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm
+      # Without an init process, killed orphans remain as zombies. Some tests need the IPv6 loopback address.
+      options: --init --sysctl net.ipv6.conf.all.disable_ipv6=0 ${{ inputs.privileged && '--privileged' || '' }}
+    timeout-minutes: 90
+    env:
+      LANG: C.UTF-8 # Java 17 takes its default encoding from the locale.
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # Some tests run earlier versions.
+      - name: Trust the checkout, which belongs to the runner's user
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
+        with:
+          go-version: "1.26"
+          cache: false
+      - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
+        with:
+          node-version: "20.20.2"
+          package-manager-cache: false
+      - if: startsWith(inputs.target, 'test-pythons') || inputs.target == 'test-privileged'
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - if: inputs.target == 'test-integration'
+        uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4 # v4.3.1
+        with:
+          version: v4.2.0
+      - name: Install Java and Maven
+        if: inputs.target == 'test-sdks' || inputs.target == 'test-thorough'
+        run: apt-get update && apt-get install --yes --no-install-recommends openjdk-17-jdk-headless maven
+      - name: Install systemd-analyze
+        if: inputs.target == 'test-slow'
+        run: apt-get update && apt-get install --yes --no-install-recommends systemd
+      - if: inputs.target == 'test-console'
+        run: tests/console/install-chromium.sh
+      - run: xargs make <<<"$TARGET"
+        shell: bash
+        env:
+          TARGET: ${{ inputs.target }}
