@@ -226,7 +226,7 @@ registry:
     # -- Labels to add to the ServiceMonitor so that your Prometheus selects it.
     labels: {}
   prometheusRule:
-    # -- Create a PrometheusRule that contains Rollbook's alerts. The alerts for the operator, the webhook, the bridge, and the sidecars are included only if the corresponding `podMonitor` is enabled. `docs/guides/monitoring.md` explains each alert.
+    # -- Create a PrometheusRule that contains Rollbook's alerts. The alerts for the operator, the webhook, the bridge, and the sidecars are included only if the corresponding `podMonitor` is enabled. `docs/reference/alerts.md` explains each alert.
     enabled: false
     # -- Labels to add to the PrometheusRule so that your Prometheus selects it.
     labels: {}
