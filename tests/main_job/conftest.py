@@ -9,12 +9,12 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 from tests.support.kubernetes.fake_api_server import FakeKube
-from tests.support.kubernetes.rollbook_processes import Application, World
+from tests.support.kubernetes.rollbook_processes import Application, ComponentLauncher
 from tests.support.network import loopback
 
 
 @pytest.fixture
-async def world(tmp_path):
+async def launcher(tmp_path):
     kube = FakeKube()
     async with contextlib.AsyncExitStack() as stack:
         server = TestServer(kube.app(), host="127.0.0.1")
@@ -22,7 +22,7 @@ async def world(tmp_path):
         stack.push_async_callback(server.close)
         kube.url = str(server.make_url("")).rstrip("/")
         http = await stack.enter_async_context(aiohttp.ClientSession())
-        yield World(tmp_path, stack, kube, http)
+        yield ComponentLauncher(tmp_path, stack, kube, http)
         # Close open watches so that they do not delay the API server's shutdown.
         kube.end_watches()
 

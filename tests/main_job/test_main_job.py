@@ -21,18 +21,18 @@ from sdks import Registry, Replicas, Sdk, entry
 ROOT = Path(__file__).parents[2]
 
 
-async def test_annotated_pod_is_discoverable_until_it_terminates(world, application):
-    registry = await world.registry()
+async def test_annotated_pod_is_discoverable_until_it_terminates(launcher, application):
+    registry = await launcher.registry()
     _, create, caller = await asyncio.gather(
-        world.operator(registry), world.webhook(registry), world.sidecar(registry)
+        launcher.operator(registry), launcher.webhook(registry), launcher.sidecar(registry)
     )
     pod = await create(pod_at("orders-1", application.port))
-    world.kube.put(pod)
-    sidecar = await world.sidecar(registry, **sidecar_variables(pod))
+    launcher.kube.put(pod)
+    sidecar = await launcher.sidecar(registry, **sidecar_variables(pod))
     await caller.lists("orders", {application.port: True})
 
     pod["metadata"]["annotations"]["rollbook.io/weight"] = "7"
-    world.kube.put(pod)
+    launcher.kube.put(pod)
 
     async def weights():
         return [i["weight"] for i in await caller.instances("orders")]
@@ -40,7 +40,7 @@ async def test_annotated_pod_is_discoverable_until_it_terminates(world, applicat
     await until(weights, lambda seen: seen == [7.0], "the weight of the live pod's annotation")
 
     pod["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
-    world.kube.put(pod)
+    launcher.kube.put(pod)
     await caller.lists("orders", {})
     assert sidecar.process.returncode is None, (
         "the pod should be deregistered while its sidecar is still running"
@@ -48,21 +48,21 @@ async def test_annotated_pod_is_discoverable_until_it_terminates(world, applicat
 
 
 @pytest.mark.slow
-async def test_all_components_work_under_the_restrictions_of_macos(world, application, monkeypatch):
+async def test_all_components_work_under_the_restrictions_of_macos(launcher, application, monkeypatch):
     monkeypatch.setenv("SIMULATE_MACOS", "1")
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere")  # This makes the sidecars try to notify systemd.
     is_simulated = (
         "import os, socket; assert not (os.path.exists('/proc') or hasattr(socket, 'SOCK_CLOEXEC'))"
     )
     subprocess.run([sys.executable, "-c", is_simulated], check=True)
-    await test_annotated_pod_is_discoverable_until_it_terminates(world, application)
+    await test_annotated_pod_is_discoverable_until_it_terminates(launcher, application)
 
 
 @pytest.mark.slow
-async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(world, application):
-    registry = await world.registry()
-    sidecar = await world.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
-    caller = await world.sidecar(registry)
+async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(launcher, application):
+    registry = await launcher.registry()
+    sidecar = await launcher.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
+    caller = await launcher.sidecar(registry)
     await caller.lists("orders", {application.port: True})
     sidecar.process.send_signal(signal.SIGSTOP)
     await caller.lists("orders", {application.port: False})
@@ -73,29 +73,29 @@ async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # the first run installs the client
-async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(world, application, tmp_path):
+async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(launcher, application, tmp_path):
     async with (
         Registry(tmp_path / "registry", *TIMES) as registry,
         Sdk("python", registry.server, tmp_path / "client") as client,
     ):
         await client.subscribe("orders")
-        await world.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
+        await launcher.sidecar(registry, SERVICE="orders", PORTS=str(application.port), IP="127.0.0.1")
         await client.sees_ports("orders", application.port)
         await client.register("stock", entry(9000))
-        caller = await world.sidecar(registry)
+        caller = await launcher.sidecar(registry)
         await caller.lists("stock", {9000: True})
         await client.deregister("stock", entry(9000))
         await caller.lists("stock", {})
 
 
 @pytest.mark.slow
-async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(world, application, tmp_path):
+async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(launcher, application, tmp_path):
     async with Replicas(tmp_path, *TIMES, "--nacos-grpc", "false") as replicas:
         addresses = ",".join(replica.address for replica in replicas.all)
         provider = {"SERVICE": "orders", "PORTS": str(application.port), "IP": "127.0.0.1"}
         first, second = [replica.address for replica in replicas.all[:2]]
-        await world.sidecar_at(f"{first},{addresses}", **provider)
-        caller = await world.sidecar_at(f"{second},{addresses}")
+        await launcher.sidecar_at(f"{first},{addresses}", **provider)
+        caller = await launcher.sidecar_at(f"{second},{addresses}")
         await caller.lists("orders", {application.port: True})
         await replicas.all[0].stop(kill=True)
         # Observe the instance for longer than the removal timeout.
@@ -173,9 +173,9 @@ async def test_closing_the_terminal_stops_all_demo_processes():
 
 
 @pytest.mark.slow
-async def test_config_map_is_synced_to_a_file(world, tmp_path):
-    registry = await world.registry()
-    await world.operator(registry, "--configs=true")
+async def test_config_map_is_synced_to_a_file(launcher, tmp_path):
+    registry = await launcher.registry()
+    await launcher.operator(registry, "--configs=true")
     file = tmp_path / "files" / "app.yaml"
 
     def publish(text):
@@ -185,13 +185,13 @@ async def test_config_map_is_synced_to_a_file(world, tmp_path):
             "uid": "1",
             "labels": {"rollbook.io/publish": "true"},
         }
-        world.kube.put_config_map({"metadata": metadata, "data": {"orders.yaml": text}})
+        launcher.kube.put_config_map({"metadata": metadata, "data": {"orders.yaml": text}})
 
     async def read():
         return file.read_text() if file.exists() else None
 
     publish("currency: EUR\n")
-    await world.sidecar(registry, CONFIGS="orders.yaml=app.yaml", CONFIGS_DIR=str(file.parent))
+    await launcher.sidecar(registry, CONFIGS="orders.yaml=app.yaml", CONFIGS_DIR=str(file.parent))
     await until(read, lambda text: text == "currency: EUR\n", "the published content")
     publish("currency: USD\n")
     await until(read, lambda text: text == "currency: USD\n", "the new content")

@@ -15,14 +15,14 @@ LONG_INITIAL_SYNC = ("--remove-after", "10m")
 """Outlasts the test, so that the end of the initial sync cannot explain any change."""
 
 
-def put_policy(world, percent, generation=1):
+def put_policy(launcher, percent, generation=1):
     spec = {"service": "orders", "balancing": {"split": [{"selector": "version=v2", "percent": percent}]}}
-    world.kube.custom.put(POLICIES, "orders", spec, generation=generation)
+    launcher.kube.custom.put(POLICIES, "orders", spec, generation=generation)
 
 
 class Caller:
-    def __init__(self, world, sidecar):
-        self._http, self.sidecar = world.http, sidecar
+    def __init__(self, launcher, sidecar):
+        self._http, self.sidecar = launcher.http, sidecar
 
     async def pick_ports(self):
         ports = set()
@@ -44,51 +44,51 @@ async def register(registry, port, version):
     assert (await registry.request("POST", "/services/orders/instances", instance))[0] in {200, 201}
 
 
-async def replace_registry(world, *flags):
+async def replace_registry(launcher, *flags):
     """Hold a canary at 0%, suspend the operator, and replace the registry with an empty one."""
-    world.kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
-    put_policy(world, 0)
-    old = await world.registry()
-    operator = await world.operator(old)
+    launcher.kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
+    put_policy(launcher, 0)
+    old = await launcher.registry()
+    operator = await launcher.operator(old)
     await register(old, STABLE, "v1")
     await register(old, CANARY, "v2")
-    caller = Caller(world, await world.sidecar(old))
+    caller = Caller(launcher, await launcher.sidecar(old))
     await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
     await caller.wait_for_picks(STABLE)
 
     operator.process.send_signal(signal.SIGSTOP)
-    new = await world.replace_registry(old, *flags)
+    new = await launcher.replace_registry(old, *flags)
     # The added instance shows that the sidecar has received a list from the new registry.
     await register(new, ADDED, "v1")
     await caller.sidecar.lists("orders", {STABLE: True, CANARY: True, ADDED: True})
     return new, operator, caller
 
 
-async def test_a_canary_stays_at_zero_until_its_policy_changes(world):
-    registry, operator, caller = await replace_registry(world, *LONG_INITIAL_SYNC)
+async def test_a_canary_stays_at_zero_until_its_policy_changes(launcher):
+    registry, operator, caller = await replace_registry(launcher, *LONG_INITIAL_SYNC)
     assert await caller.pick_ports() == {STABLE, ADDED}
 
     operator.process.send_signal(signal.SIGCONT)
     await until(lambda: registry.get("/services/orders/settings"), lambda seen: seen[0] == 200, "the policy")
     assert await caller.pick_ports() == {STABLE, ADDED}
 
-    put_policy(world, 100, generation=2)
+    put_policy(launcher, 100, generation=2)
     await caller.wait_for_picks(CANARY)
-    put_policy(world, 0, generation=3)
+    put_policy(launcher, 0, generation=3)
     await caller.wait_for_picks(STABLE, ADDED)
-    world.kube.custom.delete(POLICIES, "orders")
+    launcher.kube.custom.delete(POLICIES, "orders")
     await caller.wait_for_picks(STABLE, CANARY, ADDED)
 
 
-async def test_a_policy_that_was_deleted_before_it_was_applied_again_is_not_retained(world):
-    _, operator, caller = await replace_registry(world, *LONG_INITIAL_SYNC)
-    world.kube.custom.delete(POLICIES, "orders")
+async def test_a_policy_that_was_deleted_before_it_was_applied_again_is_not_retained(launcher):
+    _, operator, caller = await replace_registry(launcher, *LONG_INITIAL_SYNC)
+    launcher.kube.custom.delete(POLICIES, "orders")
     operator.process.send_signal(signal.SIGCONT)
     await caller.wait_for_picks(STABLE, CANARY, ADDED)
 
 
-async def test_a_split_that_nobody_applies_again_expires_with_the_initial_sync(world):
-    registry, _, caller = await replace_registry(world)
+async def test_a_split_that_nobody_applies_again_expires_with_the_initial_sync(launcher):
+    registry, _, caller = await replace_registry(launcher)
     await register(registry, CANARY, "v2")
     await registry.wait_for_log_event("settled")
     await caller.wait_for_picks(CANARY, ADDED)

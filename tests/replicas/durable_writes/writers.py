@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from durable_writes.records import Record, Request
-    from fleet import Fleet, Replica
+    from fleet import Fleet, ReplicaProcess
 
 WRITERS_PER_REPLICA = 3
 """Each writer is bound to one replica, so a stalled replica blocks only its own writers."""
@@ -122,7 +122,7 @@ class Writers:
 
     # --- writing -----------------------------------------------------------------------------------------
 
-    async def _write(self, replica: Replica) -> None:
+    async def _write(self, replica: ReplicaProcess) -> None:
         rng = self._rng
         while not self._stopping:
             kind = rng.choice(KINDS)
@@ -137,7 +137,7 @@ class Writers:
             await self.send(replica, request, (kind.name, number))
             await asyncio.sleep(PAUSE * rng.random())
 
-    async def send(self, replica: Replica, request: Request, record: tuple[str, int]) -> None:
+    async def send(self, replica: ReplicaProcess, request: Request, record: tuple[str, int]) -> None:
         """Send a request, and record its outcome."""
         site = (replica.ordinal, replica.start_count)
         called = time.monotonic()

@@ -1,6 +1,6 @@
 """Three registries on emulated hosts, and a network with controlled faults."""
 
-from fleet.fleet import HTTP, SESSIONS, TIMEOUT, Fleet, Replica, faketime, until
+from fleet.fleet import HTTP, SESSIONS, TIMEOUT, Fleet, ReplicaProcess, faketime, until
 from fleet.network import Host, Network, missing_prerequisites
 
 __all__ = [
@@ -10,7 +10,7 @@ __all__ = [
     "Fleet",
     "Host",
     "Network",
-    "Replica",
+    "ReplicaProcess",
     "faketime",
     "missing_prerequisites",
     "until",

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable
 
-    from fleet.fleet import Fleet, Replica
+    from fleet.fleet import Fleet, ReplicaProcess
 
 
 class Faults:
@@ -24,7 +24,7 @@ class Faults:
         self._fleet = fleet
         self._network = fleet.network
         self._rng = rng
-        self._kinds: dict[str, Callable[[Replica], None]] = {
+        self._kinds: dict[str, Callable[[ReplicaProcess], None]] = {
             "is cut off from all hosts": lambda r: self._network.cut(r.name, *self._others(r)),
             "is cut off from the others": lambda r: self._network.cut(r.name, *self._replicas(r)),
             "cannot send to the others": lambda r: self._network.cut(r.name, *self._replicas(r), back=False),
@@ -56,9 +56,9 @@ class Faults:
         await replica.start()
         return description
 
-    def _others(self, replica: Replica) -> list[str]:
+    def _others(self, replica: ReplicaProcess) -> list[str]:
         return [name for name in self._network.hosts if name != replica.name]
 
-    def _replicas(self, replica: Replica) -> list[str]:
+    def _replicas(self, replica: ReplicaProcess) -> list[str]:
         others = [other.name for other in self._fleet if other is not replica]
         return self._rng.sample(others, len(others))

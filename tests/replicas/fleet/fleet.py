@@ -46,7 +46,7 @@ def faketime() -> Path | NoPackage:
         return reason
 
 
-class Replica:
+class ReplicaProcess:
     """A replica that can be restarted with the same disk.
 
     Args:
@@ -245,7 +245,7 @@ class Fleet:
             "--peer-secret-file", str(secret), *flags,
         ]  # fmt: skip
         self.replicas = [
-            Replica(
+            ReplicaProcess(
                 network.host(f"rollbook-{n}"),
                 ordinal=n,
                 directory=directory / f"rollbook-{n}",
@@ -262,7 +262,7 @@ class Fleet:
     async def __aexit__(self, *exc: object) -> None:
         await asyncio.gather(*(replica.close() for replica in self.replicas))
 
-    def __getitem__(self, ordinal: int) -> Replica:
+    def __getitem__(self, ordinal: int) -> ReplicaProcess:
         return self.replicas[ordinal]
 
     def __iter__(self):
@@ -278,19 +278,19 @@ class Fleet:
         """HTTP addresses, which stay the same when replicas move."""
         return [f"http://{replica.host.service}:{HTTP}" for replica in self.replicas]
 
-    async def start(self, *replicas: Replica) -> None:
+    async def start(self, *replicas: ReplicaProcess) -> None:
         """Start the given replicas (default: all) concurrently, and wait until they are ready."""
         chosen = replicas or tuple(self.replicas)
         await asyncio.gather(*(replica.start() for replica in chosen))
         await asyncio.gather(*(replica.ready() for replica in chosen))
 
-    def move(self, *replicas: Replica) -> None:
+    def move(self, *replicas: ReplicaProcess) -> None:
         """Assign new IP addresses to the given replicas (default: all), and update the hosts file."""
         for replica in replicas or self.replicas:
             self.network.move(replica.name)
         self._write_hosts_file()
 
-    async def wait_converged(self, *replicas: Replica, timeout: float = TIMEOUT) -> float:
+    async def wait_converged(self, *replicas: ReplicaProcess, timeout: float = TIMEOUT) -> float:
         """Wait until the given replicas (default: all) converge, and return the elapsed seconds."""
         chosen = replicas or tuple(self.replicas)
         since = time.monotonic()

@@ -25,7 +25,7 @@ from rollbook.model import Entry
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
 
-    from fleet.fleet import Fleet, Replica
+    from fleet.fleet import Fleet, ReplicaProcess
     from fleet.official import OfficialClient
     from rollbook.model.identifiers import ServiceKey
 
@@ -308,7 +308,7 @@ class Load:
         """The expected total and healthy instance counts for each service."""
         return [(self.instances_per_service, self.instances_per_service)] * SERVICES
 
-    async def instance_counts(self, replica: Replica) -> list[tuple[int, int]]:
+    async def instance_counts(self, replica: ReplicaProcess) -> list[tuple[int, int]]:
         """Return the total and healthy instance counts that a replica reports for each service."""
         status, found = await replica.ask("GET", "/services?size=1000")
         if status != 200:
@@ -317,7 +317,7 @@ class Load:
         return [counts.get(f"orders-{n}", (0, 0)) for n in range(SERVICES)]
 
     @contextlib.asynccontextmanager
-    async def pulse(self, replica: Replica, interval: float = 0.5) -> AsyncIterator[Pulse]:
+    async def pulse(self, replica: ReplicaProcess, interval: float = 0.5) -> AsyncIterator[Pulse]:
         """Periodically update an instance that all subscribers watch, through the given replica."""
         async with Client(f"{replica.host.service}:7848") as client:
             pulses = asyncio.create_task(_pulse(client, interval))

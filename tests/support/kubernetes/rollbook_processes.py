@@ -84,7 +84,7 @@ class Sidecar(LoggedProcess):
         )
 
 
-class World:
+class ComponentLauncher:
     """Starts components against a fake API server and stops them after the test."""
 
     def __init__(self, directory, stack, kube, http):

@@ -24,7 +24,9 @@ FAST = {
 """Short intervals, with timeouts that suit a busy machine."""
 
 
-class Replica(Registry):
+class InProcessReplica(Registry):
+    """A registry that runs in the test's process as one of several replicas."""
+
     def __init__(self, server, http, stack, life):
         super().__init__(server, http, stack)
         self.life = life
@@ -75,7 +77,7 @@ class Replicas:
         self.secret.write_text("what they all know\n")
         self.session_ports = [free_port() for _ in range(count)]
         self.settings = settings
-        self.running: dict[int, Replica] = {}
+        self.running: dict[int, InProcessReplica] = {}
         self._stack = stack
 
     @property
@@ -102,7 +104,7 @@ class Replicas:
         }
         server = RegistryServer(RegistrySettings(**given))
         await life.enter_async_context(server)
-        replica = self.running[ordinal] = Replica(server, http, life, life)
+        replica = self.running[ordinal] = InProcessReplica(server, http, life, life)
         return replica
 
     async def ready(self, *ordinals, **settings):

@@ -23,7 +23,7 @@ from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController
 
 
-class FakeRegistry:
+class OperatorSessionRegistry:
     """Serves the session protocol. ``register_errors`` maps service names to error codes."""
 
     def __init__(self):
@@ -134,7 +134,7 @@ async def kube(kube_server):
 
 @pytest.fixture
 async def registry():
-    fake = FakeRegistry()
+    fake = OperatorSessionRegistry()
     server = TestServer(fake.app(), host="127.0.0.1")
     await server.start_server()
     fake.address = f"127.0.0.1:{server.port}"

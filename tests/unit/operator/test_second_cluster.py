@@ -70,7 +70,9 @@ class Cluster(FakeKube):
         return (await until(lambda: self.find_notes("Lease")))[-1]
 
 
-class World:
+class SharedRegistryHarness:
+    """One registry process, and the fake Kubernetes clusters and operators that connect to it."""
+
     def __init__(self, stack, registry, http):
         self._stack, self.registry, self._http = stack, registry, http
 
@@ -140,179 +142,179 @@ class World:
 
 
 @pytest.fixture
-async def world(tmp_path, monkeypatch):
+async def harness(tmp_path, monkeypatch):
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.0)
     monkeypatch.setattr(cluster_claim, "MAX_POLL_INTERVAL", 0.1)
     async with contextlib.AsyncExitStack() as stack:
         registry = await stack.enter_async_context(RegistryProcess(tmp_path, "--configs=true"))
-        yield World(stack, registry, await stack.enter_async_context(aiohttp.ClientSession()))
+        yield SharedRegistryHarness(stack, registry, await stack.enter_async_context(aiohttp.ClientSession()))
 
 
-async def test_second_cluster_changes_nothing_and_says_why(world):
-    first, second = await world.cluster("one"), await world.cluster("two", "second", 2)
+async def test_second_cluster_changes_nothing_and_says_why(harness):
+    first, second = await harness.cluster("one"), await harness.cluster("two", "second", 2)
     second.objects[LEASE] = {"metadata": {"resourceVersion": "1"}, "spec": {"leaseTransitions": 50}}
-    async with world.operator(first) as running:
-        await world.wait_for(FIRST)
-        async with world.operator(second):
+    async with harness.operator(first) as running:
+        await harness.wait_for(FIRST)
+        async with harness.operator(second):
             for kind in ("Lease", "ExternalInstance", "ServicePolicy", "ConfigMap"):
                 notes = await until(lambda kind=kind: second.find_notes(kind))
                 assert "annotate lease rollbook-operator --overwrite rollbook.io/cluster=one" in notes[0]
             ready = second.custom.objects[POLICY]["second"]["status"]["conditions"][0]
             assert (ready["status"], ready["reason"]) == ("False", "OtherCluster")
-            assert await world.contents() == FIRST
+            assert await harness.contents() == FIRST
             first.delete("shop", "first")
-            await world.wait_for(FIRST - {"10.1.0.1"})
+            await harness.wait_for(FIRST - {"10.1.0.1"})
             assert not running.done()
-    listed = await world.request("GET", "/namespaces")
+    listed = await harness.request("GET", "/namespaces")
     assert [each["namespace"] for each in listed["namespaces"]] == ["public"]
 
 
-async def test_cluster_with_the_same_resource_names_is_refused_while_the_first_is_down(world):
-    await world.populate()
-    twin = await world.cluster("two", "first", 2)
-    async with world.operator(twin, local_registry=("rollbook.rollbook.svc:7848",)):
+async def test_cluster_with_the_same_resource_names_is_refused_while_the_first_is_down(harness):
+    await harness.populate()
+    twin = await harness.cluster("two", "first", 2)
+    async with harness.operator(twin, local_registry=("rollbook.rollbook.svc:7848",)):
         await twin.wait_for_refusal()
         await until(lambda: twin.find_notes("ConfigMap"))
-        assert await world.contents() == FIRST
+        assert await harness.contents() == FIRST
 
 
-async def test_command_in_the_message_moves_the_registry(world):
-    first, second = await world.populate(), await world.cluster("two", "second", 2)
+async def test_command_in_the_message_moves_the_registry(harness):
+    first, second = await harness.populate(), await harness.cluster("two", "second", 2)
     second.put_config_map({**second.config_maps["shop", "second"], "data": {"other.txt": "1"}})
-    async with world.operator(second):
+    async with harness.operator(second):
         second.annotate_lease(re.search(r"rollbook.io/cluster=(\w+)", await second.wait_for_refusal())[1])
-        await world.wait_for(SECOND)
-    async with world.operator(first):
+        await harness.wait_for(SECOND)
+    async with harness.operator(first):
         assert "(two)" in await first.wait_for_refusal()
-        assert await world.contents() == SECOND
+        assert await harness.contents() == SECOND
 
 
 @pytest.mark.parametrize("case", ["reinstalled", "restored with its Lease", "restored with its registry"])
-async def test_same_cluster_keeps_working(world, case):
-    first = await world.populate()
+async def test_same_cluster_keeps_working(harness, case):
+    first = await harness.populate()
     uid = "one" if case == "reinstalled" else "new"
-    again = await world.cluster(uid)
+    again = await harness.cluster(uid)
     again.custom.delete(POLICY, "first")
     if case == "restored with its Lease":
         again.objects[LEASE] = first.objects[LEASE]
-    local = (world.registry.address,) if case == "restored with its registry" else ()
+    local = (harness.registry.address,) if case == "restored with its registry" else ()
     if case != "restored with its Lease":
         # A new Lease restarts the epochs, which the operator resolves by exiting once.
         again.objects[LEASE] = {
             "metadata": {"resourceVersion": "1", "annotations": {CLAIM_ANNOTATION: ""}},
             "spec": {"leaseTransitions": 1},
         }
-    async with world.operator(again, local_registry=local):
-        await world.wait_for(FIRST - {"policy shop/first"})
-    assert await world.claim() == again.lease_annotation() == uid
+    async with harness.operator(again, local_registry=local):
+        await harness.wait_for(FIRST - {"policy shop/first"})
+    assert await harness.claim() == again.lease_annotation() == uid
 
 
-async def test_copy_of_a_running_cluster_gives_up_its_right_to_take_over(world, monkeypatch):
+async def test_copy_of_a_running_cluster_gives_up_its_right_to_take_over(harness, monkeypatch):
     monkeypatch.setattr(cluster_claim, "PREDECESSOR_PATIENCE", 0.0)
-    first, clone = await world.populate(), await world.cluster("copy", "second", 2)
+    first, clone = await harness.populate(), await harness.cluster("copy", "second", 2)
     clone.objects[LEASE] = copy.deepcopy(first.objects[LEASE])
     first.delete("shop", "first")
-    async with world.operator(first):
-        await world.wait_for(FIRST - {"10.1.0.1"})
-        async with world.operator(clone):
+    async with harness.operator(first):
+        await harness.wait_for(FIRST - {"10.1.0.1"})
+        async with harness.operator(clone):
             assert "its operator is connected" in await clone.wait_for_refusal()
     clone.events.clear()
-    async with world.operator(clone):
+    async with harness.operator(clone):
         assert "(one)" in await clone.wait_for_refusal()
-    assert await world.claim() == "one"
+    assert await harness.claim() == "one"
 
 
 @pytest.mark.parametrize("missing", ["ExternalInstance", "ServicePolicy", "ConfigMap"])
-async def test_records_without_a_claim_are_left_to_the_cluster_that_has_their_resources(world, missing):
-    await world.populate()
-    await world.remove_claim()
-    other = await world.cluster("two")
+async def test_records_without_a_claim_are_left_to_the_cluster_that_has_their_resources(harness, missing):
+    await harness.populate()
+    await harness.remove_claim()
+    other = await harness.cluster("two")
     if missing == "ConfigMap":
         other.delete_config_map("shop", "first")
     else:
         other.custom.delete(EXTERNAL if missing == "ExternalInstance" else POLICY, "first")
-    async with world.operator(other):
+    async with harness.operator(other):
         assert f"the {missing} shop/first, which does not exist here" in await other.wait_for_refusal()
-    assert (await world.contents(), await world.claim()) == (FIRST, None)
-    async with world.operator(await world.cluster("one")):
+    assert (await harness.contents(), await harness.claim()) == (FIRST, None)
+    async with harness.operator(await harness.cluster("one")):
         async with asyncio.timeout(40):
-            while await world.claim() != "one":
+            while await harness.claim() != "one":
                 await asyncio.sleep(0.05)
 
 
-async def test_upgraded_operator_claims_its_registry(world):
-    first = await world.populate()
-    await world.remove_claim()
+async def test_upgraded_operator_claims_its_registry(harness):
+    first = await harness.populate()
+    await harness.remove_claim()
     del first.objects[LEASE]["metadata"]["annotations"][CLAIM_ANNOTATION]
     first.custom.delete(POLICY, "first")
-    async with world.operator(first):
-        await world.wait_for(FIRST - {"policy shop/first"})
-    assert await world.claim() == "one"
+    async with harness.operator(first):
+        await harness.wait_for(FIRST - {"policy shop/first"})
+    assert await harness.claim() == "one"
 
 
-async def test_registry_that_stores_no_records_needs_no_claim(world, monkeypatch):
+async def test_registry_that_stores_no_records_needs_no_claim(harness, monkeypatch):
     async def reject(*_):
         raise Problem("not_supported", "3 replicas need etcd")
 
     monkeypatch.setattr(RegistryClient, "write_claim", reject)
-    async with world.operator(await world.cluster("one")):
-        await world.wait_for(FIRST)
+    async with harness.operator(await harness.cluster("one")):
+        await harness.wait_for(FIRST)
 
 
-async def test_operator_that_makes_no_claim_is_not_displaced(world):
-    second = await world.cluster("two", "second", 2)
-    async with Client(world.registry.address, kind="operator", epoch=1) as older:
+async def test_operator_that_makes_no_claim_is_not_displaced(harness):
+    second = await harness.cluster("two", "second", 2)
+    async with Client(harness.registry.address, kind="operator", epoch=1) as older:
         await until(lambda: older.session.attached)
-        async with world.operator(second):
+        async with harness.operator(second):
             assert "its operator is connected" in await second.wait_for_refusal()
-            assert (await world.contents(), await world.claim()) == (set(), None)
+            assert (await harness.contents(), await harness.claim()) == (set(), None)
 
 
-async def test_operator_that_makes_no_claim_can_attach_after_a_rollback(world):
-    await world.populate()
-    async with Client(world.registry.address, kind="operator", epoch=2) as older:
+async def test_operator_that_makes_no_claim_can_attach_after_a_rollback(harness):
+    await harness.populate()
+    async with Client(harness.registry.address, kind="operator", epoch=2) as older:
         assert await until(lambda: older.session.attached)
 
 
-async def test_clusters_are_told_apart_without_permission_to_read_namespaces(world):
-    first, second = await world.cluster("one"), await world.cluster("two", "second", 2)
+async def test_clusters_are_told_apart_without_permission_to_read_namespaces(harness):
+    first, second = await harness.cluster("one"), await harness.cluster("two", "second", 2)
     first.forbidden = second.forbidden = {KUBE_SYSTEM}
-    async with world.operator(first):
-        await world.wait_for(FIRST)
-    async with world.operator(second):
+    async with harness.operator(first):
+        await harness.wait_for(FIRST)
+    async with harness.operator(second):
         assert first.api.compute_fingerprint() in await second.wait_for_refusal()
     first.forbidden = set()
     first.delete("shop", "first")
-    async with world.operator(first):
-        await world.wait_for(FIRST - {"10.1.0.1"})
-    assert await world.claim() == "one"
+    async with harness.operator(first):
+        await harness.wait_for(FIRST - {"10.1.0.1"})
+    assert await harness.claim() == "one"
 
 
-async def test_registry_rejects_a_second_cluster_that_reaches_only_the_session_port(world):
-    await world.populate()
-    second = await world.cluster("two", "second", 2)
+async def test_registry_rejects_a_second_cluster_that_reaches_only_the_session_port(harness):
+    await harness.populate()
+    second = await harness.cluster("two", "second", 2)
     second.objects[LEASE] = {"metadata": {"resourceVersion": "1"}, "spec": {"leaseTransitions": 50}}
     async with TestServer(aiohttp.web.Application(), host="127.0.0.1") as not_a_registry:
         with pytest.raises(OperatorSuperseded, match=r"serves another Kubernetes cluster \(one\)"):
-            async with world.operator(second, registry_http_port=not_a_registry.port) as running:
+            async with harness.operator(second, registry_http_port=not_a_registry.port) as running:
                 await asyncio.wait([running], timeout=40)
-    assert await world.contents() == FIRST
+    assert await harness.contents() == FIRST
 
 
-async def test_running_operator_renews_a_lost_claim_and_stops_for_another_clusters_claim(world):
-    first = await world.cluster("one")
+async def test_running_operator_renews_a_lost_claim_and_stops_for_another_clusters_claim(harness):
+    first = await harness.cluster("one")
 
     async def lose_the_claim():
-        async with world.operator(first) as running, asyncio.timeout(60):
-            await world.wait_for(FIRST)
-            await world.remove_claim()
-            while await world.claim() != "one":
+        async with harness.operator(first) as running, asyncio.timeout(60):
+            await harness.wait_for(FIRST)
+            await harness.remove_claim()
+            while await harness.claim() != "one":
                 await asyncio.sleep(0.05)
-            await world.request("PUT", f"/namespaces/{CLAIM_NAMESPACE}", json={"description": "two"})
+            await harness.request("PUT", f"/namespaces/{CLAIM_NAMESPACE}", json={"description": "two"})
             settings = {"metadata": {"rollbook.io/resource": "shop/second"}}
-            await world.request("PUT", "/services/carts/settings", json=settings)
+            await harness.request("PUT", "/services/carts/settings", json=settings)
             await asyncio.wait([running])
 
     with pytest.raises(OperatorSuperseded, match=r"another Kubernetes cluster \(two\)"):
         await lose_the_claim()
-    assert await world.contents() == FIRST | {"policy shop/second"}
+    assert await harness.contents() == FIRST | {"policy shop/second"}

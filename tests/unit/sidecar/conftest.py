@@ -37,7 +37,7 @@ def key_of(name: str) -> ServiceKey:
     return ServiceKey("public", "DEFAULT_GROUP", name)
 
 
-class FakeRegistry:
+class ScriptedRegistry:
     """Sends the frames that a test chooses, and records those that it receives."""
 
     def __init__(self) -> None:
@@ -238,7 +238,7 @@ class Caller:
 
 @pytest.fixture
 async def registry():
-    fake = FakeRegistry()
+    fake = ScriptedRegistry()
     await fake.start()
     yield fake
     await fake.stop()

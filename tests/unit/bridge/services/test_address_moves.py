@@ -22,11 +22,11 @@ STATES = {
 EVENTS = list(itertools.product(SIDES, STATES))
 
 
-class Replica:
+class CorrectingBridge:
     """Applies the rules as ``BridgedService`` does. It cannot read or write the side in ``cut_off_from``."""
 
-    def __init__(self, world):
-        self.world, self.cut_off_from = world, None
+    def __init__(self, scenario):
+        self.scenario, self.cut_off_from = scenario, None
         self.local, self.remote = [], RemoteList()
         self.copies = {side: {} for side in SIDES}
         self.imports = Corrections("nacos", shows_disabled=True)
@@ -40,12 +40,12 @@ class Replica:
 
     def read_rollbook(self):
         if self.cut_off_from != "rollbook":
-            self.local = self.world.list_instances("rollbook")
+            self.local = self.scenario.list_instances("rollbook")
             self.exports.confirm(self.local)
 
     def read_nacos(self):
         if self.cut_off_from != "nacos":
-            self.remote.update(self.world.list_instances("nacos"))
+            self.remote.update(self.scenario.list_instances("nacos"))
             self.imports.confirm(self.remote.instances)
 
     def write_rollbook(self):
@@ -62,14 +62,16 @@ class Replica:
     def _write(self, side, corrections, selected, target):
         if self.cut_off_from != side:
             is_stale = self.cut_off_from is not None
-            self.copies[side] = corrections.apply(selected, target, is_stale=is_stale, now=self.world.now)
+            self.copies[side] = corrections.apply(selected, target, is_stale=is_stale, now=self.scenario.now)
 
 
-class World:
+class BridgeScenario:
+    """One address in Nacos and Rollbook, and the bridge replicas that copy it in random order."""
+
     def __init__(self, replicas, seed=0):
         self.random, self.now = random.Random(seed), 0.0
         self.native = dict.fromkeys(SIDES)
-        self.replicas = [Replica(self) for _ in range(replicas)]
+        self.replicas = [CorrectingBridge(self) for _ in range(replicas)]
         self.steps = [step for replica in self.replicas for step in replica.steps]
 
     def list_instances(self, side):
@@ -107,12 +109,12 @@ class World:
 @pytest.mark.parametrize("first", EVENTS, ids="-".join)
 def test_every_order_of_three_events_converges(first, replicas):
     for seed, rest in enumerate(itertools.product(EVENTS, repeat=2)):
-        world = World(replicas, seed)
+        scenario = BridgeScenario(replicas, seed)
         for side, state in first, *rest:
-            world.native[side] = STATES[state]
-            world.run(world.random.randrange(len(world.steps) + 1))
-        world.settle()
-        world.check()
+            scenario.native[side] = STATES[state]
+            scenario.run(scenario.random.randrange(len(scenario.steps) + 1))
+        scenario.settle()
+        scenario.check()
 
 
 @pytest.mark.slow
@@ -120,48 +122,48 @@ def test_every_order_of_three_events_converges(first, replicas):
 @pytest.mark.parametrize("before", list(itertools.product(STATES, repeat=2)), ids="-".join)
 def test_a_replica_that_is_cut_off_follows_the_other_replica(before, lost_side):
     for seed, events in enumerate(itertools.product(EVENTS, repeat=2)):
-        world = World(2, seed)
-        world.native = {side: STATES[state] for side, state in zip(SIDES, before, strict=True)}
-        world.settle()
-        world.replicas[0].cut_off(lost_side)
+        scenario = BridgeScenario(2, seed)
+        scenario.native = {side: STATES[state] for side, state in zip(SIDES, before, strict=True)}
+        scenario.settle()
+        scenario.replicas[0].cut_off(lost_side)
         for side, state in events:
-            world.native[side] = STATES[state]
-            world.settle()
-            world.check()
-        world.replicas[0].cut_off(None)
-        world.settle()
-        world.check()
+            scenario.native[side] = STATES[state]
+            scenario.settle()
+            scenario.check()
+        scenario.replicas[0].cut_off(None)
+        scenario.settle()
+        scenario.check()
 
 
 @pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
 @pytest.mark.parametrize("seed", range(10))
 def test_replicas_that_are_all_cut_off_keep_the_instance_even_if_they_disagree(source, target, seed):
-    world = World(2, seed)
-    for replica, state in zip(world.replicas, ("registered", "changed"), strict=True):
-        world.native[source] = STATES[state]
+    scenario = BridgeScenario(2, seed)
+    for replica, state in zip(scenario.replicas, ("registered", "changed"), strict=True):
+        scenario.native[source] = STATES[state]
         for step in replica.steps:
             step()
         replica.cut_off(source)
     for _ in range(10):
-        world.now += EXPORT_DISPUTE_DELAY
-        world.run(len(world.steps))
-        assert all(replica.copies[target] for replica in world.replicas)
+        scenario.now += EXPORT_DISPUTE_DELAY
+        scenario.run(len(scenario.steps))
+        assert all(replica.copies[target] for replica in scenario.replicas)
 
 
 @pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
 def test_a_tombstone_waits_for_late_pushes_and_has_a_weight_of_zero(source, target):
-    world = World(2)
-    world.native[source] = STATES["registered"]
-    world.settle()
-    world.native[source], replica = None, world.replicas[0]
+    scenario = BridgeScenario(2)
+    scenario.native[source] = STATES["registered"]
+    scenario.settle()
+    scenario.native[source], replica = None, scenario.replicas[0]
     for step in replica.steps:
         step()
     # By default, a Nacos cluster needs 1.5 seconds to replicate and push a removal.
-    world.now += 3.0 if target == "nacos" else 1.0
+    scenario.now += 3.0 if target == "nacos" else 1.0
     for step in replica.steps:
         step()
     assert not replica.copies[target]
-    world.now += EXPORT_DISPUTE_DELAY
+    scenario.now += EXPORT_DISPUTE_DELAY
     for step in replica.steps:
         step()
     (tombstone,) = replica.copies[target].values()
@@ -170,11 +172,11 @@ def test_a_tombstone_waits_for_late_pushes_and_has_a_weight_of_zero(source, targ
 
 @pytest.mark.parametrize(("source", "target"), [SIDES, SIDES[::-1]])
 def test_an_instance_that_moves_and_stops_during_an_outage_does_not_return_as_a_copy(source, target):
-    world = World(1)
-    world.native[source] = STATES["registered"]
-    world.settle()
-    world.replicas[0].cut_off(source)
+    scenario = BridgeScenario(1)
+    scenario.native[source] = STATES["registered"]
+    scenario.settle()
+    scenario.replicas[0].cut_off(source)
     for state in "registered", "deregistered":
-        world.native = {source: None, target: STATES[state]}
-        world.settle()
-    assert world.list_instances(target) == []
+        scenario.native = {source: None, target: STATES[state]}
+        scenario.settle()
+    assert scenario.list_instances(target) == []

@@ -379,7 +379,9 @@ class Registry:
 
 
 @dataclasses.dataclass(eq=False)
-class Replica:
+class PlanningBridge:
+    """A bridge replica that only selects imports and exports, one read or write at a time."""
+
     local: Registry
     remote: Registry
     name: str
@@ -423,7 +425,7 @@ def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
         # A bridge need not know the remote side by the name that it uses for itself.
         remote_name = rng.choice([f"name-{b}", f"host-{b}", f"other-{b}"])
         for _ in range(2):
-            replica = Replica(registries[a], registries[b], f"name-{a}", remote_name)
+            replica = PlanningBridge(registries[a], registries[b], f"name-{a}", remote_name)
             steps += replica.read_local, replica.read_remote, replica.write_local, replica.write_remote
 
     def settle():

@@ -148,7 +148,7 @@ def test_misspelled_annotation_is_reported():
 # --- publishing ------------------------------------------------------------------------------------------
 
 
-class FakeRegistry:
+class InMemoryConfigRegistry:
     """Stores configurations in memory. ``write_errors`` maps data IDs to errors to raise on publish."""
 
     def __init__(self):
@@ -253,7 +253,7 @@ class PublisherHarness:
 
 @pytest.fixture
 def registry():
-    return FakeRegistry()
+    return InMemoryConfigRegistry()
 
 
 @pytest.fixture
@@ -406,7 +406,7 @@ async def test_conflicting_config_map_is_reported_once_and_takes_over_without_a_
 
 
 async def test_a_forbidden_config_map_does_not_block_others(registry, publishing, eventually):
-    class ShopOnlyRegistry(FakeRegistry):
+    class ShopOnlyRegistry(InMemoryConfigRegistry):
         async def publish_config(self, key, content, config, **condition):
             if "configmap shop/" not in config.source:
                 raise Problem("forbidden", f"Kubernetes namespace lab may not enter {key}", accepted="lab/*")

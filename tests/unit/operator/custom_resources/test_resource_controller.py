@@ -23,7 +23,7 @@ def resource(name, **spec):
     return {"metadata": metadata, "spec": spec}
 
 
-class FakeKubeApi:
+class StatusRecordingKubeApi:
     """Lists pods and records status writes. Rejects invalid selectors and the resource "forbidden"."""
 
     def __init__(self):
@@ -64,7 +64,7 @@ async def run(monkeypatch):
 
     @contextlib.asynccontextmanager
     async def run(**found):
-        kube, seen = FakeKubeApi(), []
+        kube, seen = StatusRecordingKubeApi(), []
         controller = ResourceController(
             kube,
             client=None,

@@ -13,7 +13,7 @@ from rollbook_operator.pods.readiness_gates import ReadinessGates
 GATES = [{"conditionType": "rollbook.io/registered"}, {"conditionType": "example.com/warm"}]
 
 
-class FakeKubeApi:
+class FlakyKubeApi:
     """Raises the given failures, then accepts every request."""
 
     def __init__(self, *failures):
@@ -45,20 +45,20 @@ async def patch_pods(monkeypatch):
 
 
 async def test_condition_patch_is_retried_after_api_errors(patch_pods):
-    kube = FakeKubeApi(KubeError(500, "", ""), KubeError(403, "Forbidden", ""), TimeoutError())
+    kube = FlakyKubeApi(KubeError(500, "", ""), KubeError(403, "Forbidden", ""), TimeoutError())
     await patch_pods(kube, "a")
     path = "/api/v1/namespaces/shop/pods/a/status"
     assert kube.requests == [("PATCH", path, "uid-a", STRATEGIC_MERGE_PATCH)] * 4
 
 
 async def test_deleted_or_replaced_pod_is_not_retried(patch_pods):
-    kube = FakeKubeApi(KubeError(404, "NotFound", ""), KubeError(409, "Conflict", ""))
+    kube = FlakyKubeApi(KubeError(404, "NotFound", ""), KubeError(409, "Conflict", ""))
     await patch_pods(kube, "a", "b", "c")
     assert sorted(uid for _, _, uid, _ in kube.requests) == ["uid-a", "uid-b", "uid-c"]
 
 
 async def test_rejected_patches_do_not_block_other_pods(patch_pods):
-    class RejectingKubeApi(FakeKubeApi):
+    class RejectingKubeApi(FlakyKubeApi):
         async def request(self, method, path, **more):
             if "/refused-" in path:
                 raise KubeError(403, "Forbidden", "admission webhook denied the request")

@@ -12,7 +12,7 @@ def an_object(name, namespace="shop", **spec):
     return {"metadata": {"name": name, "namespace": namespace}, "spec": spec}
 
 
-class FakeKubeApi:
+class ListWatchKubeApi:
     """Returns one item per list page, and streams the watch events that a test queues."""
 
     def __init__(self):
@@ -34,7 +34,7 @@ class FakeKubeApi:
 
 @pytest.fixture
 async def policy_watch():
-    server = FakeKubeApi()
+    server = ListWatchKubeApi()
     server.lists["/api/v1/resourcequotas"] = [an_object("a"), an_object("b", "other"), an_object("c")]
     policies = NamespacePolicies(server)
     task = asyncio.create_task(policies.follow_policies())

@@ -152,7 +152,9 @@ ACTIONS = {
 """Maps each action to the allowed users, the setup user, the setup requests, and the requests to test."""
 
 
-class World:
+class PermissionProbe:
+    """Sends a request with a client's token and reports whether the registry allows it."""
+
     def __init__(self, registry, tokens):
         self.registry = registry
         self.tokens = tokens
@@ -181,89 +183,89 @@ class World:
         return reply["resultCode"] == 200
 
 
-async def start_world(start, **settings):
+async def start_probe(start, **settings):
     registry = await start_with_users(
         lambda **more: start(check_type="none", nacos_grpc=True, grpc_port=0, **settings, **more)
     )
     logins = registry.server.logins
     for name in ("editor", "viewer"):
         await logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
-    world = World(registry, {})
+    probe = PermissionProbe(registry, {})
     for name in USERS:
-        world.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
+        probe.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
     for name in ("editor", "viewer"):
-        assert await world.is_allowed("root", ("PUT", f"/roles/{name}", {"users": [name]}))
+        assert await probe.is_allowed("root", ("PUT", f"/roles/{name}", {"users": [name]}))
     registry.core.complete_initial_sync()
-    return world
+    return probe
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("action", ACTIONS)
 async def test_every_api_requires_the_same_permission(start, action, service_roles):
-    world = await start_world(start, service_roles=service_roles)
+    probe = await start_probe(start, service_roles=service_roles)
     allowed, preparer, preparations, requests = ACTIONS[action]
     for n, (client, request) in enumerate(itertools.product((*USERS, "anonymous"), requests)):
         for preparation in preparations:
-            assert await world.is_allowed(preparer, preparation, f"name-{n}")
-        verdict = await world.is_allowed(client, request, f"name-{n}")
+            assert await probe.is_allowed(preparer, preparation, f"name-{n}")
+        verdict = await probe.is_allowed(client, request, f"name-{n}")
         assert verdict is (client in allowed[service_roles]), (client, request)
 
 
 @pytest.mark.parametrize("service_roles", [False, True])
 async def test_editor_takes_an_instance_offline_with_the_cli(start, tmp_path, service_roles):
-    world = await start_world(start, service_roles=service_roles)
-    assert await world.is_allowed("root", REGISTER)
-    editor = Cli.as_user(world.registry, "editor", tmp_path)
+    probe = await start_probe(start, service_roles=service_roles)
+    assert await probe.is_allowed("root", REGISTER)
+    editor = Cli.as_user(probe.registry, "editor", tmp_path)
     await editor.run("offline", "orders", KEY)
     assert "an override set by editor" in (await editor.run("explain", "orders", KEY)).stdout
     await editor.run("online", "orders", KEY)
-    assert not world.registry.catalog.durable_records.overrides
-    assert await world.is_allowed("root", OFFLINE)
+    assert not probe.registry.catalog.durable_records.overrides
+    assert await probe.is_allowed("root", OFFLINE)
     await editor.run("online", "orders", KEY)
-    assert not world.registry.catalog.durable_records.overrides
+    assert not probe.registry.catalog.durable_records.overrides
 
 
 @pytest.mark.parametrize("reason", ["disk swap", NACOS_OVERRIDE_REASON])
 async def test_taking_an_instance_offline_keeps_an_administrators_weight_protected(start, reason):
-    world = await start_world(start)
+    probe = await start_probe(start)
     for request in (REGISTER, SET_WEIGHT):
-        assert await world.is_allowed("root", request)
+        assert await probe.is_allowed("root", request)
     for request in (("POST", OFFLINE[1], {"reason": reason}), ONLINE):
-        assert await world.is_allowed("editor", request)
-        assert not await world.is_allowed("editor", ("DELETE", SET_WEIGHT[1], None))
-    [override] = world.registry.catalog.durable_records.overrides.values()
+        assert await probe.is_allowed("editor", request)
+        assert not await probe.is_allowed("editor", ("DELETE", SET_WEIGHT[1], None))
+    [override] = probe.registry.catalog.durable_records.overrides.values()
     assert (override.enabled, override.weight) == (None, 2)
 
 
 async def test_user_without_an_enforced_role_cannot_override_an_unknown_instance(start):
-    world = await start_world(start)
+    probe = await start_probe(start)
     for method, path, body in (OFFLINE, SET_WEIGHT):
-        status, _, _ = await world.registry.request(method, path, json=body, token=world.tokens["editor"])
+        status, _, _ = await probe.registry.request(method, path, json=body, token=probe.tokens["editor"])
         assert status == 404
 
 
 @pytest.mark.parametrize("service_roles", [False, True])
 async def test_users_can_create_a_limited_number_of_overrides(start, monkeypatch, service_roles):
     monkeypatch.setattr(record_writer, "MAX_CLIENT_OVERRIDES", 1)
-    world = await start_world(start, service_roles=service_roles)
+    probe = await start_probe(start, service_roles=service_roles)
     for name, request in (("orders", REGISTER), ("orders", OFFLINE), ("NAME", REGISTER)):
-        assert await world.is_allowed("editor", request, name)
+        assert await probe.is_allowed("editor", request, name)
     for method, path, body in (OFFLINE, SET_WEIGHT):
-        status, _, _ = await world.registry.request(method, path, json=body, token=world.tokens["editor"])
+        status, _, _ = await probe.registry.request(method, path, json=body, token=probe.tokens["editor"])
         assert status == 429
         # A Nacos update has its own limit, and cannot be converted into a lasting override.
-        assert await world.is_allowed("editor", GO_OFFLINE[1], "NAME")
-    assert await world.is_allowed("editor", SET_WEIGHT, "orders")
-    assert await world.is_allowed("root", OFFLINE, "NAME")
+        assert await probe.is_allowed("editor", GO_OFFLINE[1], "NAME")
+    assert await probe.is_allowed("editor", SET_WEIGHT, "orders")
+    assert await probe.is_allowed("root", OFFLINE, "NAME")
 
 
 async def test_nacos_update_does_not_make_an_override_expire(start):
-    world = await start_world(start)
+    probe = await start_probe(start)
     for request in (REGISTER, OFFLINE, GO_OFFLINE[1]):
-        assert await world.is_allowed("root", request)
-    assert not await world.is_allowed("editor", SET_WEIGHT)
-    [override] = world.registry.catalog.durable_records.overrides.values()
+        assert await probe.is_allowed("root", request)
+    assert not await probe.is_allowed("editor", SET_WEIGHT)
+    [override] = probe.registry.catalog.durable_records.overrides.values()
     assert override.reason == "disk swap"
 
 
@@ -271,12 +273,12 @@ async def test_nacos_update_does_not_make_an_override_expire(start):
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("user", USERS)
 async def test_console_offers_take_offline_together_with_remove(start, user, service_roles):
-    world = await start_world(start, service_roles=service_roles)
-    assert await world.is_allowed("root", REGISTER)
+    probe = await start_probe(start, service_roles=service_roles)
+    assert await probe.is_allowed("root", REGISTER)
     page = f"/console/services/public/DEFAULT_GROUP/orders/instances/{KEY}"
-    overrides = world.registry.catalog.durable_records.overrides
+    overrides = probe.registry.catalog.durable_records.overrides
     allowed = user in WRITERS[service_roles]
-    async with visitor(world.registry) as browser:
+    async with visitor(probe.registry) as browser:
         await browser.open("/console/login")
         await browser.log_in(user, SECRET)
         await browser.open(page)
@@ -286,7 +288,7 @@ async def test_console_offers_take_offline_together_with_remove(start, user, ser
                 await browser.open(f"{page}/{action}")
                 await browser.submit()
                 assert len(overrides) == count
-            assert await world.is_allowed("root", OFFLINE)
+            assert await probe.is_allowed("root", OFFLINE)
             await browser.open(page)
             assert ">Bring online<" in browser.text
             await browser.open(f"{page}/online")
@@ -302,7 +304,7 @@ async def kubernetes(start):
         api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
         registry = await start(api, auth="kubernetes", administrator_accounts=("ops/admin",))
         tokens = {"pod": key.token(uid="u1"), "other pod": key.token(uid="u2"), "account": key.token(uid="")}
-        yield World(registry, tokens | {"root": key.token(account="ops/admin")})
+        yield PermissionProbe(registry, tokens | {"root": key.token(account="ops/admin")})
 
 
 async def test_pod_can_take_only_its_own_instance_offline(kubernetes):
@@ -371,17 +373,17 @@ async def test_pod_cannot_undo_an_administrators_change_on_an_older_replica(kube
 @pytest.mark.parametrize("service_roles", [False, True])
 @pytest.mark.parametrize("setting", ["nacos", "nacos_http"])
 async def test_records_require_an_enforced_role_while_the_nacos_api_is_off(start, setting, service_roles):
-    world = await start_world(start, service_roles=service_roles, **{setting: False})
+    probe = await start_probe(start, service_roles=service_roles, **{setting: False})
     for request in (REGISTER, OFFLINE, ONLINE):
-        assert await world.is_allowed("editor", request)
+        assert await probe.is_allowed("editor", request)
     for request in (SET_WEIGHT, SET_SETTINGS, REGISTER_PERSISTENT):
-        assert await world.is_allowed("editor", request) is service_roles
+        assert await probe.is_allowed("editor", request) is service_roles
 
     # Taking a persistent instance offline requires the same permission as deleting it.
     entry = Entry(service="db", ephemeral=False, **ADDRESS)
-    await world.registry.server.record_writer.write_persistent_entry(entry)
+    await probe.registry.server.record_writer.write_persistent_entry(entry)
     for request in (OFFLINE, ONLINE, DELETE_PERSISTENT[0]):
-        assert await world.is_allowed("editor", request, "db") is service_roles
+        assert await probe.is_allowed("editor", request, "db") is service_roles
 
 
 @pytest.mark.slow

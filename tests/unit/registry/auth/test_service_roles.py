@@ -70,7 +70,7 @@ def make_scope(key):
     return {"namespace": key.namespace, "group": key.group, "service": key.name}
 
 
-class World:
+class ServiceRolesHarness:
     """A registry with the users and services above."""
 
     def __init__(self, registry):
@@ -114,26 +114,28 @@ class World:
 
 
 async def start_with_roles(start, **settings):
-    world = World(await start_with_users(lambda **more: start(check_type="none", **settings, **more)))
-    logins, writer = world.server.logins, world.server.record_writer
+    harness = ServiceRolesHarness(
+        await start_with_users(lambda **more: start(check_type="none", **settings, **more))
+    )
+    logins, writer = harness.server.logins, harness.server.record_writer
     for name in ALLOWED:
         if name in ROLES:
             await logins.users.create_user(name, SECRET, by=UNRESTRICTED_CLIENT)
-        world.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
+        harness.tokens[name] = (await logins.log_in(name, SECRET, peer="127.0.0.1")).access_token
     for name, grants in ROLES.items():
-        await world.put_role(name, users=[name], **grants)
+        await harness.put_role(name, users=[name], **grants)
     for key in ADDRESSES:
-        world.register(key)
+        harness.register(key)
         persistent = msgspec.structs.replace(make_entry(key, 5432), ephemeral=False)
         await writer.write_persistent_instance(PersistentInstance(entry=persistent))
         await writer.write_override(persistent.ref, Override(weight=2.0))
         await writer.write_service_settings(key, ServiceSettings(protect_threshold=0.5))
-    world.registry.core.complete_initial_sync()
-    return world
+    harness.registry.core.complete_initial_sync()
+    return harness
 
 
 @pytest.fixture
-async def world(start):
+async def harness(start):
     return await start_with_roles(start, service_roles=True, nacos_grpc=True, grpc_port=0)
 
 
@@ -157,8 +159,8 @@ def assert_hides_unreadable(user, request, text):
 
 @pytest.mark.slow
 @every_user
-async def test_native_routes_enforce_service_roles(world, user):
-    routes = [route for route in world.server.routes() if route.path != "/openapi.json"]
+async def test_native_routes_enforce_service_roles(harness, user):
+    routes = [route for route in harness.server.routes() if route.path != "/openapi.json"]
     assert sum("{service}" in route.path for route in routes) > 15
     for route, key in ((route, key) for route in routes for key in ADDRESSES):
         names_service = "{service}" in route.path
@@ -167,7 +169,7 @@ async def test_native_routes_enforce_service_roles(world, user):
         takes_namespace = any(p.name == "namespace" and p.location == "query" for p in route.parameters)
         target = fill_path(route.path, key) + f"?namespace={key.namespace}" * takes_namespace
         body = {"ip": ADDRESSES[key], "port": 80} if route.body else None
-        status, text = await world.send(user, route.method, target, body)
+        status, text = await harness.send(user, route.method, target, body)
         needed = "r" if route.method == "GET" else "w"
         is_denied = names_service and needed not in ALLOWED[user][key]
         assert (status == 403 and DENIED in text) == is_denied, (route.method, target, text)
@@ -176,8 +178,8 @@ async def test_native_routes_enforce_service_roles(world, user):
 
 @pytest.mark.slow
 @every_user
-async def test_nacos_http_calls_enforce_service_roles(world, user):
-    api = world.server.nacos_http
+async def test_nacos_http_calls_enforce_service_roles(harness, user):
+    api = harness.server.nacos_http
     calls = api._calls | {pattern.pattern: call for pattern, call in api._patterns}
     assert sum("/ns/" in line for line in calls) > 50
     for line, key in ((line, key) for line in calls for key in ADDRESSES):
@@ -186,13 +188,13 @@ async def test_nacos_http_calls_enforce_service_roles(world, user):
         query = {"namespaceId": key.namespace, "pageNo": 1, "pageSize": 10}
         if method == "GET":
             target = f"{path}?{urlencode(query | {'key': f'{key.namespace}##{key.name}'})}"
-            assert_hides_unreadable(user, target, (await world.send(user, method, target))[1])
+            assert_hides_unreadable(user, target, (await harness.send(user, method, target))[1])
             target = f"{path}?{urlencode(query | {'withInstances': 'true'})}"
-            assert_hides_unreadable(user, target, (await world.send(user, method, target))[1])
+            assert_hides_unreadable(user, target, (await harness.send(user, method, target))[1])
         if "/ns/" not in path or call.is_public:
             continue
         query |= {"serviceName": f"{key.group}@@{key.name}", "ip": ADDRESSES[key], "port": 80}
-        status, text = await world.send(user, method, f"{path}?{urlencode(query)}")
+        status, text = await harness.send(user, method, f"{path}?{urlencode(query)}")
         is_denied = ("r" if method == "GET" else "w") not in ALLOWED[user][key]
         if call.admin_only:
             assert (status == 403) == (user != "root"), (line, text)
@@ -201,7 +203,7 @@ async def test_nacos_http_calls_enforce_service_roles(world, user):
 
 
 @every_user
-async def test_nacos_grpc_requests_enforce_service_roles(world, user):
+async def test_nacos_grpc_requests_enforce_service_roles(harness, user):
     needs = {
         "InstanceRequest": "w",
         "PersistentInstanceRequest": "w",
@@ -211,20 +213,20 @@ async def test_nacos_grpc_requests_enforce_service_roles(world, user):
         "ServiceListRequest": "",
         "NamingFuzzyWatchRequest": "",
     }
-    kinds = [kind for kind in world.server.nacos_grpc._request_handlers if not kind.startswith("Config")]
-    async with connected(world.server.grpc_port) as raw:
+    kinds = [kind for kind in harness.server.nacos_grpc._request_handlers if not kind.startswith("Config")]
+    async with connected(harness.server.grpc_port) as raw:
         for kind, key in ((kind, key) for kind in kinds for key in ADDRESSES):
             for subscribe in (True, False):
                 body = {"type": "registerInstance", "instance": an_instance(), "subscribe": subscribe}
-                text = await world.ask_grpc(raw, user, kind, key, pageSize=10, **body)
+                text = await harness.ask_grpc(raw, user, kind, key, pageSize=10, **body)
                 assert (DENIED in text) == (needs[kind] not in ALLOWED[user][key]), (kind, key, text)
                 assert_hides_unreadable(user, key.name if needs[kind] else "", text)
 
 
 @pytest.mark.slow
 @every_user
-async def test_console_pages_enforce_service_roles(world, user):
-    routes = world.server.application.router.routes()
+async def test_console_pages_enforce_service_roles(harness, user):
+    routes = harness.server.application.router.routes()
     entrance = next(r for r in routes if r.resource.canonical == "/console").handler.__self__
     paths = [p.path for p in entrance._load_console()._pages if p.method == "GET" and "live" not in p.path]
     targets = {
@@ -232,7 +234,7 @@ async def test_console_pages_enforce_service_roles(world, user):
     }
     targets |= dict.fromkeys(("/console/search?q=s", "/console/search?q=10."))
     for target, key in targets.items():
-        status, text = await world.send(user, "GET", target, Accept="text/html")
+        status, text = await harness.send(user, "GET", target, Accept="text/html")
         assert status < 500, target
         if key is not None:
             assert (status == 403) == ("r" not in ALLOWED[user][key]), target
@@ -240,9 +242,9 @@ async def test_console_pages_enforce_service_roles(world, user):
 
 
 @every_user
-async def test_sessions_enforce_service_roles(world, user):
+async def test_sessions_enforce_service_roles(harness, user):
     for key, allowed in ALLOWED[user].items():
-        session = await world.registry.open_raw_session(token=world.tokens[user])
+        session = await harness.registry.open_raw_session(token=harness.tokens[user])
         await session.attach(key.name)
         reply = await session.ask(protocol.Register(id=1, entries=[make_entry(key, 81)]))
         assert isinstance(reply, protocol.Done if "w" in allowed else protocol.Refused)
@@ -255,32 +257,32 @@ async def test_sessions_enforce_service_roles(world, user):
 
 
 @pytest.mark.slow
-async def test_lists_and_counts_contain_exactly_the_readable_services(world):
+async def test_lists_and_counts_contain_exactly_the_readable_services(harness):
     hidden = Entry(namespace="dev", service="billing", ip="10.2.2.2", port=80)
-    world.registry.core.register_http_instance(http_lease_id(hidden), hidden)
+    harness.registry.core.register_http_instance(http_lease_id(hidden), hidden)
     for path in (
         *("/services", "/instances", "/prometheus/sd", "/settings", "/overrides", "/persistent-instances"),
         *("/console/services", "/nacos/v2/ns/service/list", "/nacos/v1/ns/catalog/services"),
     ):
         name = "namespaceId" if "nacos" in path else "namespace"
-        _, text = await world.send("orders-writer", "GET", f"{path}?{name}=dev")
+        _, text = await harness.send("orders-writer", "GET", f"{path}?{name}=dev")
         assert ("orders" in text, "billing" in text) == (True, False), path
-    _, text = await world.send("orders-writer", "GET", "/namespaces")
+    _, text = await harness.send("orders-writer", "GET", "/namespaces")
     assert [(n["namespace"], n["services"], n["instances"]) for n in json.loads(text)["namespaces"]] == [
         ("dev", 1, 2)
     ]
 
 
 @pytest.mark.slow
-async def test_the_console_explains_a_denial_and_editors_cannot_manage_users(world):
+async def test_the_console_explains_a_denial_and_editors_cannot_manage_users(harness):
     path = "/console/services/dev/DEFAULT_GROUP/orders/instances/10.1.1.1:80:DEFAULT/remove"
-    assert DENIED in (await world.send("viewer", "GET", path))[1]
-    assert DENIED not in (await world.send("editor", "GET", path))[1]
-    assert (await world.send("editor", "GET", "/roles"))[0] == 403
-    assert (await world.send("editor", "GET", "/users"))[0] == 403
+    assert DENIED in (await harness.send("viewer", "GET", path))[1]
+    assert DENIED not in (await harness.send("editor", "GET", path))[1]
+    assert (await harness.send("editor", "GET", "/roles"))[0] == 403
+    assert (await harness.send("editor", "GET", "/users"))[0] == 403
 
 
-async def test_an_editor_changes_records_except_those_of_pods_and_administrators(world):
+async def test_an_editor_changes_records_except_those_of_pods_and_administrators(harness):
     instance = "/services/orders/instances/10.1.1.1:80"
     persistent = {"ip": "10.1.1.2", "port": 80, "ephemeral": False}
     for user, method, path, body, status in (
@@ -296,13 +298,13 @@ async def test_an_editor_changes_records_except_those_of_pods_and_administrators
         ("editor", "PUT", "/services/a/instances/10.1.1.2:80/override", {"weight": 2}, 403),
         ("editor", "DELETE", "/services/a/instances/10.1.1.2:80", None, 403),
     ):
-        found, text = await world.send(user, method, f"{path}?namespace=dev", body)
+        found, text = await harness.send(user, method, f"{path}?namespace=dev", body)
         assert found == status, (user, method, path, text)
 
 
 @pytest.mark.slow
-async def test_roles_are_managed_with_the_cli_and_with_manifests(world, tmp_path):
-    cli = Cli.as_user(world.registry, "root", tmp_path)
+async def test_roles_are_managed_with_the_cli_and_with_manifests(harness, tmp_path):
+    cli = Cli.as_user(harness.registry, "root", tmp_path)
     await cli.run("roles", "set", "team", "--user", "ann", "--read-services", "dev/*/ord*")
     found = await cli.run("roles", "check", "ann", "--service", "dev/DEFAULT_GROUP/orders")
     assert "read    dev/*/ord*  role team" in found.output
@@ -312,7 +314,7 @@ async def test_roles_are_managed_with_the_cli_and_with_manifests(world, tmp_path
     await cli.run("roles", "set", "viewer", "--user", "ann")
     await cli.run("roles", "check", "ann", "--service", "orders", "--namespace", "prod")
 
-    roles = world.registry.server.auth_records.roles
+    roles = harness.registry.server.auth_records.roles
     before, exported = dict(roles), [one for one in await cli.export() if one["kind"] == "Role"]
     for name in before:
         await cli.run("roles", "delete", name)
@@ -321,8 +323,8 @@ async def test_roles_are_managed_with_the_cli_and_with_manifests(world, tmp_path
     assert [one for one in await cli.export() if one["kind"] == "Role"] == exported
 
 
-async def test_an_export_warns_if_it_omits_unreadable_services(world, tmp_path):
-    cli = Cli.as_user(world.registry, "dev-reader", tmp_path)
+async def test_an_export_warns_if_it_omits_unreadable_services(harness, tmp_path):
+    cli = Cli.as_user(harness.registry, "dev-reader", tmp_path)
     assert "may be missing" not in (await cli.run("export", "--namespace", "dev")).output
     output = (await cli.run("export", "-A")).output
     assert "service records may be missing" in output
@@ -333,9 +335,9 @@ async def test_an_export_warns_if_it_omits_unreadable_services(world, tmp_path):
 
 
 @pytest.mark.parametrize("by_pattern", [False, True])
-async def test_a_session_subscription_pauses_while_access_is_lost(world, by_pattern):
-    await world.let_ann_read("dev")
-    session = await world.registry.open_raw_session(token=world.tokens["ann"])
+async def test_a_session_subscription_pauses_while_access_is_lost(harness, by_pattern):
+    await harness.let_ann_read("dev")
+    session = await harness.registry.open_raw_session(token=harness.tokens["ann"])
     if by_pattern:
         await session.ask(protocol.Follow(id=1, namespace="dev", pattern="*"), protocol.Followed)
     else:
@@ -343,87 +345,87 @@ async def test_a_session_subscription_pauses_while_access_is_lost(world, by_patt
     first = await session.hear(protocol.Snapshot)
     await session.say(protocol.Ack(revision=first.revision, **make_scope(ORDERS)))
     await session.ask(protocol.Ping(n=0), protocol.Pong)
-    await world.let_ann_read("prod")
+    await harness.let_ann_read("prod")
     assert (await session.hear(protocol.Omitted)).problem.code == "forbidden"
-    world.register(ORDERS, 81)
+    harness.register(ORDERS, 81)
     created = Entry(namespace="dev", service="new", ip="10.2.2.2", port=80)
-    world.registry.core.register_http_instance(http_lease_id(created), created)
+    harness.registry.core.register_http_instance(http_lease_id(created), created)
     await session.ask(protocol.Ping(n=1), protocol.Pong)
-    assert world.registry.core.subscriptions.subscription_count == 0
-    await world.let_ann_read("dev")
+    assert harness.registry.core.subscriptions.subscription_count == 0
+    await harness.let_ann_read("dev")
     lists = [await session.hear(protocol.Snapshot) for _ in range(1 + by_pattern)]
     assert {one.service: len(one.instances) for one in lists} == {"orders": 3} | (
         {"new": 1} if by_pattern else {}
     )
 
 
-async def test_a_rejected_subscription_starts_when_access_is_granted(world):
-    session = await world.registry.open_raw_session(token=world.tokens["ann"])
+async def test_a_rejected_subscription_starts_when_access_is_granted(harness):
+    session = await harness.registry.open_raw_session(token=harness.tokens["ann"])
     assert (await session.refused(protocol.Subscribe(id=1, **make_scope(ORDERS)))).code == "forbidden"
-    await world.let_ann_read("dev")
+    await harness.let_ann_read("dev")
     await session.hear(protocol.Snapshot)
 
 
-async def test_a_reconnecting_client_cannot_claim_lists_that_it_cannot_read(world):
-    session = await world.registry.open_raw_session(token=world.tokens["ann"])
+async def test_a_reconnecting_client_cannot_claim_lists_that_it_cannot_read(harness):
+    session = await harness.registry.open_raw_session(token=harness.tokens["ann"])
     held = [protocol.HeldList(group=ORDERS.group, service="orders", revision="", digest="")]
     await session.ask(protocol.Follow(id=1, namespace="dev", pattern="*", held=held), protocol.Followed)
     await session.hear(protocol.Omitted)
     await session.ask(protocol.Subscribe(id=2, named=False, **make_scope(ORDERS)), protocol.Vanished)
 
 
-async def test_a_grpc_subscription_pauses_while_access_is_lost(world):
-    await world.let_ann_read("dev")
-    async with connected(world.server.grpc_port) as raw:
-        await world.ask_grpc(raw, "ann", "SubscribeServiceRequest", ORDERS, subscribe=True)
+async def test_a_grpc_subscription_pauses_while_access_is_lost(harness):
+    await harness.let_ann_read("dev")
+    async with connected(harness.server.grpc_port) as raw:
+        await harness.ask_grpc(raw, "ann", "SubscribeServiceRequest", ORDERS, subscribe=True)
         await raw.pushed()
-        await world.let_ann_read()
-        world.register(ORDERS, 81)
-        assert world.registry.core.subscriptions.subscription_count == 0
-        world.register(ORDERS, 82)
-        await world.let_ann_read("dev")
+        await harness.let_ann_read()
+        harness.register(ORDERS, 81)
+        assert harness.registry.core.subscriptions.subscription_count == 0
+        harness.register(ORDERS, 82)
+        await harness.let_ann_read("dev")
         assert sorted(ports(await raw.pushed())) == [80, 81, 82, 5432]
 
 
-async def test_a_udp_subscription_ends_when_access_is_lost(world):
-    await world.let_ann_read("dev")
+async def test_a_udp_subscription_ends_when_access_is_lost(harness):
+    await harness.let_ann_read("dev")
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
         target = (
             f"/nacos/v1/ns/instance/list?namespaceId=dev&serviceName=orders&udpPort={udp.getsockname()[1]}"
         )
         for namespace, count in (("prod", 0), ("dev", 1)):
-            await world.send("ann", "GET", target, **{"User-Agent": "Nacos-Java-Client:v1.4.8"})
-            await world.let_ann_read(namespace)
-            await world.send("ann", "GET", target, **{"User-Agent": "Nacos-Java-Client:v1.4.8"})
-            assert len(list(world.server.nacos_context.iter_subscriptions())) == count
+            await harness.send("ann", "GET", target, **{"User-Agent": "Nacos-Java-Client:v1.4.8"})
+            await harness.let_ann_read(namespace)
+            await harness.send("ann", "GET", target, **{"User-Agent": "Nacos-Java-Client:v1.4.8"})
+            assert len(list(harness.server.nacos_context.iter_subscriptions())) == count
 
 
-async def test_a_long_poll_is_authorized_again_before_it_responds(world):
-    await world.let_ann_read("dev")
+async def test_a_long_poll_is_authorized_again_before_it_responds(harness):
+    await harness.let_ann_read("dev")
     target = "/services/orders?namespace=dev"
-    revision = json.loads((await world.send("ann", "GET", target))[1])["revision"]
-    poll = asyncio.create_task(world.send("ann", "GET", f"{target}&wait=20&revision={revision}"))
-    await until(lambda: world.server.long_polls.count)
-    await world.let_ann_read()
-    world.register(ORDERS, 81)
+    revision = json.loads((await harness.send("ann", "GET", target))[1])["revision"]
+    poll = asyncio.create_task(harness.send("ann", "GET", f"{target}&wait=20&revision={revision}"))
+    await until(lambda: harness.server.long_polls.count)
+    await harness.let_ann_read()
+    harness.register(ORDERS, 81)
     assert (await poll)[0] == 403
 
 
 @pytest.mark.slow
-async def test_live_updates_of_an_unreadable_service_are_denied(world):
-    status, _ = await world.send("dev-reader", "GET", f"/console/live?{urlencode(make_scope(PAYMENTS))}")
+async def test_live_updates_of_an_unreadable_service_are_denied(harness):
+    status, _ = await harness.send("dev-reader", "GET", f"/console/live?{urlencode(make_scope(PAYMENTS))}")
     assert status == 403
 
 
 @pytest.mark.slow
-async def test_a_session_loses_its_instances_with_its_write_access(world):
-    session = await world.registry.open_raw_session(token=world.tokens["orders-writer"])
+async def test_a_session_loses_its_instances_with_its_write_access(harness):
+    session = await harness.registry.open_raw_session(token=harness.tokens["orders-writer"])
     await session.attach()
     await session.register(make_entry(ORDERS, 81))
-    instances = world.registry.catalog.get_service(ORDERS).instances
+    instances = harness.registry.catalog.get_service(ORDERS).instances
     assert len(instances) == 3
-    await world.put_role("orders-writer")
+    await harness.put_role("orders-writer")
     assert (await session.ws.receive(timeout=10)).data == 4005
     assert len(instances) == 2
 
@@ -468,11 +470,11 @@ async def test_pods_keep_their_access_and_anonymous_clients_need_a_role(start):
 
 
 async def test_service_roles_are_shown_as_not_enforced_without_the_flag(start):
-    world = await start_with_roles(start)
+    harness = await start_with_roles(start)
     body = {"ip": "10.0.0.1", "port": 80}
-    assert (await world.send("dev-reader", "POST", "/services/a/instances?namespace=prod", body))[0] == 201
+    assert (await harness.send("dev-reader", "POST", "/services/a/instances?namespace=prod", body))[0] == 201
     for path in ("/roles", "/permissions", "/console/roles", "/console/roles/viewer", "/console/account"):
-        _, text = await world.send("root", "GET", path)
+        _, text = await harness.send("root", "GET", path)
         assert "not enforced" in text, path
         assert "--service-roles" in text, path
 
@@ -488,7 +490,7 @@ def test_service_roles_flag_requires_authentication():
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["r", "w", "rw"])
 async def test_nacos_permissions_read_back_as_given(start, action):
-    world = await start_with_roles(start)
+    harness = await start_with_roles(start)
     resources = [
         "shop:*:*",
         "shop:*:config/*",
@@ -498,26 +500,26 @@ async def test_nacos_permissions_read_back_as_given(start, action):
         ":g:naming/a:*",
         "shop:*:naming/*",
     ]
-    await world.call_nacos("POST", "roles", role="team", username="ann")
+    await harness.call_nacos("POST", "roles", role="team", username="ann")
     for resource in resources:
-        await world.call_nacos("POST", "permissions", role="team", resource=resource, action=action)
-    role = json.loads((await world.send("root", "GET", "/roles/team"))[1])
+        await harness.call_nacos("POST", "permissions", role="team", resource=resource, action=action)
+    role = json.loads((await harness.send("root", "GET", "/roles/team"))[1])
     del role["role"]
-    await world.put_role("team", **role)
+    await harness.put_role("team", **role)
     for n, resource in enumerate(resources):
-        assert await world.list_permissions("team") == [(one, action) for one in resources[n:]]
-        await world.call_nacos("DELETE", "permissions", role="team", resource=resource, action=action)
+        assert await harness.list_permissions("team") == [(one, action) for one in resources[n:]]
+        await harness.call_nacos("DELETE", "permissions", role="team", resource=resource, action=action)
 
 
 @pytest.mark.parametrize(
     ("resource", "service", "config"),
     [("dev:*:*", 200, 404), ("dev:*:naming/ord*", 200, 403), ("dev:*:config/*", 403, 404)],
 )
-async def test_a_nacos_resource_covers_its_types(world, resource, service, config):
-    await world.call_nacos("POST", "roles", role="team", username="ann")
-    await world.call_nacos("POST", "permissions", role="team", resource=resource, action="r")
-    assert (await world.send("ann", "GET", "/services/orders?namespace=dev"))[0] == service
-    assert (await world.send("ann", "GET", "/configs/orders?namespace=dev"))[0] == config
+async def test_a_nacos_resource_covers_its_types(harness, resource, service, config):
+    await harness.call_nacos("POST", "roles", role="team", username="ann")
+    await harness.call_nacos("POST", "permissions", role="team", resource=resource, action="r")
+    assert (await harness.send("ann", "GET", "/services/orders?namespace=dev"))[0] == service
+    assert (await harness.send("ann", "GET", "/configs/orders?namespace=dev"))[0] == config
 
 
 def test_stored_roles_are_compatible_with_older_versions():
@@ -527,28 +529,28 @@ def test_stored_roles_are_compatible_with_older_versions():
     assert "grants" not in json.loads(RECORD_CODEC.encode_record(RoleChange("team", role)).value)
 
 
-async def test_a_built_in_role_is_assigned_through_the_nacos_api(world):
-    await world.send("root", "DELETE", "/roles/viewer")
-    await world.call_nacos("POST", "roles", role="viewer", username="ann")
-    assert await world.list_permissions("viewer") == [("*:*:*", "r")]
-    assert (await world.send("ann", "GET", "/services/payments?namespace=prod"))[0] == 200
-    await world.call_nacos("POST", "permissions", role="viewer", resource="dev:*:*", action="r")
-    assert await world.list_permissions("viewer") == [("dev:*:*", "r")]
+async def test_a_built_in_role_is_assigned_through_the_nacos_api(harness):
+    await harness.send("root", "DELETE", "/roles/viewer")
+    await harness.call_nacos("POST", "roles", role="viewer", username="ann")
+    assert await harness.list_permissions("viewer") == [("*:*:*", "r")]
+    assert (await harness.send("ann", "GET", "/services/payments?namespace=prod"))[0] == 200
+    await harness.call_nacos("POST", "permissions", role="viewer", resource="dev:*:*", action="r")
+    assert await harness.list_permissions("viewer") == [("dev:*:*", "r")]
 
 
-async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(world):
-    await world.put_role("editor", grants=[{"access": "read", "namespace": "dev"}])
-    await world.call_nacos("POST", "roles", role="editor", username="ann")
-    assert await world.list_permissions("editor") == [("dev:*:config/*", "r")]
-    assert (await world.put_role("editor", users=["ann"]))["grants"] == []
+async def test_a_custom_role_with_a_built_in_name_keeps_its_meaning(harness):
+    await harness.put_role("editor", grants=[{"access": "read", "namespace": "dev"}])
+    await harness.call_nacos("POST", "roles", role="editor", username="ann")
+    assert await harness.list_permissions("editor") == [("dev:*:config/*", "r")]
+    assert (await harness.put_role("editor", users=["ann"]))["grants"] == []
 
 
 @pytest.mark.slow
-async def test_role_forms_keep_every_kind_of_grant(world):
-    roles = world.registry.server.auth_records.roles
+async def test_role_forms_keep_every_kind_of_grant(harness):
+    roles = harness.registry.server.auth_records.roles
     before = dict(roles)
-    await world.send("root", "DELETE", "/roles/viewer")
-    async with visitor(world.registry) as browser:
+    await harness.send("root", "DELETE", "/roles/viewer")
+    async with visitor(harness.registry) as browser:
         await browser.open("/console/login")
         await browser.log_in("root", SECRET)
         for name in ROLES:

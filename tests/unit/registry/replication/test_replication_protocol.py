@@ -45,7 +45,7 @@ from rollbook_registry.replication.core.outbox import ClusterEvent
 from rollbook_registry.replication.core.write_stream import LeaseCopy, ReplicationStream, RingLog
 
 
-class Replica:
+class ProtocolReplica:
     """A protocol instance and its catalog. Its messages stay in ``out`` until the network delivers them."""
 
     def __init__(self, net, ordinal, members, boot, *, saved=None, **config):
@@ -116,7 +116,7 @@ class SimulatedNetwork:
         self.messages = []
 
     def start(self, ordinal, members=(0, 1, 2), boot=None, **options):
-        replica = Replica(self, ordinal, members, boot or f"{ordinal}.1", **options)
+        replica = ProtocolReplica(self, ordinal, members, boot or f"{ordinal}.1", **options)
         self.replicas[ordinal] = replica
         for other in list(self.replicas.values()):
             if other is not replica:

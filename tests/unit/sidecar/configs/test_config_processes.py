@@ -86,127 +86,127 @@ class ProcessHarness:
 
 
 @pytest.fixture
-async def world(tmp_path):
+async def harness(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         http = await stack.enter_async_context(aiohttp.ClientSession())
         yield ProcessHarness(tmp_path, stack, http)
 
 
-async def test_cached_content_survives_a_registry_outage_and_a_restart(world):
-    await world.start_registry()
-    await world.publish("app.yaml", FIRST)
+async def test_cached_content_survives_a_registry_outage_and_a_restart(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", FIRST)
     port = str(free_port())
-    sidecar = await world.start_sidecar(LOOKUP_PORT=port)
-    status, text, headers = await world.get(sidecar, "/configs/app.yaml")
+    sidecar = await harness.start_sidecar(LOOKUP_PORT=port)
+    status, text, headers = await harness.get(sidecar, "/configs/app.yaml")
     assert (status, text, headers["X-Rollbook-Stale"]) == (200, FIRST, "false")
     assert (headers["Config-Type"], headers["Config-Version"]) == ("yaml", "1")
     assert headers["Content-Type"] == "text/plain; charset=utf-8"
     known = headers["ETag"]
-    assert (await world.get(sidecar, "/configs/app.yaml", **{"If-None-Match": known}))[0] == 304
-    assert (await world.get(sidecar, "/configs/none.yaml"))[0] == 404
+    assert (await harness.get(sidecar, "/configs/app.yaml", **{"If-None-Match": known}))[0] == 304
+    assert (await harness.get(sidecar, "/configs/none.yaml"))[0] == 404
 
     waiting = asyncio.create_task(
-        world.get(sidecar, "/configs/app.yaml?wait=60s", **{"If-None-Match": known})
+        harness.get(sidecar, "/configs/app.yaml?wait=60s", **{"If-None-Match": known})
     )
-    created = asyncio.create_task(world.get(sidecar, "/configs/none.yaml?wait=60s"))
+    created = asyncio.create_task(harness.get(sidecar, "/configs/none.yaml?wait=60s"))
     await asyncio.sleep(0.1)
-    await world.publish("app.yaml", "2")
-    await world.publish("none.yaml", "3")
+    await harness.publish("app.yaml", "2")
+    await harness.publish("none.yaml", "3")
     assert (await waiting)[:2] == (200, "2")
     assert (await created)[:2] == (200, "3")
 
-    await world.kill_registry()
-    status, text, headers = await world.get(sidecar, "/configs/app.yaml")
+    await harness.kill_registry()
+    status, text, headers = await harness.get(sidecar, "/configs/app.yaml")
     assert (status, text) == (200, "2")
     await sidecar.end()
-    sidecar = await world.start_sidecar(LOOKUP_PORT=port)
-    status, text, headers = await world.get(sidecar, "/configs/app.yaml")
+    sidecar = await harness.start_sidecar(LOOKUP_PORT=port)
+    status, text, headers = await harness.get(sidecar, "/configs/app.yaml")
     assert (status, text, headers["X-Rollbook-Stale"]) == (200, "2", "true")
     assert int(headers["Age"]) < 60
     # The sidecar cannot tell whether an uncached configuration exists, so it must not return 404.
-    assert (await world.get(sidecar, "/configs/other.yaml"))[0] == 503
-    await world.start_registry()
-    await world.publish("app.yaml", "4")
-    assert (await world.get(sidecar, "/configs/app.yaml?wait=60s", **{"If-None-Match": headers["ETag"]}))[
+    assert (await harness.get(sidecar, "/configs/other.yaml"))[0] == 503
+    await harness.start_registry()
+    await harness.publish("app.yaml", "4")
+    assert (await harness.get(sidecar, "/configs/app.yaml?wait=60s", **{"If-None-Match": headers["ETag"]}))[
         1
     ] == "4"
 
 
-async def test_files_stay_in_sync_with_their_configurations(world):
-    await world.start_registry()
-    await world.publish("app.yaml", FIRST)
-    await world.publish("main", "user: a", namespace="prod", group="DB")
-    sidecar = await world.start_sidecar("app.yaml,prod/DB/main=db/main.yaml,extra.yaml?")
+async def test_files_stay_in_sync_with_their_configurations(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", FIRST)
+    await harness.publish("main", "user: a", namespace="prod", group="DB")
+    sidecar = await harness.start_sidecar("app.yaml,prod/DB/main=db/main.yaml,extra.yaml?")
     await sidecar.wait_for_log_event("config_files_written")
-    assert world.read("app.yaml") == FIRST
-    assert (world.read("db/main.yaml"), world.read("extra.yaml")) == ("user: a", None)
-    await world.publish("extra.yaml", "x")
-    await world.wait_for_file("extra.yaml", "x")
-    await world.publish("app.yaml", "2")
-    await world.wait_for_file("app.yaml", "2")
+    assert harness.read("app.yaml") == FIRST
+    assert (harness.read("db/main.yaml"), harness.read("extra.yaml")) == ("user: a", None)
+    await harness.publish("extra.yaml", "x")
+    await harness.wait_for_file("extra.yaml", "x")
+    await harness.publish("app.yaml", "2")
+    await harness.wait_for_file("app.yaml", "2")
     # The required file is kept in case the application restarts, whereas the optional file is deleted.
-    await world.delete("app.yaml")
-    await world.delete("extra.yaml")
-    await world.wait_for_file("extra.yaml", None)
-    assert world.read("app.yaml") == "2"
+    await harness.delete("app.yaml")
+    await harness.delete("extra.yaml")
+    await harness.wait_for_file("extra.yaml", None)
+    assert harness.read("app.yaml") == "2"
     assert (await sidecar.wait_for_log_event("config_files_kept"))["files"] == ["app.yaml"]
 
 
-async def test_tagged_sidecar_receives_the_gray_release_until_it_ends(world):
-    await world.start_registry()
-    await world.publish("app.yaml", FIRST)
-    await world.publish("app.yaml/gray/tag_canary", "a: canary")
-    sidecar = await world.start_sidecar("app.yaml", CONFIGS_TAG="canary")
-    await world.wait_for_file("app.yaml", "a: canary")
-    assert (await world.get(sidecar, "/configs/app.yaml"))[:2] == (200, "a: canary")
-    await world.delete("app.yaml/gray/tag_canary")
-    await world.wait_for_file("app.yaml", FIRST)
+async def test_tagged_sidecar_receives_the_gray_release_until_it_ends(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", FIRST)
+    await harness.publish("app.yaml/gray/tag_canary", "a: canary")
+    sidecar = await harness.start_sidecar("app.yaml", CONFIGS_TAG="canary")
+    await harness.wait_for_file("app.yaml", "a: canary")
+    assert (await harness.get(sidecar, "/configs/app.yaml"))[:2] == (200, "a: canary")
+    await harness.delete("app.yaml/gray/tag_canary")
+    await harness.wait_for_file("app.yaml", FIRST)
 
 
-async def test_externally_modified_files_are_restored(world):
-    await world.start_registry()
-    await world.publish("app.yaml", "1")
-    sidecar = await world.start_sidecar("app.yaml", REREAD_INTERVAL="200ms")
+async def test_externally_modified_files_are_restored(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", "1")
+    sidecar = await harness.start_sidecar("app.yaml", REREAD_INTERVAL="200ms")
     await sidecar.wait_for_log_event("config_files_written")
-    (world.configs / "app.yaml").write_text("edited")
-    await world.wait_for_file("app.yaml", "1")
+    (harness.configs / "app.yaml").write_text("edited")
+    await harness.wait_for_file("app.yaml", "1")
     # Remove the directory atomically, because the sidecar may still be writing to it.
-    world.configs.rename(world.directory / "removed")
-    await world.wait_for_file("app.yaml", "1")
+    harness.configs.rename(harness.directory / "removed")
+    await harness.wait_for_file("app.yaml", "1")
     # Editors and `sed -i` replace the symlink with a regular file.
-    (world.directory / "saved").write_text("edited")
-    (world.directory / "saved").replace(world.configs / "app.yaml")
-    await world.wait_for_file("app.yaml", "1")
-    await world.publish("app.yaml", "2")
-    await world.wait_for_file("app.yaml", "2")
+    (harness.directory / "saved").write_text("edited")
+    (harness.directory / "saved").replace(harness.configs / "app.yaml")
+    await harness.wait_for_file("app.yaml", "1")
+    await harness.publish("app.yaml", "2")
+    await harness.wait_for_file("app.yaml", "2")
 
 
-async def test_startup_probe_waits_for_the_files_and_reports_the_reason(world):
-    sidecar = await world.start_sidecar("app.yaml,other.yaml", HOOKS_PORT=str(hooks := free_port()))
+async def test_startup_probe_waits_for_the_files_and_reports_the_reason(harness):
+    sidecar = await harness.start_sidecar("app.yaml,other.yaml", HOOKS_PORT=str(hooks := free_port()))
 
     async def startup():
-        async with world._http.get(f"http://127.0.0.1:{hooks}/startup") as response:
+        async with harness._http.get(f"http://127.0.0.1:{hooks}/startup") as response:
             return response.status, (await response.json()).get("detail", "")
 
     async def read_reason():
         """Read the file that explains the wait. The sidecar updates it after the startup probe's response."""
         with contextlib.suppress(FileNotFoundError):
-            return (world.configs / "..waiting").read_text()
+            return (harness.configs / "..waiting").read_text()
         return "not written yet"
 
     await until(startup, lambda seen: "no registry is reachable" in seen[1], "the reason is shown")
-    await world.start_registry()
-    await world.publish("app.yaml", "1")
+    await harness.start_registry()
+    await harness.publish("app.yaml", "1")
     await until(startup, lambda seen: "other.yaml does not exist" in seen[1], "the reason is shown")
     await until(
         read_reason,
         lambda reason: "public/DEFAULT_GROUP/other.yaml" in reason and "app.yaml" not in reason,
         "the file names only the missing configuration",
     )
-    assert world.read("app.yaml") is None, "no file is written until all are available"
-    await world.publish("other.yaml", "2")
+    assert harness.read("app.yaml") is None, "no file is written until all are available"
+    await harness.publish("other.yaml", "2")
     await until(startup, lambda seen: seen[0] == 200, "the application may start")
-    assert (world.read("app.yaml"), world.read("other.yaml")) == ("1", "2")
+    assert (harness.read("app.yaml"), harness.read("other.yaml")) == ("1", "2")
     await until(read_reason, lambda reason: reason == "", "the file is empty")
     assert any(
         "no registry is reachable" in entry["reason"]
@@ -214,109 +214,109 @@ async def test_startup_probe_waits_for_the_files_and_reports_the_reason(world):
     )
 
 
-async def test_files_are_kept_while_the_registry_is_down(world):
-    await world.start_registry()
-    await world.publish("app.yaml", "1")
-    sidecar = await world.start_sidecar("app.yaml,extra.yaml?")
-    await world.wait_for_file("app.yaml", "1")
-    await world.kill_registry()
+async def test_files_are_kept_while_the_registry_is_down(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", "1")
+    sidecar = await harness.start_sidecar("app.yaml,extra.yaml?")
+    await harness.wait_for_file("app.yaml", "1")
+    await harness.kill_registry()
     await sidecar.end()
-    sidecar = await world.start_sidecar("app.yaml,extra.yaml?")
+    sidecar = await harness.start_sidecar("app.yaml,extra.yaml?")
 
     async def state():
-        return (await world.state(sidecar))["config_files"]
+        return (await harness.state(sidecar))["config_files"]
 
     await until(state, lambda seen: not seen["waiting_for"], "the application may start")
-    assert world.read("app.yaml") == "1"
+    assert harness.read("app.yaml") == "1"
     assert not sidecar.find_log_events("config_files_written")
-    await world.start_registry()
-    await world.publish("app.yaml", "2")
-    await world.wait_for_file("app.yaml", "2")
+    await harness.start_registry()
+    await harness.publish("app.yaml", "2")
+    await harness.wait_for_file("app.yaml", "2")
 
 
-async def test_files_are_recreated_from_the_disk_cache_without_a_registry(world):
+async def test_files_are_recreated_from_the_disk_cache_without_a_registry(harness):
     """Simulate a reboot that clears the files on tmpfs but preserves the disk cache."""
-    await world.start_registry()
-    await world.publish("app.yaml", "1")
+    await harness.start_registry()
+    await harness.publish("app.yaml", "1")
     port = str(free_port())
-    sidecar = await world.start_sidecar("app.yaml", LOOKUP_PORT=port)
-    await world.wait_for_file("app.yaml", "1")
+    sidecar = await harness.start_sidecar("app.yaml", LOOKUP_PORT=port)
+    await harness.wait_for_file("app.yaml", "1")
     await sidecar.end()
-    await world.kill_registry()
-    world.configs.rename(world.directory / "gone")
-    await world.start_sidecar("app.yaml", LOOKUP_PORT=port)
-    await world.wait_for_file("app.yaml", "1")
+    await harness.kill_registry()
+    harness.configs.rename(harness.directory / "gone")
+    await harness.start_sidecar("app.yaml", LOOKUP_PORT=port)
+    await harness.wait_for_file("app.yaml", "1")
 
 
-async def test_waiting_reason_includes_the_registry_error(world):
-    await world.start_registry("--nacos-auth", "true")
-    sidecar = await world.start_sidecar("app.yaml")
+async def test_waiting_reason_includes_the_registry_error(harness):
+    await harness.start_registry("--nacos-auth", "true")
+    sidecar = await harness.start_sidecar("app.yaml")
     reason = (await sidecar.wait_for_log_event("application_waits"))["reason"]
     assert "authentication is required" in reason
-    status, problem, _ = await world.get(sidecar, "/configs/app.yaml")
+    status, problem, _ = await harness.get(sidecar, "/configs/app.yaml")
     assert (status, "unauthenticated" in problem) == (401, True)
 
 
-async def test_rapid_changes_are_written_atomically_and_in_order(world):
-    await world.start_registry()
+async def test_rapid_changes_are_written_atomically_and_in_order(harness):
+    await harness.start_registry()
     size = 500_000
     texts = [f"{n} " + "x" * size for n in range(40)]
-    await world.publish("app.yaml", texts[0])
-    await world.start_sidecar("app.yaml")
-    await world.wait_for_file("app.yaml", texts[0])
+    await harness.publish("app.yaml", texts[0])
+    await harness.start_sidecar("app.yaml")
+    await harness.wait_for_file("app.yaml", texts[0])
     seen = []
 
     def watch(stop):
         while not stop.is_set():
-            text = world.read("app.yaml")
+            text = harness.read("app.yaml")
             if not seen or text != seen[-1]:
                 seen.append(text)
 
     stop = asyncio.Event()
     watching = asyncio.create_task(asyncio.to_thread(watch, stop))
     for text in texts[1:]:
-        await world.publish("app.yaml", text)
-    await world.wait_for_file("app.yaml", texts[-1])
+        await harness.publish("app.yaml", text)
+    await harness.wait_for_file("app.yaml", texts[-1])
     stop.set()
     await watching
     # The reader saw only complete versions, in the order in which they were published.
     assert [texts.index(text) for text in seen] == sorted({texts.index(text) for text in seen})
 
 
-async def test_reload_request_is_retried_until_the_application_accepts_it(world):
-    await world.start_registry()
-    await world.publish("app.yaml", "1")
+async def test_reload_request_is_retried_until_the_application_accepts_it(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", "1")
     requests: asyncio.Queue[bytes] = asyncio.Queue()
     statuses = ["503 Busy", "204 OK", "204 OK"]
 
     async def handle(reader, writer):
         requests.put_nowait((await reader.readuntil(b"\r\n\r\n")).splitlines()[0])
-        requests.put_nowait(world.read("app.yaml"))
+        requests.put_nowait(harness.read("app.yaml"))
         writer.write(f"HTTP/1.1 {statuses.pop(0)}\r\n\r\n".encode())
         writer.close()
 
     async with await asyncio.start_server(handle, "127.0.0.1", 0) as server, asyncio.timeout(60):
         port = server.sockets[0].getsockname()[1]
-        sidecar = await world.start_sidecar(
+        sidecar = await harness.start_sidecar(
             "app.yaml", CONFIGS_RELOAD=f"http://localhost:{port}/actuator/refresh"
         )
-        await world.wait_for_file("app.yaml", "1")
+        await harness.wait_for_file("app.yaml", "1")
         assert requests.empty(), "the application has not started"
-        await world.publish("app.yaml", "2")
+        await harness.publish("app.yaml", "2")
         for _ in range(2):
             assert await requests.get() == b"POST /actuator/refresh HTTP/1.1"
             assert await requests.get() == "2"
 
         async def reload():
-            return (await world.state(sidecar))["config_reload"]
+            return (await harness.state(sidecar))["config_reload"]
 
         await until(reload, lambda seen: seen == {"state": "done", "error": ""}, "the reload is done")
-        metrics = (await world.get(sidecar, "/metrics"))[1]
+        metrics = (await harness.get(sidecar, "/metrics"))[1]
         assert "rollbook_sidecar_config_reload_failures_total 1.0" in metrics
         assert "rollbook_sidecar_config_reload_due 0.0" in metrics
 
 
-async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(world):
+async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(harness):
     """Run the sidecar with the environment variables that the webhook injects."""
     annotations = {
         "rollbook.io/configs": "app.yaml, prod/DB/main.yaml=db.yaml?",
@@ -326,24 +326,27 @@ async def test_injected_sidecar_writes_the_files_from_the_pod_annotations(world)
     injected = apply(created, inject_sidecar(created, SETTINGS, "secret").patch)
     injected |= {"status": {"podIP": "127.0.0.1"}}
     injected["metadata"]["uid"] = injected["spec"]["nodeName"] = "x"
-    variables = sidecar_variables(injected) | {"REGISTRY": world.address, "CONFIGS_DIR": str(world.configs)}
-    await world.start_registry()
-    await world.publish("app.yaml", "1")
-    sidecar = await world.start_sidecar(**variables)
+    variables = sidecar_variables(injected) | {
+        "REGISTRY": harness.address,
+        "CONFIGS_DIR": str(harness.configs),
+    }
+    await harness.start_registry()
+    await harness.publish("app.yaml", "1")
+    sidecar = await harness.start_sidecar(**variables)
     await sidecar.wait_for_log_event("config_files_written")
-    assert world.read("app.yaml") == "1"
-    assert (world.configs / "app.yaml").stat().st_mode & 0o777 == 0o644
+    assert harness.read("app.yaml") == "1"
+    assert (harness.configs / "app.yaml").stat().st_mode & 0o777 == 0o644
 
 
-async def test_content_does_not_leak_into_logs_metrics_or_health(world):
-    await world.start_registry()
-    await world.publish("app.yaml", "password: hunter2")
-    sidecar = await world.start_sidecar("app.yaml", LOG_LEVEL="debug")
-    await world.wait_for_file("app.yaml", "password: hunter2")
+async def test_content_does_not_leak_into_logs_metrics_or_health(harness):
+    await harness.start_registry()
+    await harness.publish("app.yaml", "password: hunter2")
+    sidecar = await harness.start_sidecar("app.yaml", LOG_LEVEL="debug")
+    await harness.wait_for_file("app.yaml", "password: hunter2")
     for path in ("/metrics", "/healthz", "/configs/app.yaml?group=a%20b"):
-        assert "hunter2" not in (await world.get(sidecar, path))[1]
+        assert "hunter2" not in (await harness.get(sidecar, path))[1]
     assert "hunter2" not in str(sidecar.log)
-    assert {path.stat().st_mode & 0o777 for path in (world.directory / "cache").glob("configs-*/*")} == {
+    assert {path.stat().st_mode & 0o777 for path in (harness.directory / "cache").glob("configs-*/*")} == {
         0o600
     }
 

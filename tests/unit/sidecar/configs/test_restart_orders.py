@@ -41,7 +41,7 @@ class Directory(ConfigDirectory):
             hook()
 
 
-class World:
+class RestartScenario:
     """Simulates the registry, the sidecar's cache, and the application. The methods in `EVENTS` drive it."""
 
     make_ref = ConfigRef
@@ -155,7 +155,7 @@ class World:
 
 
 @pytest.fixture
-def open_world(tmp_path, monkeypatch):
+def open_scenario(tmp_path, monkeypatch):
     async def run_inline(function, *arguments):
         await asyncio.sleep(0)
         return function(*arguments)
@@ -167,89 +167,89 @@ def open_world(tmp_path, monkeypatch):
     monkeypatch.setattr(reload, "MIN_RETRY_DELAY", 0)
 
     @contextlib.asynccontextmanager
-    async def open_world(*, is_running=True):
-        world = World(tmp_path / "configs")
+    async def open_scenario(*, is_running=True):
+        scenario = RestartScenario(tmp_path / "configs")
         with monkeypatch.context() as patch:
-            patch.setattr(reload, "Change", lambda: Change(time=next(world.clock)))
-            patch.setattr(reload, "get_uptime", lambda: next(world.clock))
-            patch.setattr(reload, "_find_applications", world.find_applications)
-            patch.setattr(os, "kill", world.receive_signal)
-            await world.begin(is_running=is_running)
+            patch.setattr(reload, "Change", lambda: Change(time=next(scenario.clock)))
+            patch.setattr(reload, "get_uptime", lambda: next(scenario.clock))
+            patch.setattr(reload, "_find_applications", scenario.find_applications)
+            patch.setattr(os, "kill", scenario.receive_signal)
+            await scenario.begin(is_running=is_running)
             try:
-                yield world
-                await world.recover_and_check()
+                yield scenario
+                await scenario.recover_and_check()
             finally:
-                for task in world.tasks:
+                for task in scenario.tasks:
                     task.cancel()
-                await asyncio.gather(*world.tasks, return_exceptions=True)
-        shutil.rmtree(world.directory.path)
+                await asyncio.gather(*scenario.tasks, return_exceptions=True)
+        shutil.rmtree(scenario.directory.path)
 
-    return open_world
+    return open_scenario
 
 
 EVENTS = (
-    *(World.change, World.revert, World.toggle_optional_file),
-    *(World.toggle_registry, World.lose_registry_data),
-    *(World.toggle_sidecar, World.kill_sidecar_after_next_write),
-    *(World.restart_application, World.install_handler),
+    *(RestartScenario.change, RestartScenario.revert, RestartScenario.toggle_optional_file),
+    *(RestartScenario.toggle_registry, RestartScenario.lose_registry_data),
+    *(RestartScenario.toggle_sidecar, RestartScenario.kill_sidecar_after_next_write),
+    *(RestartScenario.restart_application, RestartScenario.install_handler),
 )
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "not started"])
 @pytest.mark.parametrize("first", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.parametrize("length", [2, pytest.param(4, marks=pytest.mark.thorough)])
-async def test_every_order_of_events(open_world, length, first, is_running):
+async def test_every_order_of_events(open_scenario, length, first, is_running):
     for rest in itertools.product(EVENTS, repeat=length - 1):
         try:
-            async with open_world(is_running=is_running) as world:
+            async with open_scenario(is_running=is_running) as scenario:
                 for event in (first, *rest):
-                    event(world)
-                    await world.settle()
+                    event(scenario)
+                    await scenario.settle()
         except AssertionError as error:
             error.add_note(f"after {[event.__name__ for event in (first, *rest)]}")
             raise
 
 
-async def test_a_reload_that_finishes_during_the_next_write_keeps_its_marker(open_world, monkeypatch):
-    async with open_world() as world:
-        world.restart_application()
-        world.change()
-        await world.settle()
+async def test_a_reload_that_finishes_during_the_next_write_keeps_its_marker(open_scenario, monkeypatch):
+    async with open_scenario() as scenario:
+        scenario.restart_application()
+        scenario.change()
+        await scenario.settle()
         run_inline = asyncio.to_thread
 
         async def finish_reload_and_die(function, *arguments):
             if function.__name__ != "_write_files":
                 return await run_inline(function, *arguments)
             monkeypatch.setattr(asyncio, "to_thread", run_inline)
-            world.directory.note_reload_due()
-            world.install_handler()
-            await world.settle()
-            world.directory.replace_files(*arguments, {file.path: str(file.config) for file in FILES})
-            world.toggle_sidecar()
+            scenario.directory.note_reload_due()
+            scenario.install_handler()
+            await scenario.settle()
+            scenario.directory.replace_files(*arguments, {file.path: str(file.config) for file in FILES})
+            scenario.toggle_sidecar()
             raise asyncio.CancelledError
 
         monkeypatch.setattr(asyncio, "to_thread", finish_reload_and_die)
-        world.change()
-        await world.settle()
-        await world.settle()
-        assert not world.tasks
+        scenario.change()
+        await scenario.settle()
+        await scenario.settle()
+        assert not scenario.tasks
 
 
-async def test_a_change_that_is_reverted_after_an_incomplete_write(open_world):
+async def test_a_change_that_is_reverted_after_an_incomplete_write(open_scenario):
     def fail():
         raise OSError(28, "No space left on device")
 
-    async with open_world() as world:
-        world.directory.after_write = fail
-        world.change()
-        await world.settle()
-        world.restart_application()
-        world.revert()
+    async with open_scenario() as scenario:
+        scenario.directory.after_write = fail
+        scenario.change()
+        await scenario.settle()
+        scenario.restart_application()
+        scenario.revert()
 
 
-async def test_files_that_are_deleted_while_the_sidecar_is_down(open_world):
-    async with open_world() as world:
-        world.toggle_sidecar()
-        await world.settle()
-        shutil.rmtree(world.directory.path)
-        world.change()
+async def test_files_that_are_deleted_while_the_sidecar_is_down(open_scenario):
+    async with open_scenario() as scenario:
+        scenario.toggle_sidecar()
+        await scenario.settle()
+        shutil.rmtree(scenario.directory.path)
+        scenario.change()

@@ -39,7 +39,7 @@ class Network:
     """Replicas that replicate their leases to each other and share durable records."""
 
     def __init__(self, directory) -> None:
-        self.replicas = [Replica(self, ordinal, directory) for ordinal in range(3)]
+        self.replicas = [CheckingReplica(self, ordinal, directory) for ordinal in range(3)]
         self.dead: set[int] = set()
         self.probe_outcome = ProbeOutcome.PASSED
         self.probed_by: list[int] = []
@@ -65,7 +65,9 @@ class Network:
                 replica.registry.apply(lambda c, now: c.orphans.mark_replica_lost(ordinal, now))
 
 
-class Replica:
+class CheckingReplica:
+    """A registry core and its health checker, whose probes return the outcome that the test sets."""
+
     def __init__(self, network, ordinal, directory) -> None:
         self.network = network
         self.ordinal = ordinal
