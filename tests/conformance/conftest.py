@@ -19,7 +19,17 @@ from tests.support.storage import etcd_cluster
 
 from clusters.api import ClusterError
 from rollbook import Client
-from sdks import BUILDS, GRPC_BUILDS, KINDS, BuildError, FaultyProxy, MissingError, Registry, Replicas, Sdk
+from sdks import (
+    BUILDS,
+    GRPC_BUILDS,
+    KINDS,
+    BuildError,
+    FaultyProxy,
+    MissingError,
+    ReplicatedRegistry,
+    RestartableRegistry,
+    Sdk,
+)
 
 HERE = Path(__file__).parent
 BUILD_ERRORS = pytest.StashKey[dict[str, Exception]]()
@@ -131,7 +141,7 @@ async def registry(tmp_path_factory):
     Self-preservation is disabled, because instances left behind by one test would delay removals in the next.
     """
     flags = ("--check-interval", "1s", "--self-preservation-share", "1")
-    async with Registry(tmp_path_factory.mktemp("registry"), *flags) as registry:
+    async with RestartableRegistry(tmp_path_factory.mktemp("registry"), *flags) as registry:
         yield registry
     assert registry.logged_errors() == []
 
@@ -158,7 +168,7 @@ async def start_registry(tmp_path, request):
 
         async def start(*flags: str, authority=None):
             registry = await stack.enter_async_context(
-                Registry(tmp_path / "registry", *flags, authority=authority)
+                RestartableRegistry(tmp_path / "registry", *flags, authority=authority)
             )
             started.append(registry)
             client_pool = await stack.enter_async_context(
@@ -176,7 +186,7 @@ async def replicas(tmp_path, request):
     async with contextlib.AsyncExitStack() as stack:
 
         async def start(*flags: str):
-            replicas = await stack.enter_async_context(Replicas(tmp_path, *flags))
+            replicas = await stack.enter_async_context(ReplicatedRegistry(tmp_path, *flags))
             client_pool = await stack.enter_async_context(
                 ClientPool(replicas.server, tmp_path, request.config)
             )

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 from tests.support.nacos.bridged_registries import BridgeProcess
 
-from sdks import Registry
+from sdks import RestartableRegistry
 from sdks.frameworks import APPLICATION_LEVEL, INTERFACE, Applications, wait_for_providers
 from sdks.registry_process import until
 
@@ -27,7 +27,7 @@ async def sides(start_registry, tmp_path):
     clients.require("dubbo")
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        remote = await enter(Registry(tmp_path / "remote"))
+        remote = await enter(RestartableRegistry(tmp_path / "remote"))
         flags = f"--registry={local.address}", f"--registry-http-port={local.http_port}"
 
         async def start_bridge():

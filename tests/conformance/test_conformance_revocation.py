@@ -8,7 +8,7 @@ import sys
 
 import aiohttp
 import pytest
-from tests.support.kubernetes.rollbook_processes import Application, Sidecar
+from tests.support.kubernetes.rollbook_processes import PodApplication, Sidecar
 
 from rollbook import Client
 from rollbook.model import Entry
@@ -79,7 +79,7 @@ async def start_clients(client_pool, service, servers, login):
 @contextlib.asynccontextmanager
 async def running_sidecar(registry, service, credentials):
     """Yield a sidecar process that registers and subscribes, and the port of its application."""
-    with Application() as application:
+    with PodApplication() as application:
         async with (
             aiohttp.ClientSession() as http,
             Sidecar(

@@ -14,7 +14,7 @@ import sys
 import pytest
 from tests.support.network.ports import free_port
 
-from fleet import Network, missing_prerequisites
+from fleet import EmulatedNetwork, missing_prerequisites
 
 pytestmark = pytest.mark.privileged
 
@@ -54,7 +54,7 @@ def machine():
         if os.environ.get("CI", "").lower() in {"true", "1"}:
             pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(reason)
-    with Network() as network:
+    with EmulatedNetwork() as network:
         host = network.host("machine")
         host.run("ip", "-batch", "-", given=INTERFACES)
         yield host

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 from tests.support.kubernetes.fake_api_server import FakeKube
-from tests.support.kubernetes.rollbook_processes import Application, ComponentLauncher
+from tests.support.kubernetes.rollbook_processes import ComponentLauncher, PodApplication
 from tests.support.network import loopback
 
 
@@ -29,7 +29,7 @@ async def launcher(tmp_path):
 
 @pytest.fixture
 def application():
-    with Application() as application:
+    with PodApplication() as application:
         yield application
 
 

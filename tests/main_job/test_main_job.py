@@ -16,7 +16,7 @@ from tests.support.kubernetes.rollbook_processes import TIMES, pod_at, sidecar_v
 from tests.support.platforms.markers import requires_proc
 from tests.support.programs.processes import RegistryProcess
 
-from sdks import Registry, Replicas, Sdk, entry
+from sdks import ReplicatedRegistry, RestartableRegistry, Sdk, entry
 
 ROOT = Path(__file__).parents[2]
 
@@ -75,7 +75,7 @@ async def test_instance_expires_without_heartbeats_and_returns_when_they_resume(
 @pytest.mark.timeout(900)  # the first run installs the client
 async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(launcher, application, tmp_path):
     async with (
-        Registry(tmp_path / "registry", *TIMES) as registry,
+        RestartableRegistry(tmp_path / "registry", *TIMES) as registry,
         Sdk("python", registry.server, tmp_path / "client") as client,
     ):
         await client.subscribe("orders")
@@ -90,7 +90,7 @@ async def test_an_official_nacos_client_and_a_sidecar_discover_each_other(launch
 
 @pytest.mark.slow
 async def test_instance_stays_healthy_when_one_of_three_replicas_is_killed(launcher, application, tmp_path):
-    async with Replicas(tmp_path, *TIMES, "--nacos-grpc", "false") as replicas:
+    async with ReplicatedRegistry(tmp_path, *TIMES, "--nacos-grpc", "false") as replicas:
         addresses = ",".join(replica.address for replica in replicas.all)
         provider = {"SERVICE": "orders", "PORTS": str(application.port), "IP": "127.0.0.1"}
         first, second = [replica.address for replica in replicas.all[:2]]

@@ -8,7 +8,7 @@ import os
 import pytest
 from tests.support.storage.etcd_cluster import Etcd, program
 
-from fleet import Network, faketime, missing_prerequisites
+from fleet import EmulatedNetwork, faketime, missing_prerequisites
 from fleet.official import build_available_clients
 from guarantees.history import checker
 
@@ -65,5 +65,5 @@ def network():
         if os.environ.get("CI", "").lower() in {"true", "1"}:
             pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(reason)
-    with Network() as network, network.host("clients").inside():
+    with EmulatedNetwork() as network, network.host("clients").inside():
         yield network

@@ -11,7 +11,7 @@ from sdks.client_process import (
     retry_until_success,
 )
 from sdks.faulty_proxy import FaultyProxy
-from sdks.registry_process import Registry, Replicas, until
+from sdks.registry_process import ReplicatedRegistry, RestartableRegistry, until
 
 __all__ = [
     "BUILDS",
@@ -24,8 +24,8 @@ __all__ = [
     "FaultyProxy",
     "MissingError",
     "ReceivedList",
-    "Registry",
-    "Replicas",
+    "ReplicatedRegistry",
+    "RestartableRegistry",
     "Sdk",
     "SdkError",
     "addresses",

@@ -13,7 +13,7 @@ from sdks.registry_process import GRPC_PORT_OFFSET, free_port_pair
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sdks.registry_process import Registry
+    from sdks.registry_process import RestartableRegistry
 
 _POLL = re.compile(rb"^GET /nacos/v1/ns/instance/list\?", re.MULTILINE)
 _CONFIG_REQUEST = re.compile(rb"^(GET|POST) /nacos/v1/cs/configs(/listener)?[? ]", re.MULTILINE)
@@ -26,7 +26,7 @@ class FaultyProxy:
     It rewrites the UDP port in instance list requests, so that pushes also pass through the proxy.
     """
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: RestartableRegistry) -> None:
         self._registry = registry
         port = free_port_pair()
         self.server = f"127.0.0.1:{port}"

@@ -28,7 +28,7 @@ def free_port_pair() -> int:
     return free_port(GRPC_PORT_OFFSET)
 
 
-class Registry:
+class RestartableRegistry:
     """A registry process that can be restarted at the same address.
 
     Args:
@@ -128,7 +128,7 @@ class Registry:
         return body
 
 
-class Replicas:
+class ReplicatedRegistry:
     """Three replicas of one registry."""
 
     def __init__(self, directory: Path, *flags: str) -> None:
@@ -137,7 +137,7 @@ class Replicas:
         ports = [free_port() for _ in range(3)]
         peers = ",".join(f"{ordinal}=127.0.0.1:{port}" for ordinal, port in enumerate(ports))
         self.all = [
-            Registry(
+            RestartableRegistry(
                 directory / f"replica-{ordinal}", "--peers", peers, "--ordinal", str(ordinal),
                 "--peer-secret-file", str(secret), *flags, session_port=port,
             )
@@ -161,7 +161,7 @@ class Replicas:
         await self._stack.aclose()
 
     @staticmethod
-    async def ready(replica: Registry) -> None:
+    async def ready(replica: RestartableRegistry) -> None:
         """Wait until a replica passes its readiness check."""
 
         async def status() -> int:

@@ -1,15 +1,15 @@
 """Three registries on emulated hosts, and a network with controlled faults."""
 
 from fleet.fleet import HTTP, SESSIONS, TIMEOUT, Fleet, ReplicaProcess, faketime, until
-from fleet.network import Host, Network, missing_prerequisites
+from fleet.network import EmulatedNetwork, Host, missing_prerequisites
 
 __all__ = [
     "HTTP",
     "SESSIONS",
     "TIMEOUT",
+    "EmulatedNetwork",
     "Fleet",
     "Host",
-    "Network",
     "ReplicaProcess",
     "faketime",
     "missing_prerequisites",

@@ -21,7 +21,7 @@ from tests.support.programs.debian_packages import NoPackage, unpacked
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fleet.network import Host, Network
+    from fleet.network import EmulatedNetwork, Host
 
 TIMEOUT = 180.0
 """A generous timeout in seconds, because a replica can take over a minute to start on a busy machine."""
@@ -234,7 +234,7 @@ class Fleet:
         flags: command-line flags for every replica.
     """
 
-    def __init__(self, network: Network, directory: Path, *flags: str, count: int = 3) -> None:
+    def __init__(self, network: EmulatedNetwork, directory: Path, *flags: str, count: int = 3) -> None:
         self.network = network
         directory.mkdir(parents=True, exist_ok=True)
         secret = directory / "secret"

@@ -88,7 +88,7 @@ class Host:
         os.close(self._namespace)
 
 
-class Network:
+class EmulatedNetwork:
     """A set of hosts connected to one switch.
 
     Packet loss is a fraction that is set per pair of hosts and per direction, where 1 cuts the link. Packets

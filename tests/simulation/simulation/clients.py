@@ -29,7 +29,7 @@ def service_key(name: str) -> ServiceKey:
     return ServiceKey("public", "DEFAULT_GROUP", name)
 
 
-class Client:
+class BaseClient:
     """The base class for simulated clients.
 
     Attributes:
@@ -71,7 +71,7 @@ class Client:
         """Called when a replica notices that this client's connection has closed."""
 
 
-class Publisher(Client):
+class Publisher(BaseClient):
     """A sidecar or an SDK with a session."""
 
     kind = LeaseKind.SESSION
@@ -211,7 +211,7 @@ class Publisher(Client):
         self.released = True
 
 
-class HttpPublisher(Client):
+class HttpPublisher(BaseClient):
     """An HTTP client that sends each instance's heartbeats to a random replica."""
 
     def __init__(self, world, network, nodes, name, entries: list[Entry]) -> None:
@@ -311,7 +311,7 @@ class HttpPublisher(Client):
         pass
 
 
-class Operator(Publisher):
+class OperatorPublisher(Publisher):
     """Registers, terminates, and fences pods, and resends that state to each replica it connects to."""
 
     kind = LeaseKind.OPERATOR
@@ -383,11 +383,11 @@ class Operator(Publisher):
         process.catalog.registrations.deregister_entries(
             self.lease, [r for r in lease.entries if r not in wanted], now
         )
-        if self.epoch > Operator.epoch:
+        if self.epoch > OperatorPublisher.epoch:
             process.catalog.registrations.complete_operator_sync(self.lease, now)
 
 
-class Subscriber(Client):
+class Subscriber(BaseClient):
     """Maintains local copies of instance lists, as the SDK does."""
 
     def __init__(self, world, network, nodes, name, services: list[str], observer) -> None:

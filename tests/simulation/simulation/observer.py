@@ -9,7 +9,7 @@ from simulation.clients import ANCHOR, Publisher, service_key
 from simulation.world import InvariantViolation
 
 if TYPE_CHECKING:
-    from simulation.clients import Client
+    from simulation.clients import BaseClient
 
 AGREE = "all replicas agree after recovery"
 KEPT = "no acknowledged registration is lost while its client sends heartbeats"
@@ -34,7 +34,7 @@ class Observer:
     def __init__(self, world) -> None:
         self.world = world
         self.nodes: list = []
-        self.publishers: list[Client] = []
+        self.publishers: list[BaseClient] = []
         self.operator = None
         self.steady = False
         self.watch_from = 0.0

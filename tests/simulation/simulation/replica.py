@@ -20,7 +20,7 @@ from rollbook_registry.replication.core.messages import decode_peer_message, enc
 from rollbook_registry.replication.core.outbox import ClusterEvent
 
 if TYPE_CHECKING:
-    from simulation.world import Network, World
+    from simulation.world import VirtualNetwork, World
 
 TICK = 0.25
 SNAPSHOT_INTERVAL = 5.0
@@ -138,7 +138,9 @@ class Process:
 class Node:
     """The identity and state of a replica that persist across restarts."""
 
-    def __init__(self, world: World, network: Network, ordinal: int, *, members, make, observer) -> None:
+    def __init__(
+        self, world: World, network: VirtualNetwork, ordinal: int, *, members, make, observer
+    ) -> None:
         self.world = world
         self.network = network
         self.ordinal = ordinal

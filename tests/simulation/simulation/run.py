@@ -11,10 +11,10 @@ from rollbook.model import Entry
 from rollbook_registry.replication.core.distro import DistroProtocol
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from simulation import plans
-from simulation.clients import ANCHOR, HttpPublisher, Operator, Publisher, Subscriber
+from simulation.clients import ANCHOR, HttpPublisher, OperatorPublisher, Publisher, Subscriber
 from simulation.observer import Observer
 from simulation.replica import Node
-from simulation.world import InvariantViolation, Network, World
+from simulation.world import InvariantViolation, VirtualNetwork, World
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -48,7 +48,7 @@ class Run:
         # Draw a plan even if one was given, so that the random sequence stays the same.
         drawn = rng.choices(list(plans.PLANS), [p.weight for p in plans.PLANS.values()])[0]
         self.plan = plan or drawn
-        self.network = network = Network(world)
+        self.network = network = VirtualNetwork(world)
         self.observer = Observer(world)
         ordinals = range(rng.choices([3, 2, 5], [8, 1, 1])[0] if plans.PLANS[self.plan].any_size else 3)
         members = frozenset(ordinals)
@@ -90,7 +90,7 @@ class Run:
             pod_entries.append(Entry(**pod, ready=True, beats_required=sidecar))
             if sidecar:
                 self.publishers.append(Publisher(*args, f"sidecar{n}", [Entry(**pod)]))
-        self.operator = Operator(*args, "operator", pod_entries)
+        self.operator = OperatorPublisher(*args, "operator", pod_entries)
         self.publishers.append(self.operator)
         self.observer.publishers = self.publishers
         self.observer.operator = self.operator

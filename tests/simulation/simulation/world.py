@@ -60,7 +60,7 @@ class World:
         return self._hash.hexdigest()
 
 
-class Network:
+class VirtualNetwork:
     """A simulated network with partitions, delays, and message loss.
 
     Attributes:

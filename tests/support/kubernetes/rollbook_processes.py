@@ -31,7 +31,7 @@ async def until(look, condition, what, seconds=60.0):
     return seen
 
 
-class Application:
+class PodApplication:
     """A pod's HTTP server. Its port is closed when the ``with`` block ends."""
 
     def __enter__(self):

@@ -89,7 +89,7 @@ class NacosDriver:
     async def connect(self, module="naming"):
         """Open another application's gRPC connection."""
         host, _, port = self.address.rpartition(":")
-        application = Application(RawGrpcClient(int(port) + 1000, host))
+        application = NacosApplication(RawGrpcClient(int(port) + 1000, host))
         self._stack.push_async_callback(application.close)
         await application.start(module)
         return application
@@ -151,7 +151,7 @@ class NacosDriver:
         return page["pageItems"]
 
 
-class Application:
+class NacosApplication:
     """A gRPC connection that acknowledges pushes. Closing it removes its instances and subscriptions."""
 
     def __init__(self, raw):

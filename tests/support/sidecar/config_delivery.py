@@ -12,7 +12,7 @@ from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
 
-class Application:
+class ReloadEndpoint:
     """Responds to reload requests with ``status``, but only while ``responds`` is set."""
 
     def __init__(self):
@@ -29,7 +29,7 @@ class Application:
 
 @contextlib.asynccontextmanager
 async def running_application():
-    application, app = Application(), web.Application()
+    application, app = ReloadEndpoint(), web.Application()
     app.router.add_post("/reload", application.reload)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()

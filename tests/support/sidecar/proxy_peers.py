@@ -95,7 +95,7 @@ class Backend:
         self.changed.set()
 
 
-class Client:
+class RawProxyClient:
     """A client that sends raw bytes."""
 
     def __init__(self, reader, writer) -> None:
@@ -125,6 +125,6 @@ async def connected(port: int):
     """Yield a connected client, and abort its connection on exit."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
-        yield Client(reader, writer)
+        yield RawProxyClient(reader, writer)
     finally:
         writer.transport.abort()

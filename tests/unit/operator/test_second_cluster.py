@@ -39,7 +39,7 @@ def everything_from(name, number):
 FIRST, SECOND = everything_from("first", 1), everything_from("second", 2)
 
 
-class Cluster(FakeKube):
+class PopulatedKube(FakeKube):
     """A cluster with a pod, an ExternalInstance, a ServicePolicy and a published ConfigMap."""
 
     def __init__(self, uid, name, number):
@@ -77,7 +77,7 @@ class SharedRegistryHarness:
         self._stack, self.registry, self._http = stack, registry, http
 
     async def cluster(self, uid, name="first", number=1):
-        cluster = Cluster(uid, name, number)
+        cluster = PopulatedKube(uid, name, number)
         server = await self._stack.enter_async_context(TestServer(cluster.app(), host="127.0.0.1"))
         self._stack.callback(cluster.end_watches)
         self._stack.callback(cluster.custom.end_watches)

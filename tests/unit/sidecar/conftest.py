@@ -221,7 +221,7 @@ class ScriptedRegistry:
             await self._send(ws, snapshot)
 
 
-class Caller:
+class SidecarCaller:
     """Sends requests to a running sidecar."""
 
     def __init__(self, sidecar: Sidecar, http: aiohttp.ClientSession) -> None:
@@ -270,7 +270,7 @@ def run(free_port):
         }
         sidecar = Sidecar(SidecarSettings(registry=registries, **chosen))
         async with sidecar.running(), aiohttp.ClientSession() as http:
-            yield Caller(sidecar, http)
+            yield SidecarCaller(sidecar, http)
 
     return running
 

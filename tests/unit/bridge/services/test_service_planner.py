@@ -367,7 +367,9 @@ async def test_finding_rejected_instances_never_removes_a_good_one(seed):
 
 
 @dataclasses.dataclass
-class Registry:
+class InstanceListModel:
+    """One side's native instances and the batches that bridges have written to it."""
+
     native: dict = dataclasses.field(default_factory=dict)
     batches: dict = dataclasses.field(default_factory=dict)
 
@@ -382,8 +384,8 @@ class Registry:
 class PlanningBridge:
     """A bridge replica that only selects imports and exports, one read or write at a time."""
 
-    local: Registry
-    remote: Registry
+    local: InstanceListModel
+    remote: InstanceListModel
     name: str
     remote_name: str
     local_list: list = dataclasses.field(default_factory=list)
@@ -419,7 +421,7 @@ TOPOLOGIES = {
 @pytest.mark.parametrize("seed", range(25))
 def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
     rng, edges = random.Random(seed), TOPOLOGIES[topology]
-    registries = [Registry() for _ in range(3)]
+    registries = [InstanceListModel() for _ in range(3)]
     steps = []
     for a, b in edges:
         # A bridge need not know the remote side by the name that it uses for itself.

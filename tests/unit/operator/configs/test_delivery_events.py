@@ -19,7 +19,9 @@ def failing(*pods, state="reload_failed", reason="status 500"):
     return PodDeliveries(problems=problems)
 
 
-class Operator:
+class DeliveryEventsHarness:
+    """Passes delivery reports to ``DeliveryEvents`` and collects the Events that it records."""
+
     def __init__(self):
         self.pods = {"a": TrackedPod("shop", "orders")}
         self.events = []
@@ -37,7 +39,7 @@ class Operator:
 
 @pytest.fixture
 def operator():
-    return Operator()
+    return DeliveryEventsHarness()
 
 
 def test_a_problem_is_reported_once_and_so_is_the_recovery(operator):

@@ -7,7 +7,7 @@ import asyncio
 import aiohttp
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
-from tests.support.kubernetes.rollbook_processes import Application, Sidecar
+from tests.support.kubernetes.rollbook_processes import PodApplication, Sidecar
 from tests.support.registry.servers import until
 
 from rollbook.model.identifiers import ServiceKey
@@ -30,7 +30,7 @@ async def test_a_rotated_token_is_accepted_while_the_api_server_is_down(start, t
             return service.healthy if service else 0
 
         token_file.write_text(key.token(expires=8))
-        with Application() as application:
+        with PodApplication() as application:
             async with Sidecar(
                 registry.address, http, TOKEN_FILE=str(token_file), SERVICE="orders", OWNER="u",
                 IP="127.0.0.1", PORTS=str(application.port),

@@ -110,7 +110,9 @@ async def test_changes_are_logged_without_their_content(registry):
     assert "secret" not in str(logs)
 
 
-class Listener(ConfigListener):
+class IdlePollListener(ConfigListener):
+    """A long poll that ignores its notifications."""
+
     is_poll = True
 
     def notify_config(self, key, config):
@@ -134,7 +136,7 @@ def rollouts():
 
 def test_rollout_completes_when_the_last_listener_confirms(rollouts):
     subscriptions, found, steps, now = rollouts
-    listeners = [Listener() for _ in range(3)]
+    listeners = [IdlePollListener() for _ in range(3)]
     for listener in listeners:
         subscriptions.subscribe(listener, KEY, "old")
     subscriptions.notify_changes([KEY])
@@ -155,7 +157,7 @@ def test_client_stays_listed_between_polls_until_it_times_out(rollouts):
     subscriptions, _, steps, now = rollouts
 
     def poll(name, md5):
-        listener = Listener(name=name)
+        listener = IdlePollListener(name=name)
         subscriptions.subscribe(listener, KEY, md5)
         return listener
 

@@ -50,7 +50,7 @@ class JsonCodec:
         return token if isinstance(token, int) else None
 
 
-class Listener(asyncio.DatagramProtocol):
+class LossyUdpClient(asyncio.DatagramProtocol):
     """A UDP client that can drop, delay, reorder and duplicate pushes, and drop its acknowledgments.
 
     Faults are injected only if ``rng`` is given.
@@ -104,7 +104,7 @@ async def listen():
 
     async def listen(rng=None):
         transport, listener = await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: Listener(rng), local_addr=("127.0.0.1", 0)
+            lambda: LossyUdpClient(rng), local_addr=("127.0.0.1", 0)
         )
         transports.append(transport)
         return listener

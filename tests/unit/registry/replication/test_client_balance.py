@@ -27,7 +27,7 @@ class SimulatedClient:
     moves: int = 0
 
 
-class Cluster:
+class BalancingReplicas:
     """Replicas that see each other's load one tick late."""
 
     def __init__(self, *counts, seed=0, known=None, rotates=False):
@@ -126,7 +126,7 @@ class Cluster:
 )
 def test_every_replica_has_half_its_share_within_two_minutes_and_then_nothing_moves(counts, seeds, rotates):
     for seed in range(seeds):
-        cluster = Cluster(*counts, seed=seed, rotates=rotates)
+        cluster = BalancingReplicas(*counts, seed=seed, rotates=rotates)
         cluster.run(120)
         assert cluster.has_half_shares(), (seed, cluster.counts)
         assert max(cluster.batches) <= min(MAX_BATCH, sum(counts) / 5)
@@ -138,12 +138,12 @@ def test_every_replica_has_half_its_share_within_two_minutes_and_then_nothing_mo
     "counts", [(27, 41, 22), (30, 30, 30), (15, 15, 60), (0, 0, 14), (0, 1, 2), (0, 0, 0)]
 )
 def test_a_balanced_or_tiny_cluster_stays_still(counts):
-    cluster = Cluster(*counts)
+    cluster = BalancingReplicas(*counts)
     assert (cluster.run(600), cluster.moves) == (list(counts), 0)
 
 
 def test_an_imbalance_must_last_without_interruption():
-    cluster = Cluster(0, 22, 68)
+    cluster = BalancingReplicas(0, 22, 68)
     cluster.run(PATIENCE - 1)
     cluster.edit_report = lambda n, report: msgspec.structs.replace(report, accepts_clients=n != 1)
     cluster.run(1)
@@ -155,7 +155,7 @@ def test_an_imbalance_must_last_without_interruption():
 @pytest.mark.slow
 @pytest.mark.parametrize("has_names", [True, False], ids=["leases", "one shared address"])
 def test_clients_that_know_one_replica_are_soon_left_alone(has_names):
-    cluster = Cluster(0, 0, 90, known=lambda n, _: [n])
+    cluster = BalancingReplicas(0, 0, 90, known=lambda n, _: [n])
     for client in () if has_names else cluster.clients[2]:
         client.name = "proxy"
     cluster.run(3600)
@@ -166,14 +166,14 @@ def test_clients_that_know_one_replica_are_soon_left_alone(has_names):
 @pytest.mark.slow
 def test_pinned_clients_do_not_keep_the_others_from_moving():
     for seed in range(10):
-        cluster = Cluster(0, 22, 68, seed=seed, known=lambda n, i: [n] if i % 4 == 0 else [0, 1, 2])
+        cluster = BalancingReplicas(0, 22, 68, seed=seed, known=lambda n, i: [n] if i % 4 == 0 else [0, 1, 2])
         cluster.run(150)
         assert cluster.has_half_shares(), (seed, cluster.counts)
 
 
 @pytest.mark.slow
 def test_clients_do_not_bounce_between_two_replicas_if_they_cannot_reach_the_third():
-    cluster = Cluster(0, 45, 45, known=lambda *_: [1, 2], rotates=True)
+    cluster = BalancingReplicas(0, 45, 45, known=lambda *_: [1, 2], rotates=True)
     cluster.run(1800)
     rounds = len(cluster.batches)
     cluster.run(1800)
@@ -181,7 +181,7 @@ def test_clients_do_not_bounce_between_two_replicas_if_they_cannot_reach_the_thi
 
 
 def test_only_connected_clients_are_remembered():
-    cluster = Cluster(0, 0, 90, known=lambda n, _: [n])
+    cluster = BalancingReplicas(0, 0, 90, known=lambda n, _: [n])
     cluster.run(60)
     assert cluster.balances[2]._returns
     cluster.balances[2].finish_round([], names=["new"], now=cluster.now)
@@ -190,7 +190,7 @@ def test_only_connected_clients_are_remembered():
 
 @pytest.mark.parametrize("problem", ["older version", "unfit", "silent"])
 def test_nothing_moves_while_a_client_could_land_on_a_doubtful_replica(problem):
-    cluster = Cluster(0, 0, 90)
+    cluster = BalancingReplicas(0, 0, 90)
     if problem == "silent":
         cluster.silent = {0}
     else:
@@ -202,7 +202,7 @@ def test_nothing_moves_while_a_client_could_land_on_a_doubtful_replica(problem):
 
 @pytest.mark.parametrize(("counts", "is_still"), [((0, 45, 45), True), ((0, 0, 90), False)])
 def test_a_replica_that_rejects_clients_has_no_share(counts, is_still):
-    cluster = Cluster(*counts, known=lambda *_: [1, 2])
+    cluster = BalancingReplicas(*counts, known=lambda *_: [1, 2])
     cluster.edit_report = lambda n, report: report if n else LoadReport()
     assert min(cluster.run(120)[1:]) >= 90 / 4
     assert (cluster.moves == 0) is is_still

@@ -38,7 +38,9 @@ operator_entries = st.builds(
 )
 
 
-class Replicas(RuleBasedStateMachine):
+class ReplicatedCatalogMachine(RuleBasedStateMachine):
+    """Catalogs that exchange their writes over links whose delays Hypothesis chooses."""
+
     def __init__(self):
         super().__init__()
         self.replicas = [SimulatedCatalog(ordinal=n) for n in range(REPLICAS)]
@@ -250,5 +252,5 @@ def _comparable_fields(write):
     return (write.version, write.kind, write.attached, sorted(write.put, key=lambda r: r.order))
 
 
-TestReplicas = pytest.mark.thorough(Replicas.TestCase)
+TestReplicas = pytest.mark.thorough(ReplicatedCatalogMachine.TestCase)
 TestReplicas.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

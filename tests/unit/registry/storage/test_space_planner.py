@@ -21,7 +21,7 @@ MIB = 1024 * 1024
 QUOTA = 2048 * MIB
 
 
-class Cluster:
+class EtcdSpaceModel:
     """A model of three members that store ``live`` MiB, and ``dead`` MiB of old revisions."""
 
     def __init__(self, *, live, dead=0, alarm=False, ordinal=0):
@@ -70,11 +70,11 @@ class Cluster:
 
 
 def test_a_healthy_cluster_is_left_alone():
-    assert Cluster(live=600, dead=50).run(1000) == []
+    assert EtcdSpaceModel(live=600, dead=50).run(1000) == []
 
 
 def test_rewrites_are_compacted_by_volume_and_recent_history_is_kept():
-    cluster = Cluster(live=600)
+    cluster = EtcdSpaceModel(live=600)
     step = MAX_HISTORY_STEP // MIB
     for second in range(1000):
         cluster.write(dead=8)
@@ -83,17 +83,17 @@ def test_rewrites_are_compacted_by_volume_and_recent_history_is_kept():
 
 
 def test_a_large_file_is_defragmented_before_it_raises_the_alarm():
-    assert Cluster(live=100, dead=1500).run(100) == ["Compact", "m1", "m2", "m3"]
+    assert EtcdSpaceModel(live=100, dead=1500).run(100) == ["Compact", "m1", "m2", "m3"]
 
 
 def test_an_alarm_is_disarmed_after_every_member_has_been_defragmented():
-    assert Cluster(live=100, dead=1948, alarm=True).run(100) == ["Compact", "m1", "m2", "m3", "Disarm"]
+    assert EtcdSpaceModel(live=100, dead=1948, alarm=True).run(100) == ["Compact", "m1", "m2", "m3", "Disarm"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("live", [1945, 2048])
 def test_live_data_at_the_quota_is_defragmented_once_and_recovers_after_deletions(live):
-    cluster = Cluster(live=live, dead=2048 - live, alarm=True)
+    cluster = EtcdSpaceModel(live=live, dead=2048 - live, alarm=True)
     assert cluster.run(10_000) == ["Compact", "m1", "m2", "m3"]
     assert cluster.planner.missing_bytes > 0
     cluster.write(live=-200, dead=200)
@@ -102,21 +102,21 @@ def test_live_data_at_the_quota_is_defragmented_once_and_recovers_after_deletion
 
 
 def test_old_revisions_are_never_mistaken_for_live_data():
-    cluster = Cluster(live=100, dead=1948, alarm=True)
+    cluster = EtcdSpaceModel(live=100, dead=1948, alarm=True)
     for _ in range(10):
         cluster.run(1)
         assert cluster.planner.missing_bytes == 0
 
 
 def test_nothing_is_defragmented_while_a_member_may_be_defragmenting():
-    cluster = Cluster(live=100, dead=1948, alarm=True)
+    cluster = EtcdSpaceModel(live=100, dead=1948, alarm=True)
     cluster.silent = 1
     assert cluster.run(DEFRAGMENTATION_TIMEOUT) == ["Compact"]
     assert cluster.run(10) == ["m1", "m2", "Disarm"]
 
 
 def test_a_degraded_cluster_is_defragmented_only_during_an_alarm():
-    cluster = Cluster(live=100, dead=1900)
+    cluster = EtcdSpaceModel(live=100, dead=1900)
     cluster.down = 1
     assert cluster.run(1000) == ["Compact"]
     cluster.alarm = True
@@ -124,7 +124,7 @@ def test_a_degraded_cluster_is_defragmented_only_during_an_alarm():
 
 
 def test_replicas_with_lower_ordinals_act_first():
-    cluster = Cluster(live=100, dead=1948, alarm=True, ordinal=2)
+    cluster = EtcdSpaceModel(live=100, dead=1948, alarm=True, ordinal=2)
     assert cluster.run(2 * STANDBY_DELAY) == ["Compact"]
     cluster.sizes[1] = 101  # another replica is making progress
     assert cluster.run(2 * STANDBY_DELAY) == []
@@ -132,15 +132,15 @@ def test_replicas_with_lower_ordinals_act_first():
 
 
 def test_a_failing_defragmentation_is_retried_slowly_and_the_alarm_stays():
-    cluster = Cluster(live=100, dead=1948, alarm=True)
+    cluster = EtcdSpaceModel(live=100, dead=1948, alarm=True)
     cluster.fails = True
     assert cluster.run(7 * FAILURE_PAUSE) == ["Compact", "m1", "m1", "m1"]
 
 
 def test_a_cluster_that_was_restored_from_a_backup_is_compacted_again():
-    cluster = Cluster(live=100, dead=1948, alarm=True)
+    cluster = EtcdSpaceModel(live=100, dead=1948, alarm=True)
     cluster.revision = 1000
     cluster.run(100)
-    restored = Cluster(live=100, dead=1948, alarm=True)
+    restored = EtcdSpaceModel(live=100, dead=1948, alarm=True)
     restored.planner, restored.now = cluster.planner, cluster.now
     assert restored.run(100) == ["Compact", "m1", "m2", "m3", "Disarm"]

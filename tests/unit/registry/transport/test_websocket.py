@@ -29,7 +29,9 @@ def ping(n):
     return encode_client_frame(TEXT_OPCODE, b'{"type":"ping","n":%d}' % n)
 
 
-class Listener:
+class RecordingSocketListener:
+    """Records the messages and the flow control and close events of a WebSocket."""
+
     def __init__(self):
         self.messages = []
         self.events = []
@@ -54,7 +56,7 @@ class WebSocketHarness:
     """A WebSocket connected to a fake transport and a recording listener."""
 
     def __init__(self, read_already=b"", max_message=1000):
-        self.transport, self.listener = Transport(), Listener()
+        self.transport, self.listener = Transport(), RecordingSocketListener()
         self.connection = Connection(read_already, self.transport)
         self.socket = ServerWebSocket(self.connection, self.transport, "x")
         self.socket.start(self.listener, max_message)
@@ -277,7 +279,7 @@ async def test_data_with_the_handshake_is_parsed_in_slices():
 
 
 async def test_reading_can_be_paused_during_the_handshake(harness):
-    transport, listener = Transport(), Listener()
+    transport, listener = Transport(), RecordingSocketListener()
     connection = Connection(encode_client_frame(BINARY_OPCODE, b"early"), transport)
     socket = ServerWebSocket(connection, transport, "x")
     listener.on_message = lambda _: socket.pause_messages()

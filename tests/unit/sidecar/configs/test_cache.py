@@ -21,7 +21,7 @@ class Subscription:
     current = ConfigVersion()
 
 
-class FakeClient:
+class FakeConfigClient:
     """Records subscriptions. Tests supply the registry's responses."""
 
     connected = True
@@ -43,7 +43,7 @@ class FakeClient:
 
 @pytest.fixture
 def client():
-    return FakeClient()
+    return FakeConfigClient()
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ WRAPPERS = {
 }
 
 
-class Application:
+class ShellApplication:
     """A Bash script in its own process group, with a PID file."""
 
     def __init__(self, directory):
@@ -79,7 +79,7 @@ class Application:
 
 @pytest.fixture
 async def application(tmp_path):
-    made = Application(tmp_path)
+    made = ShellApplication(tmp_path)
     yield made
     os.killpg(made.process.pid, signal.SIGKILL)
     made.process.stdin.close()

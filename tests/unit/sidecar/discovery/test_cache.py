@@ -21,7 +21,7 @@ class FakeSubscription:
         self.view = view
 
 
-class FakeClient:
+class FakeDiscoveryClient:
     """A client with real service views, to which tests apply frames directly."""
 
     def __init__(self):
@@ -56,7 +56,7 @@ class FakeClient:
 
 class CacheHarness:
     def __init__(self, *, max_services=1000, timeout=2.0):
-        self.client = FakeClient()
+        self.client = FakeDiscoveryClient()
         self.now = 100.0
         self.cache = ServiceCache(
             self.client,

@@ -30,7 +30,9 @@ class FakeSession:
     attached = True
 
 
-class FakeClient:
+class FakeBarrierClient:
+    """A client whose connection state and barrier results the test controls."""
+
     def __init__(self, order):
         self.order = order
         self.online = asyncio.Event()
@@ -65,7 +67,7 @@ class DrainHarness:
     def __init__(self, *, services=(ORDERS,), timeout=10.0):
         self.order = []
         self.registrar = FakeRegistrar(self.order)
-        self.client = FakeClient(self.order)
+        self.client = FakeBarrierClient(self.order)
         self.metrics = SidecarMetrics()
         self.now = 0.0
         self.drain = Drain(

@@ -24,7 +24,9 @@ class FakeSession:
         return ref in self.confirmed
 
 
-class FakeClient:
+class FakeRegistrationClient:
+    """Records the entries that the registrar puts, removes, and marks as down."""
+
     def __init__(self):
         self.session = FakeSession()
         self.calls = []
@@ -51,7 +53,7 @@ class Timer:
 
 class RegistrarHarness:
     def __init__(self, **options):
-        self.client = FakeClient()
+        self.client = FakeRegistrationClient()
         self.timers = []
         self.registrar = Registrar(self.client, rng=random.Random(1), schedule=self._schedule, **options)
 

@@ -26,7 +26,7 @@ INSTANCE = {"ip": "10.0.0.1", "port": 8080, "ephemeral": False, "check": UNCHECK
 FAST_CHECK = {"interval": 0.5, "timeout": 0.5, "failures": 1}
 
 
-class Application:
+class RestartableTcpServer:
     """A server on loopback that can stop and start again on the same port."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Application:
 
 @pytest.fixture
 async def application():
-    application = Application()
+    application = RestartableTcpServer()
     await application.up()
     yield application
     with contextlib.suppress(Exception):

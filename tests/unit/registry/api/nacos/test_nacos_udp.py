@@ -17,7 +17,7 @@ INSTANCE = {"serviceName": "orders", "ip": "10.0.0.1"}
 FORMS = {"text": str, "number": int}
 
 
-class Client(asyncio.DatagramProtocol):
+class UdpPushClient(asyncio.DatagramProtocol):
     """A client that records pushes and acknowledges them unless ``encode_token`` is None."""
 
     def __init__(self, encode_token):
@@ -57,7 +57,7 @@ async def listen():
 
     async def listen(encode_token=str):
         transport, client = await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: Client(encode_token), local_addr=("127.0.0.1", 0)
+            lambda: UdpPushClient(encode_token), local_addr=("127.0.0.1", 0)
         )
         transports.append(transport)
         return client

@@ -38,7 +38,7 @@ class CountingEncoding:
         return CODEC.encode_frame(frame)
 
 
-class Client(SessionTransport):
+class RecordingConfigTransport(SessionTransport):
     """A session transport that records every frame sent to the client."""
 
     def __init__(self, harness, identity=UNRESTRICTED_CLIENT, *, ip="10.0.0.1", **limits):
@@ -110,7 +110,7 @@ async def harness(tmp_path):
 
 
 async def test_subscriber_receives_the_initial_state_and_later_changes(harness):
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     (absent,) = await client.exchange(SUBSCRIBE)
     assert (absent.md5, absent.text, absent.config_key) == ("", None, KEY)
     await harness.publish("a: 1")
@@ -129,7 +129,7 @@ async def test_subscriber_receives_the_initial_state_and_later_changes(harness):
 
 async def test_content_is_omitted_if_the_client_already_has_it(harness):
     await harness.publish("a: 1")
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     (same,) = await client.exchange(
         protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 1"))
     )
@@ -139,7 +139,7 @@ async def test_content_is_omitted_if_the_client_already_has_it(harness):
 
 
 async def test_a_change_is_encoded_once_for_a_thousand_subscribers(harness):
-    clients = [Client(harness) for _ in range(1000)]
+    clients = [RecordingConfigTransport(harness) for _ in range(1000)]
     for client in clients:
         client.send(SUBSCRIBE)
     await settle()
@@ -151,7 +151,7 @@ async def test_a_change_is_encoded_once_for_a_thousand_subscribers(harness):
 
 
 async def test_blocked_client_receives_only_the_latest_content(harness):
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     other_key = make_config_key("other.yaml")
     await client.exchange(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="other.yaml"))
     client.blocked = True
@@ -164,7 +164,7 @@ async def test_blocked_client_receives_only_the_latest_content(harness):
 
 
 async def test_change_reverted_while_the_client_is_blocked_is_not_sent(harness):
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     await harness.publish("a: 1")
     await client.exchange(SUBSCRIBE)
     client.blocked = True
@@ -176,7 +176,7 @@ async def test_change_reverted_while_the_client_is_blocked_is_not_sent(harness):
 
 
 async def test_last_push_after_rapid_changes_contains_the_current_content(harness):
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     await client.exchange(SUBSCRIBE)
     await asyncio.gather(*(harness.center.writer.publish(KEY, b"a: %d" % n, author=ALICE) for n in range(20)))
     await settle()
@@ -186,7 +186,7 @@ async def test_last_push_after_rapid_changes_contains_the_current_content(harnes
 
 async def test_client_blocked_while_subscribing_receives_the_latest_content(harness):
     await harness.publish("a: 1")
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     client.blocked = True
     assert await client.exchange(SUBSCRIBE) == []
     await harness.publish("a: 2")
@@ -212,7 +212,7 @@ class Outage:
 async def test_client_content_is_not_replaced_during_a_store_outage(harness, monkeypatch):
     await harness.publish("a: 1")
     outage = Outage(harness, monkeypatch)
-    new, returning = Client(harness), Client(harness)
+    new, returning = RecordingConfigTransport(harness), RecordingConfigTransport(harness)
     assert [frame.text for frame in await new.exchange(SUBSCRIBE)] == ["a: 1"]
     request = protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 2"))
     assert await returning.exchange(request) == []
@@ -234,7 +234,7 @@ async def test_nothing_is_sent_before_the_store_has_confirmed(harness, monkeypat
     outage = Outage(harness, monkeypatch)
     outage.result = True
     outage.gate.clear()
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     request = protocol.SubscribeConfig(id=1, data_id="app.yaml", md5=compute_md5(b"a: 3"))
     assert await client.exchange(request) == []
     for n in (1, 2, 3):
@@ -248,7 +248,7 @@ async def test_nothing_is_sent_before_the_store_has_confirmed(harness, monkeypat
 async def test_subscription_gets_503_until_records_are_loaded(harness, monkeypatch):
     outage = Outage(harness, monkeypatch)
     outage.result = Problem("store_unavailable", "the durable records are not known yet")
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     (refused,) = await client.exchange(SUBSCRIBE)
     assert (refused.id, refused.problem.status) == (1, 503)
     # Once the records are loaded, the client is notified, even if the configuration does not exist.
@@ -263,7 +263,7 @@ async def test_subscription_gets_503_until_records_are_loaded(harness, monkeypat
 
 async def test_superseded_and_canceled_subscriptions_get_no_response(harness):
     await harness.publish("a: 1")
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     again = protocol.SubscribeConfig(id=2, data_id="app.yaml", md5=compute_md5(b"a: 1"))
     assert [frame.text for frame in await client.exchange(SUBSCRIBE, again)] == [None]
     assert await client.exchange(SUBSCRIBE, protocol.UnsubscribeConfig(data_id="app.yaml")) == []
@@ -274,7 +274,7 @@ async def test_subscription_ends_when_read_access_is_revoked(tmp_path):
     pod = ClientIdentity(Role.POD, "shop/default (orders-1)", "uid")
     async with open_config_center(tmp_path, auth="kubernetes") as center:
         harness = Harness(center, tmp_path)
-        client = Client(harness, pod)
+        client = RecordingConfigTransport(harness, pod)
         (refused,) = await client.exchange(
             protocol.SubscribeConfig(id=1, data_id="app.yaml", namespace="bank")
         )
@@ -299,7 +299,7 @@ async def test_blocked_client_receives_no_content_after_losing_access(tmp_path):
     pod = ClientIdentity(Role.POD, "shop/default (orders-1)", "uid")
     async with open_config_center(tmp_path, auth="kubernetes") as center:
         harness = Harness(center, tmp_path)
-        client = Client(harness, pod)
+        client = RecordingConfigTransport(harness, pod)
         await client.exchange(SUBSCRIBE)
         client.blocked = True
         await harness.publish("a: 1")
@@ -309,7 +309,7 @@ async def test_blocked_client_receives_no_content_after_losing_access(tmp_path):
 
 
 async def test_excess_subscriptions_and_invalid_fields_are_rejected(harness):
-    client = Client(harness, max_subscriptions=2)
+    client = RecordingConfigTransport(harness, max_subscriptions=2)
     frames = [protocol.SubscribeConfig(id=n, data_id=f"{n}.yaml") for n in range(3)]
     *_, refused = sorted(await client.exchange(*frames), key=lambda f: isinstance(f, protocol.Refused))
     assert refused.problem.code == "limit_reached"
@@ -325,7 +325,7 @@ async def test_excess_subscriptions_and_invalid_fields_are_rejected(harness):
 
 @pytest.mark.slow
 async def test_closed_session_leaves_no_subscriptions_or_reference_cycles(harness):
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     await client.exchange(SUBSCRIBE, protocol.SubscribeConfig(id=2, data_id="app.yaml", tag="blue"))
     assert harness.center.subscriptions.count == 2
     client.send(protocol.SubscribeConfig(id=3, data_id="late.yaml"))
@@ -362,7 +362,7 @@ async def test_pushes_to_a_slow_websocket_client_are_coalesced(registry):
 
 
 async def test_format_change_is_pushed_without_the_content(harness):
-    client = Client(harness)
+    client = RecordingConfigTransport(harness)
     await harness.publish("a: 1")
     await client.exchange(SUBSCRIBE)
     await harness.center.writer.publish(KEY, b"a: 1", author=ALICE, details=ConfigDetails(type="text"))

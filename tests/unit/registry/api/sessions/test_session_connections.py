@@ -34,7 +34,7 @@ class SessionsHarness:
         self.sessions = SessionServer(make_api_context(self.registry), Revocations(lambda _: None))
 
 
-class FakeClient:
+class WebSocketPeer:
     """One client's connection."""
 
     def __init__(self, harness, *, blocked=False):
@@ -81,7 +81,7 @@ async def run_loop_once():
 
 
 async def test_response_is_written_immediately_and_push_in_the_next_iteration(harness):
-    client = FakeClient(harness)
+    client = WebSocketPeer(harness)
     client.send(protocol.Attach(lease="a"), protocol.Subscribe(id=1, service="orders"))
     client.send(protocol.Register(id=2, entries=[an_entry()]))
     assert client.received_types() == [protocol.Attached, protocol.Done]
@@ -90,7 +90,7 @@ async def test_response_is_written_immediately_and_push_in_the_next_iteration(ha
 
 
 async def test_a_blocked_client_gets_its_responses_first_and_then_all_changes(harness):
-    client, provider = FakeClient(harness), FakeClient(harness)
+    client, provider = WebSocketPeer(harness), WebSocketPeer(harness)
     provider.send(protocol.Attach(lease="a"))
     client.send(protocol.Subscribe(id=1, service="orders"))
     await run_loop_once()
@@ -112,7 +112,7 @@ async def test_a_blocked_client_gets_its_responses_first_and_then_all_changes(ha
 
 async def test_reading_pauses_while_too_many_responses_are_unsent(harness, monkeypatch):
     monkeypatch.setattr(connections, "MAX_UNSENT_RESPONSES", 10)
-    client = FakeClient(harness)
+    client = WebSocketPeer(harness)
     client.socket.pause_writing()
     client.send(*(protocol.Ping(n=n) for n in range(10)))
     assert client.transport.reading
@@ -124,7 +124,7 @@ async def test_reading_pauses_while_too_many_responses_are_unsent(harness, monke
 
 
 async def test_a_lost_connection_leaves_nothing_behind(harness):
-    client = FakeClient(harness)
+    client = WebSocketPeer(harness)
     client.send(protocol.Attach(lease="a"), protocol.Register(id=2, entries=[an_entry()]))
     client.send(protocol.Subscribe(id=1, service="orders"))
     assert (len(harness.sessions), len(harness.sessions._timers)) == (1, 1)
@@ -137,7 +137,7 @@ async def test_a_lost_connection_leaves_nothing_behind(harness):
 
 
 async def test_a_client_that_connects_blocked_gets_its_frames_later(harness):
-    client = FakeClient(harness, blocked=True)
+    client = WebSocketPeer(harness, blocked=True)
     client.send(protocol.Subscribe(id=1, service="orders"), protocol.Ping(n=1))
     await run_loop_once()
     assert client.received() == []
@@ -151,7 +151,7 @@ def raise_error(_):
 
 
 async def test_write_failure_closes_only_the_affected_session(harness):
-    clients, provider = [FakeClient(harness) for _ in range(3)], FakeClient(harness)
+    clients, provider = [WebSocketPeer(harness) for _ in range(3)], WebSocketPeer(harness)
     provider.send(protocol.Attach(lease="a"))
     for client in clients:
         client.send(protocol.Subscribe(id=1, service="orders"))
@@ -167,7 +167,7 @@ async def test_write_failure_closes_only_the_affected_session(harness):
 
 
 async def test_a_goodbye_that_fails_for_one_client_reaches_the_others(harness, monkeypatch):
-    clients = [FakeClient(harness) for _ in range(3)]
+    clients = [WebSocketPeer(harness) for _ in range(3)]
     original_close = ServerWebSocket.close
 
     def close(socket, *how):
@@ -203,7 +203,7 @@ async def test_session_checks_continue_after_a_failure(harness, monkeypatch):
 
 async def test_session_is_closed_when_unsent_responses_exceed_the_byte_limit(harness, monkeypatch):
     monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 10_000)
-    client, provider = FakeClient(harness), FakeClient(harness)
+    client, provider = WebSocketPeer(harness), WebSocketPeer(harness)
     provider.send(protocol.Attach(lease="a"))
     for n in range(10):
         provider.send(protocol.Register(id=n, entries=[an_entry(service=f"service-{n}" + "x" * 100)]))

@@ -25,7 +25,7 @@ class Timer:
         self.call = None
 
 
-class FakeClient(Subscriber):
+class RecordingSessionClient(Subscriber):
     """A session client that records responses and pushes in the order of arrival."""
 
     client_ip = "127.0.0.1"
@@ -73,7 +73,9 @@ class FakeClient(Subscriber):
         return [t for t in self.timers if t.call is not None]
 
 
-class RegistryHarness:
+class ManualClockRegistry:
+    """A registry core whose clock and client timers advance only when the test says so."""
+
     def __init__(self, directory):
         self.now = 1000.0
         settings = RegistrySettings(data_dir=directory, auth="none")
@@ -89,12 +91,12 @@ class RegistryHarness:
 
 @pytest.fixture
 def harness(tmp_path):
-    return RegistryHarness(tmp_path)
+    return ManualClockRegistry(tmp_path)
 
 
 @pytest.fixture
 def provider(harness):
-    client = FakeClient(harness)
+    client = RecordingSessionClient(harness)
     client.attach()
     return client
 
@@ -102,7 +104,7 @@ def provider(harness):
 @pytest.fixture
 def caller(harness):
     """A client that has subscribed to ``orders`` and acknowledged the empty snapshot."""
-    client = FakeClient(harness)
+    client = RecordingSessionClient(harness)
     assert client.send(protocol.Subscribe(id=1, service="orders")) == []
     (snapshot,) = client.pushed()
     client.send(protocol.Ack(service="orders", revision=snapshot.revision))
@@ -150,7 +152,7 @@ def test_barrier_completes_when_all_subscribers_have_acknowledged(harness, provi
 def test_drain_waits_for_a_service_that_the_sidecar_does_not_know(harness, provider, caller, first_step):
     own = an_entry(8080, service="main", owner="pod", alive=True)
     added = an_entry(9090, owner="pod", ready=True, beats_required=True)
-    operator = FakeClient(harness)
+    operator = RecordingSessionClient(harness)
     operator.send(
         protocol.Attach(lease="operator", kind="operator", epoch=1), protocol.Register(id=1, entries=[added])
     )

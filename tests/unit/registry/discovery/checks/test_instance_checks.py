@@ -35,7 +35,7 @@ class NullMetrics:
         pass
 
 
-class Network:
+class CheckerNetwork:
     """Replicas that replicate their leases to each other and share durable records."""
 
     def __init__(self, directory) -> None:
@@ -120,7 +120,7 @@ class CheckingReplica:
 
 @pytest.fixture
 async def network(tmp_path):
-    network = Network(tmp_path)
+    network = CheckerNetwork(tmp_path)
     for replica in network.replicas:
         replica.instance_checks.start(replica.checker)
     tasks = [asyncio.create_task(replica.checker.run_checks()) for replica in network.replicas]
