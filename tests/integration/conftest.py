@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import importlib.util
 import os
-import socket
 import sys
 from pathlib import Path
 
@@ -14,10 +13,12 @@ import aiohttp
 import hypothesis
 import pytest
 from aiohttp.test_utils import TestServer
-from tests.support.network import loopback
+from tests.support.network.fixtures import _restrict_to_loopback
 from tests.support.network.ports import free_port
 from tests.support.programs import prometheus_server
 from tests.support.programs.debian_packages import NoPackage
+
+__all__ = ["_restrict_to_loopback"]
 
 hypothesis.settings.register_profile("rollbook", deadline=None, derandomize=bool(os.environ.get("CI")))
 hypothesis.settings.load_profile("rollbook")
@@ -84,10 +85,3 @@ def prometheus():
         if os.environ.get("CI", "").lower() in {"true", "1"}:
             pytest.fail(f"tests must not be skipped in CI: {reason}", pytrace=False)
         pytest.skip(str(reason))
-
-
-@pytest.fixture(autouse=True)
-def _restrict_to_loopback(monkeypatch):
-    monkeypatch.setattr(socket.socket, "connect", loopback.connect)
-    for name, value in loopback.environment().items():
-        monkeypatch.setenv(name, value)

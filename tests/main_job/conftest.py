@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 from tests.support.kubernetes.fake_api_server import FakeKube
 from tests.support.kubernetes.rollbook_processes import ComponentLauncher, PodApplication
-from tests.support.network import loopback
+from tests.support.network.fixtures import _restrict_to_loopback
+
+__all__ = ["_restrict_to_loopback"]
 
 
 @pytest.fixture
@@ -31,10 +32,3 @@ async def launcher(tmp_path):
 def application():
     with PodApplication() as application:
         yield application
-
-
-@pytest.fixture(autouse=True)
-def _restrict_to_loopback(monkeypatch):
-    monkeypatch.setattr(socket.socket, "connect", loopback.connect)
-    for name, value in loopback.environment().items():
-        monkeypatch.setenv(name, value)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 
 import hypothesis
 import pytest
-from tests.support.network import loopback
+from tests.support.network.fixtures import _restrict_to_loopback
 from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.fixtures import (
     connect,
@@ -20,6 +19,7 @@ from tests.support.registry.fixtures import (
 )
 
 __all__ = [
+    "_restrict_to_loopback",
     "connect",
     "pytest_asyncio_loop_factories",
     "pytest_generate_tests",
@@ -36,10 +36,3 @@ hypothesis.settings.load_profile("rollbook")
 async def launch(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         yield lambda *flags: stack.enter_async_context(RegistryProcess(tmp_path, *flags))
-
-
-@pytest.fixture(autouse=True)
-def _restrict_to_loopback(monkeypatch):
-    monkeypatch.setattr(socket.socket, "connect", loopback.connect)
-    for name, value in loopback.environment().items():
-        monkeypatch.setenv(name, value)

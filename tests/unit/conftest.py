@@ -5,13 +5,14 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import socket
 
 import hypothesis
 import jinja2
 import pytest
 import structlog
-from tests.support.network import loopback
+from tests.support.network.fixtures import _restrict_to_loopback
+
+__all__ = ["_restrict_to_loopback"]
 
 hypothesis.settings.register_profile(
     "rollbook", max_examples=50, deadline=None, derandomize=bool(os.environ.get("CI"))
@@ -51,13 +52,6 @@ def _restore_logging(monkeypatch):
     if root.handlers != handlers:
         root.handlers[:] = handlers
         root.setLevel(level)
-
-
-@pytest.fixture(autouse=True)
-def _restrict_to_loopback(monkeypatch):
-    monkeypatch.setattr(socket.socket, "connect", loopback.connect)
-    for name, value in loopback.environment().items():
-        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture(autouse=True, scope="session")

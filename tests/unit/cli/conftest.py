@@ -38,3 +38,23 @@ def cli(monkeypatch):
 
     with structlog.testing.capture_logs():
         yield run
+
+
+@pytest.fixture
+def capture_logs():
+    """Keep the logs of an in-process registry out of the command's output."""
+    with structlog.testing.capture_logs():
+        yield
+
+
+@pytest.fixture
+def run(registry):
+    """Return a function that runs ``rollbook`` and returns the exit code and output."""
+
+    async def run(*arguments, **options):
+        arguments = (*arguments, "--at", registry.url)
+        result = await asyncio.to_thread(CliRunner().invoke, main, arguments, **options)
+        assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+        return result.exit_code, result.output
+
+    return run

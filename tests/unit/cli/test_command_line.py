@@ -9,7 +9,6 @@ import re
 import sys
 
 import pytest
-import structlog.testing
 import yaml
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
@@ -23,12 +22,7 @@ from rollbook_cli.services import fetching as listing
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
-
-@pytest.fixture(autouse=True)
-def capture_logs():
-    """Keep the registry and sidecar logs out of the output."""
-    with structlog.testing.capture_logs():
-        yield
+pytestmark = pytest.mark.usefixtures("capture_logs")
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import structlog.testing
 from click import unstyle
 from click.testing import CliRunner
 from tests.support.configs.config_center import ALICE, KEY
@@ -27,12 +26,7 @@ from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
-
-@pytest.fixture(autouse=True)
-def capture_logs():
-    """Keep the registry's logs out of the output."""
-    with structlog.testing.capture_logs():
-        yield
+pytestmark = pytest.mark.usefixtures("capture_logs")
 
 
 @pytest.fixture

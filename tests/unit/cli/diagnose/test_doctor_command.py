@@ -10,7 +10,6 @@ import time
 import jwt
 import msgspec
 import pytest
-import structlog.testing
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
@@ -25,14 +24,7 @@ from rollbook_cli.diagnose.doctor import _check_clock, compare_versions
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def capture_logs():
-    """Keep the registry's log out of the output."""
-    with structlog.testing.capture_logs():
-        yield
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("capture_logs")]
 
 
 async def doctor(*arguments):

@@ -7,7 +7,6 @@ import base64
 import json
 
 import pytest
-import structlog.testing
 from click.testing import CliRunner
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.certificates import Authority
@@ -20,13 +19,7 @@ from rollbook_registry.api.http.installation import InstallationApi
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.role_records import READ, Grant, RoleChange, RoleRecord
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def capture_logs():
-    with structlog.testing.capture_logs():
-        yield
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("capture_logs")]
 
 
 async def doctor(registry, *arguments, scheme="http"):

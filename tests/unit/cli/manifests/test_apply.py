@@ -9,7 +9,6 @@ import re
 import textwrap
 
 import pytest
-import structlog.testing
 import yaml
 from click.testing import CliRunner
 from tests.support.registry.logins import CHEAP
@@ -54,24 +53,7 @@ spec: {{title: Test, maxServices: 10}}
 spec: {{dataId: db.yaml, namespace: test, text: "pool: 5"}}
 """
 
-
-@pytest.fixture(autouse=True)
-def capture_logs():
-    with structlog.testing.capture_logs():
-        yield
-
-
-@pytest.fixture
-def run(registry):
-    """Return a function that runs ``rollbook`` and returns the exit code and output."""
-
-    async def run(*arguments, **options):
-        arguments = (*arguments, "--at", registry.url)
-        result = await asyncio.to_thread(CliRunner().invoke, main, arguments, **options)
-        assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
-        return result.exit_code, result.output
-
-    return run
+pytestmark = pytest.mark.usefixtures("capture_logs")
 
 
 async def apply(run, text, *arguments):

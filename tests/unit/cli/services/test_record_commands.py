@@ -7,7 +7,6 @@ import json
 import random
 
 import pytest
-import structlog.testing
 from click.testing import CliRunner
 from tests.support.registry.logins import CHEAP
 
@@ -17,24 +16,7 @@ from rollbook_registry.auth.password_verification import PasswordHasher
 
 KEY = "127.0.0.1:5432:DEFAULT"
 
-
-@pytest.fixture(autouse=True)
-def capture_logs():
-    with structlog.testing.capture_logs():
-        yield
-
-
-@pytest.fixture
-def run(registry):
-    """Return a function that runs ``rollbook`` and returns the exit code and output."""
-
-    async def run(*arguments, **options):
-        arguments = (*arguments, "--at", registry.url)
-        result = await asyncio.to_thread(CliRunner().invoke, main, arguments, **options)
-        assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
-        return result.exit_code, result.output
-
-    return run
+pytestmark = pytest.mark.usefixtures("capture_logs")
 
 
 async def run_json(run, *arguments):

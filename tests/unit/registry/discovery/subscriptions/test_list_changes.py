@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.registry.catalog import ORDERS, SimulatedCatalog, an_entry
+from tests.support.registry.subscriptions import SubscriptionsHarness
 
 from rollbook import protocol
 from rollbook._session.core.state import SessionState
@@ -18,9 +19,7 @@ from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId
 from rollbook_common.program import pacing
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
 from rollbook_registry.naming.model import services
-from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 
 if TYPE_CHECKING:
     from rollbook.model import Instance
@@ -41,8 +40,8 @@ class QueueSubscriber(Subscriber):
 class SimulatedConnection:
     """A client, its subscriber in the registry, and the frames in flight between them."""
 
-    def __init__(self, world, subprotocol):
-        self.world = world
+    def __init__(self, harness, subprotocol):
+        self.harness = harness
         self.codec = protocol.FrameCodec(subprotocol)
         self.client = SessionState(LeaseId("reader"))
         self.client.subscriptions.follow_service(ORDERS)
@@ -59,7 +58,7 @@ class SimulatedConnection:
         self.send()
 
     def reconnect(self):
-        self.world.subscriptions.remove_subscriber(self.subscriber)
+        self.harness.subscriptions.remove_subscriber(self.subscriber)
         self.client.on_disconnected()
         self.connect()
 
@@ -75,7 +74,7 @@ class SimulatedConnection:
         assert self.mirror == {i.key: i for i in self.client.views[ORDERS].instances}
 
     def registry_reads(self):
-        subscriptions = self.world.subscriptions
+        subscriptions = self.harness.subscriptions
         frame = self.codec.decode_client_frame(self.up.popleft())
         if isinstance(frame, protocol.Ack):
             subscriptions.acknowledge_revision(self.subscriber, ORDERS, frame.revision)
@@ -92,7 +91,7 @@ class SimulatedConnection:
         (self.answers if self.subscriber.blocked else self.down).append(data)
 
     def registry_writes(self):
-        self.world.subscriptions.send_pending(1)
+        self.harness.subscriptions.send_pending(1)
 
     def block(self):
         self.subscriber.blocked = True
@@ -101,7 +100,7 @@ class SimulatedConnection:
         self.subscriber.blocked = False
         self.down.extend(self.answers)
         self.answers.clear()
-        self.world.subscriptions.resume_subscriber(self.subscriber)
+        self.harness.subscriptions.resume_subscriber(self.subscriber)
 
     def client_reads(self):
         frame = self.codec.decode_registry_frame(self.down.popleft())
@@ -117,31 +116,21 @@ class SimulatedConnection:
         for _ in range(50):
             while self.up:
                 self.registry_reads()
-            self.world.subscriptions.send_pending(1000)
+            self.harness.subscriptions.send_pending(1000)
             while self.down:
                 self.client_reads()
-            if not self.up and not self.world.subscriptions._flush_requested:
+            if not self.up and not self.harness.subscriptions._flush_requested:
                 return
         raise AssertionError("the client and the registry never stopped exchanging frames")
 
 
-class RegistryHarness:
+class ListChangesHarness(SubscriptionsHarness):
+    """A synchronized registry with one connection for each of the given subprotocols."""
+
     def __init__(self, wires):
-        self.state = SimulatedCatalog()
-        self.subscriptions = Subscriptions(
-            boot="b1", get_service=self.state.catalog.get_service,
-            services_in=self.state.catalog.services.services_in, wall=lambda: 0.0, clock=lambda: 0.0,
-            on_acknowledged=lambda _: None, on_coalesced=lambda _: None,
-        )  # fmt: skip
+        super().__init__(SimulatedCatalog())
         self.subscriptions.end_initial_sync()
         self.wires = [SimulatedConnection(self, s) for s in wires]
-
-    def deliver_events(self):
-        for event in self.state.take():
-            if isinstance(event, ServiceChanged):
-                self.subscriptions.queue_service_change(event)
-            elif isinstance(event, ServiceRemoved):
-                self.subscriptions.handle_service_removal(event)
 
 
 ports = st.integers(1, 4)
@@ -163,19 +152,19 @@ steps = st.one_of(
 def test_clients_converge_regardless_of_delivery_delays(large, steps, second):
     # Without a time slice, the delivery of a large list pauses after every step.
     with patch.object(services, "LARGE_SERVICE_INSTANCES", large), patch.object(pacing, "SLICE_SECONDS", 0.0):
-        check_convergence(RegistryHarness([protocol.MSGPACK_SUBPROTOCOL, second]), steps)
+        check_convergence(ListChangesHarness([protocol.MSGPACK_SUBPROTOCOL, second]), steps)
 
 
-def check_convergence(world, steps):
+def check_convergence(harness, steps):
     for what, argument, *more in steps:
         if what == "put":
-            world.state.enter("a", an_entry(argument, weight=more[0]))
+            harness.state.enter("a", an_entry(argument, weight=more[0]))
         elif what == "drop":
-            world.state.deregister("a", an_entry(argument).ref)
+            harness.state.deregister("a", an_entry(argument).ref)
         elif what == "pass":
-            world.state.wait(argument)
+            harness.state.wait(argument)
         else:
-            wire = world.wires[argument]
+            wire = harness.wires[argument]
             if what == "read" and wire.up:
                 wire.registry_reads()
             elif what == "write":
@@ -189,10 +178,10 @@ def check_convergence(world, steps):
                 wire.settle()
             elif what in {"reconnect", "block", "unblock"}:
                 getattr(wire, what)()
-        world.deliver_events()
-    for wire in world.wires:
+        harness.deliver_events()
+    for wire in harness.wires:
         wire.settle()
-        service = world.state.catalog.get_service(ORDERS)
+        service = harness.state.catalog.get_service(ORDERS)
         listed = service.instances if service else {}
         view = wire.client.views[ORDERS]
         assert {i.key: i for i in view.instances} == listed
@@ -201,104 +190,104 @@ def check_convergence(world, steps):
 
 @pytest.mark.parametrize("subprotocol", protocol.SUBPROTOCOLS)
 def test_client_that_keeps_up_receives_only_one_snapshot(subprotocol):
-    world = RegistryHarness([subprotocol])
-    (wire,) = world.wires
+    harness = ListChangesHarness([subprotocol])
+    (wire,) = harness.wires
     wire.settle()
     for n in range(300):
-        world.state.enter("a", an_entry(n % 7 + 1, weight=float(n)))
-        world.deliver_events()
+        harness.state.enter("a", an_entry(n % 7 + 1, weight=float(n)))
+        harness.deliver_events()
         wire.settle()
     assert wire.snapshots == 1
     assert len(wire.mirror) == 7
 
 
 @pytest.fixture
-def large_world(monkeypatch):
+def large_harness(monkeypatch):
     """Two clients that have asked for a large list, whose delivery pauses after every step."""
     monkeypatch.setattr(pacing, "SLICE_SECONDS", 0.0)
-    world = RegistryHarness([protocol.MSGPACK_SUBPROTOCOL] * 2)
-    world.state.enter("a", *(an_entry(port) for port in range(1, services.LARGE_SERVICE_INSTANCES + 2)))
-    world.deliver_events()
-    for wire in world.wires:
+    harness = ListChangesHarness([protocol.MSGPACK_SUBPROTOCOL] * 2)
+    harness.state.enter("a", *(an_entry(port) for port in range(1, services.LARGE_SERVICE_INSTANCES + 2)))
+    harness.deliver_events()
+    for wire in harness.wires:
         wire.registry_reads()
-    return world
+    return harness
 
 
-def test_constant_changes_do_not_keep_a_large_list_from_its_subscribers(large_world):
-    first, second = large_world.wires
+def test_constant_changes_do_not_keep_a_large_list_from_its_subscribers(large_harness):
+    first, second = large_harness.wires
     iterations = 0
     while not (first.down and second.down):
         iterations += 1
         assert iterations < 20
-        large_world.state.register("a", an_entry(20_000 + iterations))
-        large_world.deliver_events()
-        large_world.subscriptions.send_pending(1000)
+        large_harness.state.register("a", an_entry(20_000 + iterations))
+        large_harness.deliver_events()
+        large_harness.subscriptions.send_pending(1000)
     assert iterations > 5
     assert first.down[0] is second.down[0]
     first.settle()
     assert (first.snapshots, len(first.mirror)) == (1, services.LARGE_SERVICE_INSTANCES + 1 + iterations)
 
 
-def test_a_large_list_is_not_sent_after_the_subscription_has_ended(large_world):
-    first, second = large_world.wires
-    large_world.subscriptions.send_pending(1000)
-    large_world.subscriptions.unsubscribe_service(first.subscriber, ORDERS)
+def test_a_large_list_is_not_sent_after_the_subscription_has_ended(large_harness):
+    first, second = large_harness.wires
+    large_harness.subscriptions.send_pending(1000)
+    large_harness.subscriptions.unsubscribe_service(first.subscriber, ORDERS)
     second.settle()
     assert (len(first.down), second.snapshots) == (0, 1)
 
 
-def test_a_large_list_is_not_sent_as_unsettled_after_the_initial_sync_has_ended(large_world):
-    subscriptions = large_world.subscriptions
+def test_a_large_list_is_not_sent_as_unsettled_after_the_initial_sync_has_ended(large_harness):
+    subscriptions = large_harness.subscriptions
     subscriptions.initial_sync_complete = subscriptions._frames.initial_sync_complete = False
     subscriptions.send_pending(1000)
     subscriptions.end_initial_sync()
-    for wire in large_world.wires:
+    for wire in large_harness.wires:
         wire.settle()
         assert wire.client.views[ORDERS].settled
 
 
-def test_subscribers_time_out_if_their_large_list_cannot_be_encoded(large_world, monkeypatch):
+def test_subscribers_time_out_if_their_large_list_cannot_be_encoded(large_harness, monkeypatch):
     monkeypatch.setattr(QueueSubscriber, "encode_large_list", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
-        large_world.subscriptions.send_pending(1000)
-    large_world.subscriptions.send_pending(1000)
-    assert len(list(large_world.subscriptions.overdue_acknowledgements(0))) == 2
+        large_harness.subscriptions.send_pending(1000)
+    large_harness.subscriptions.send_pending(1000)
+    assert len(list(large_harness.subscriptions.overdue_acknowledgements(0))) == 2
 
 
-def test_a_change_that_a_large_list_includes_does_not_count_toward_later_latencies(large_world):
-    first, second = large_world.wires
-    large_world.subscriptions._notices.send_notices(2, large_world.subscriptions._next_notice_frame)
-    large_world.state.register("a", an_entry(20_000))
-    large_world.deliver_events()
+def test_a_change_that_a_large_list_includes_does_not_count_toward_later_latencies(large_harness):
+    first, second = large_harness.wires
+    large_harness.subscriptions._notices.send_notices(2, large_harness.subscriptions._next_notice_frame)
+    large_harness.state.register("a", an_entry(20_000))
+    large_harness.deliver_events()
     first.settle()
     second.settle()
     assert first.subscriber.subscriptions[ORDERS].pending_at is None
 
 
-def test_a_barrier_waits_for_a_large_list_that_is_still_being_encoded(large_world):
+def test_a_barrier_waits_for_a_large_list_that_is_still_being_encoded(large_harness):
     passed = []
-    large_world.subscriptions.send_pending(1000)
-    large_world.subscriptions.add_subscriber_barrier([ORDERS], lambda: passed.append(True))
-    for wire in large_world.wires:
+    large_harness.subscriptions.send_pending(1000)
+    large_harness.subscriptions.add_subscriber_barrier([ORDERS], lambda: passed.append(True))
+    for wire in large_harness.wires:
         assert not passed
         wire.settle()
     assert passed
 
 
 def test_client_converges_when_the_list_reverts_during_a_refresh():
-    world = RegistryHarness([protocol.MSGPACK_SUBPROTOCOL])
-    (wire,) = world.wires
-    world.state.enter("a", an_entry(1))
-    world.deliver_events()
+    harness = ListChangesHarness([protocol.MSGPACK_SUBPROTOCOL])
+    (wire,) = harness.wires
+    harness.state.enter("a", an_entry(1))
+    harness.deliver_events()
     wire.settle()
     # The client requests a refresh while a delta is still in flight.
-    world.state.register("a", an_entry(2))
-    world.deliver_events()
+    harness.state.register("a", an_entry(2))
+    harness.deliver_events()
     wire.registry_writes()
     wire.client.subscriptions.refresh_list(ORDERS)
     wire.send()
     # Undo the change, so that the client's digest is current again when the registry reads the request.
-    world.state.deregister("a", an_entry(2).ref)
-    world.deliver_events()
+    harness.state.deregister("a", an_entry(2).ref)
+    harness.deliver_events()
     wire.settle()
     assert [i.port for i in wire.client.views[ORDERS].instances] == [1]

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.registry.catalog import BlockedSubscriber, SimulatedCatalog, an_entry, key_of
+from tests.support.registry.subscriptions import SubscriptionsHarness
 
 from rollbook import protocol
 from rollbook._session.core import subscribe_requests as service_subscriptions
@@ -22,8 +23,6 @@ from rollbook.model.digest import compute_list_digest, format_digest
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.patterns import Pattern
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
-from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 
 A = Pattern(service="a*")
 AB = Pattern(service="*b*")
@@ -38,7 +37,7 @@ SERVICES = [
 ]
 
 
-class RegistryHarness:
+class PatternHarness(SubscriptionsHarness):
     """A registry that can be restarted."""
 
     def __init__(self, **limits):
@@ -48,19 +47,7 @@ class RegistryHarness:
 
     def start(self):
         self.boots += 1
-        self.state = SimulatedCatalog(empty_service_ttl=20.0)
-        self.subscriptions = Subscriptions(
-            boot=f"b{self.boots}", get_service=self.state.catalog.get_service,
-            services_in=self.state.catalog.services.services_in, wall=lambda: 0.0, clock=lambda: 0.0,
-            on_acknowledged=lambda _: None, on_coalesced=lambda _: None,
-        )  # fmt: skip
-
-    def deliver_events(self):
-        for event in self.state.take():
-            if isinstance(event, ServiceChanged):
-                self.subscriptions.queue_service_change(event)
-            elif isinstance(event, ServiceRemoved):
-                self.subscriptions.handle_service_removal(event)
+        super().__init__(SimulatedCatalog(empty_service_ttl=20.0), boot=f"b{self.boots}")
 
     def enter(self, key, port, *, lease="x", **fields):
         self.state.enter(
@@ -243,7 +230,7 @@ steps = st.one_of(
 @settings(max_examples=300)
 @given(st.sets(patterns), st.lists(steps, min_size=10, max_size=60))
 def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps):  # noqa: PLR0912  # one branch per step
-    harness = RegistryHarness()
+    harness = PatternHarness()
     wire = SimulatedConnection(harness, *first)
     for what, *arguments in steps:
         match what:
@@ -295,7 +282,7 @@ def test_subscribers_to_patterns_have_exactly_the_matching_lists(first, steps): 
 
 @pytest.fixture
 def harness():
-    harness = RegistryHarness()
+    harness = PatternHarness()
     harness.subscriptions.end_initial_sync()
     return harness
 
@@ -486,7 +473,7 @@ def test_removing_a_pattern_subscriber_frees_all_its_state(harness):
 
 
 def test_pattern_over_the_limit_is_rejected():
-    harness = RegistryHarness(max_patterns=2)
+    harness = PatternHarness(max_patterns=2)
     wire = SimulatedConnection(harness, *PATTERNS).settle()
     (refused,) = wire.take_frames(protocol.Refused)
     assert refused.problem.code == "limit_reached"
@@ -507,7 +494,7 @@ def test_pattern_gets_a_response_while_same_name_subscription_is_pending(harness
 
 
 def test_matching_services_over_the_limit_are_omitted_and_reported():
-    harness = RegistryHarness(max_subscriptions=2)
+    harness = PatternHarness(max_subscriptions=2)
     harness.subscriptions.end_initial_sync()
     for service in ("a3", "a1", "a2"):
         harness.enter(key_of(service), 1)
@@ -531,7 +518,7 @@ def test_matching_services_over_the_limit_are_omitted_and_reported():
 
 
 def test_omitted_services_are_subscribed_when_capacity_is_freed():
-    harness = RegistryHarness(max_subscriptions=3)
+    harness = PatternHarness(max_subscriptions=3)
     harness.subscriptions.end_initial_sync()
     for service in ("a1", "a2", "a3", "c"):
         harness.enter(key_of(service), 1)
@@ -593,7 +580,7 @@ def test_stale_list_in_flight_during_a_pattern_switch_is_cleaned_up(harness):
 
 
 def test_queued_notices_for_nonexistent_services_are_limited():
-    harness = RegistryHarness(max_subscriptions=3)
+    harness = PatternHarness(max_subscriptions=3)
     wire = SimulatedConnection(harness, A).settle()
     for n in range(3):
         harness.subscriptions.renew_pattern_match(
@@ -606,7 +593,7 @@ def test_queued_notices_for_nonexistent_services_are_limited():
 
 
 def test_cached_lists_over_the_limit_are_dropped_and_reported():
-    harness = RegistryHarness()
+    harness = PatternHarness()
     harness.subscriptions.end_initial_sync()
     for n in range(3):
         harness.enter(key_of(f"a{n}"), 1)
