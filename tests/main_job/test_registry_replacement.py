@@ -20,7 +20,7 @@ def put_policy(launcher, percent, generation=1):
     launcher.kube.custom.put(POLICIES, "orders", spec, generation=generation)
 
 
-class InstancePicker:
+class PickingCaller:
     """Asks a sidecar to pick instances of ``orders``, as a calling application does."""
 
     def __init__(self, launcher, sidecar):
@@ -54,7 +54,7 @@ async def replace_registry(launcher, *flags):
     operator = await launcher.operator(old)
     await register(old, STABLE, "v1")
     await register(old, CANARY, "v2")
-    caller = InstancePicker(launcher, await launcher.sidecar(old))
+    caller = PickingCaller(launcher, await launcher.sidecar(old))
     await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
     await caller.wait_for_picks(STABLE)
 

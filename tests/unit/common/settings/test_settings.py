@@ -14,7 +14,9 @@ from rollbook_common.settings.parsing import ACCEPTED_DURATION, ACCEPTED_INTEGER
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Sample:
+class BoundedSettings:
+    """Settings with bounds, choices, and a rule that spans two fields."""
+
     name: str = setting(..., "Must be given.")
     port: int = setting(80, "A port.", minimum=0, maximum=65535)
     wait: float = setting(5.0, "How long.", unit="s", minimum=1.0, maximum=60.0)
@@ -33,7 +35,9 @@ class Sample:
 def run():
     def run(*arguments, **environment):
         seen = []
-        program = settings_command("sample", Sample, summary="A sample.", version="1.2.3")(seen.append)
+        program = settings_command("sample", BoundedSettings, summary="A sample.", version="1.2.3")(
+            seen.append
+        )
         result = CliRunner().invoke(
             program, arguments, env={f"ROLLBOOK_{k}": v for k, v in environment.items()}
         )
@@ -45,7 +49,7 @@ def run():
 def test_defaults(run):
     result, settings = run("--name", "n")
     assert result.exit_code == 0
-    assert settings == Sample(name="n")
+    assert settings == BoundedSettings(name="n")
 
 
 def test_flags_and_variables_are_equivalent(run):
@@ -72,14 +76,14 @@ def test_flags_and_variables_are_equivalent(run):
         NAME="n", PORT="1", WAIT="2s", SHARE="0.25", MODE="b", ITEMS="p, q", PLACE="/y", LOUD="true"
     )[1]
     assert by_flags == by_environment
-    assert by_flags == Sample(
+    assert by_flags == BoundedSettings(
         name="n", port=1, wait=2.0, share=0.25, mode="b", items=("p", "q"), place=Path("/y"), loud=True
     )
 
 
 def test_values_are_parsed_leniently(run):
     values = {"port": "5,000", "wait": "0m 30s", "mode": "B", "loud": "Yes"}
-    expected = Sample(name="n", port=5000, wait=30.0, mode="b", loud=True)
+    expected = BoundedSettings(name="n", port=5000, wait=30.0, mode="b", loud=True)
     assert run("--name", "n", *(part for k, v in values.items() for part in (f"--{k}", v)))[1] == expected
     assert run("--name", "n", **{k.upper(): v for k, v in values.items()})[1] == expected
 
@@ -142,6 +146,6 @@ def test_help_shows_default_warning_and_variable(run):
 
 
 def test_every_setting_is_declared_with_flag_and_variable():
-    port = next(d for d in list_settings(Sample) if d.field == "port")
+    port = next(d for d in list_settings(BoundedSettings) if d.field == "port")
     assert (port.flag, port.variable, port.default) == ("--port", "ROLLBOOK_PORT", 80)
-    assert next(d for d in list_settings(Sample) if d.field == "name").default is ...
+    assert next(d for d in list_settings(BoundedSettings) if d.field == "name").default is ...

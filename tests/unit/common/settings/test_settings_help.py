@@ -28,7 +28,9 @@ each_program = pytest.mark.parametrize(
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Sample:
+class DocumentedSettings:
+    """Settings whose declarations cover each part of the help text."""
+
     name: str = setting(..., "Name of the server.")
     port: int = setting(
         80, "Port, e.g. 8080. Zero picks one.", formula="Aim high.", danger="May be taken.", also="--listen"
@@ -48,7 +50,9 @@ GROUPS = (
 
 
 def sample(run=pytest.fail, groups=GROUPS):
-    return settings_command("sample", Sample, summary="A sample.", version="0", groups=groups)(run)
+    return settings_command("sample", DocumentedSettings, summary="A sample.", version="0", groups=groups)(
+        run
+    )
 
 
 def show(program, *arguments, env=None):
@@ -104,7 +108,7 @@ def test_advanced_options_are_still_parsed_suggested_and_completed():
     seen = []
     program = sample(seen.append)
     show(program, "--name=n", "--store-timeout=2s", env={"ROLLBOOK_FORGOTTEN": "3"})
-    assert seen == [Sample(name="n", store_timeout=2.0, forgotten=3)]
+    assert seen == [DocumentedSettings(name="n", store_timeout=2.0, forgotten=3)]
     assert "--store-timeout" in CliRunner().invoke(program, ["--store-timout=2s"]).output
     completions = program.shell_complete(click.Context(program), "--store-t")
     assert [item.value for item in completions] == ["--store-timeout"]

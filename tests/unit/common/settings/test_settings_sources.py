@@ -31,7 +31,9 @@ PROGRAMS = (RegistrySettings, SidecarSettings, OperatorSettings, WebhookSettings
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Sample:
+class LayeredSettings:
+    """Settings with defaults that flags, variables, and files can override."""
+
     name: str = setting("anybody", "Who.")
     http_port: int = setting(80, "A port.", minimum=0, maximum=65535)
     unhealthy_after: float = setting(5.0, "How long.", unit="s", minimum=1.0, maximum=60.0)
@@ -55,7 +57,7 @@ def run(tmp_path):
             path = tmp_path / "rollbook.toml"
             path.write_text(file)
             arguments = ("--config", str(path), *arguments)
-        program = settings_command("sample", Sample, summary="A sample.", version="0")(seen.append)
+        program = settings_command("sample", LayeredSettings, summary="A sample.", version="0")(seen.append)
         result = CliRunner().invoke(program, arguments, env=environment)
         text = " ".join(result.output.replace("│", " ").split())
         return result.exit_code, text, (seen[0] if seen else None)
@@ -82,7 +84,9 @@ def test_file_and_flags_are_equivalent(run):
     by_flags = run(*flags.split())[2]
     assert by_flags is not None
     assert run(file=FULL_SETTINGS_FILE)[2] == by_flags
-    assert run(file='unhealthy-after = 2\nitems = "p,q"')[2] == Sample(unhealthy_after=2.0, items=("p", "q"))
+    assert run(file='unhealthy-after = 2\nitems = "p,q"')[2] == LayeredSettings(
+        unhealthy_after=2.0, items=("p", "q")
+    )
 
 
 def test_strings_are_parsed_the_same_in_files_and_flags(run):
@@ -99,19 +103,19 @@ def test_strings_are_parsed_the_same_in_files_and_flags(run):
         "yes",
     )
     file = 'http-port = "5,000"\nunhealthy-after = "1 s"\nshare = "1"\nmode = "B"\nloud = "yes"'
-    expected = Sample(http_port=5000, unhealthy_after=1.0, share=1.0, mode="b", loud=True)
+    expected = LayeredSettings(http_port=5000, unhealthy_after=1.0, share=1.0, mode="b", loud=True)
     assert run(*flags)[2] == run(file=file)[2] == expected
 
 
 def test_trailing_carriage_return_is_stripped_from_variables(run):
     found = run(ROLLBOOK_NAME="somebody\r", ROLLBOOK_MODE="b\r", ROLLBOOK_HTTP_PORT="1\r")[2]
-    assert found == Sample(name="somebody", mode="b", http_port=1)
+    assert found == LayeredSettings(name="somebody", mode="b", http_port=1)
 
 
 def test_alias_works_as_flag_variable_and_key(run):
     assert run("--noise", "on")[2] == run(ROLLBOOK_NOISE="on")[2] == run(file="noise = true")[2]
-    assert run(ROLLBOOK_NOISE="on")[2] == Sample(loud=True)
-    assert run(ROLLBOOK_NOISE="on", ROLLBOOK_LOUD="off")[2] == Sample()
+    assert run(ROLLBOOK_NOISE="on")[2] == LayeredSettings(loud=True)
+    assert run(ROLLBOOK_NOISE="on", ROLLBOOK_LOUD="off")[2] == LayeredSettings()
     status, text, _ = run(file="noise = true\nloud = false")
     assert (status, "loud and noise are the same setting" in text) == (2, True)
 
@@ -119,8 +123,8 @@ def test_alias_works_as_flag_variable_and_key(run):
 def test_flags_override_variables_and_variables_override_the_file(run):
     file = {"file": "http-port = 3\nshare = 1"}
     assert run("--http-port", "1", ROLLBOOK_HTTP_PORT="2", **file)[2].http_port == 1
-    assert run(ROLLBOOK_HTTP_PORT="2", **file)[2] == Sample(http_port=2, share=1.0)
-    assert run(**file)[2] == Sample(http_port=3, share=1.0)
+    assert run(ROLLBOOK_HTTP_PORT="2", **file)[2] == LayeredSettings(http_port=2, share=1.0)
+    assert run(**file)[2] == LayeredSettings(http_port=3, share=1.0)
 
 
 def test_variable_can_name_the_file(run, tmp_path):
@@ -297,7 +301,7 @@ def test_variables_of_other_programs_are_ignored(settings):
 def test_service_variable_named_like_a_setting_is_ignored(run):
     shadowed = service_links("rollbook-http", ("http", 80))
     assert shadowed["ROLLBOOK_HTTP_PORT"] == "tcp://10.96.0.7:80"
-    assert run(**shadowed)[2] == Sample()
+    assert run(**shadowed)[2] == LayeredSettings()
     assert run(file="http-port = 3", **shadowed)[2].http_port == 3
     # A plain number is treated as the setting rather than as a service link.
     assert run(ROLLBOOK_HTTP_PORT="81")[2].http_port == 81
@@ -305,7 +309,7 @@ def test_service_variable_named_like_a_setting_is_ignored(run):
 
 @given(st.text(alphabet="ABHTPRSOUN_-0", max_size=20), st.sampled_from(["1", "x", "", "tcp://1.2.3.4:5"]))
 def test_any_variable_is_ignored_or_rejected_with_a_suggestion(name, value):
-    own = [item.variable for item in list_settings(Sample)]
+    own = [item.variable for item in list_settings(LayeredSettings)]
     variable = f"ROLLBOOK_{name}"
     refused = None
     try:
@@ -341,11 +345,11 @@ def test_print_config_shows_sources_and_is_a_valid_settings_file(run, tmp_path):
     assert "http-port = 80 # default" in text
     assert "# key is secret and not shown # ROLLBOOK_KEY" in text
     printed = CliRunner().invoke(
-        settings_command("sample", Sample, summary="", version="0")(print),
+        settings_command("sample", LayeredSettings, summary="", version="0")(print),
         ["--items=x,y", "--print-config", "--loud=true"], env=given,
     ).output  # fmt: skip
     again = run(file=printed)[2]
-    assert again == Sample(name=given["ROLLBOOK_NAME"], items=("x", "y"), loud=True)
+    assert again == LayeredSettings(name=given["ROLLBOOK_NAME"], items=("x", "y"), loud=True)
 
 
 @pytest.mark.parametrize("settings", PROGRAMS)
