@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+from tests.support.registry.catalog import SimulatedCatalog
 from tests.support.registry.fixtures import (
     connect,
     pytest_asyncio_loop_factories,
@@ -21,3 +23,9 @@ __all__ = [
     "start",
     "tls",
 ]
+
+
+@pytest.fixture
+def state():
+    """An empty catalog with a manual clock."""
+    return SimulatedCatalog()

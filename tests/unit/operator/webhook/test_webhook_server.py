@@ -12,6 +12,7 @@ import pytest
 from kubernetes.aio.client import Configuration
 from tests.support.kubernetes.fake_token_api import Key
 from tests.support.network.certificates import Authority, strict_client_context
+from tests.support.programs.manual_clock import ManualClock
 
 from rollbook.errors import Problem
 from rollbook_common.kubernetes.kubernetes_api import KubeApi
@@ -31,17 +32,9 @@ NAME = "rollbook-webhook.rollbook.svc"
 START = dt.datetime.now(dt.UTC)
 
 
-class FakeClock:
-    def __init__(self):
-        self.now = START
-
-    def __call__(self):
-        return self.now
-
-
 @pytest.fixture
 def clock():
-    return FakeClock()
+    return ManualClock(START)
 
 
 @pytest.fixture

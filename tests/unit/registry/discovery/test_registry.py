@@ -9,6 +9,7 @@ import logging
 import pytest
 import structlog
 from structlog.testing import capture_logs
+from tests.support.programs.manual_clock import ManualClock
 from tests.support.registry.catalog import ORDERS, an_entry
 
 from rollbook.errors import Problem
@@ -18,17 +19,9 @@ from rollbook_registry.naming.model.events import EventReason, LeaseWritten, Pod
 from rollbook_registry.naming.model.leases import LeaseKind, http_lease_id
 
 
-class FakeClock:
-    def __init__(self):
-        self.now = 1000.0
-
-    def __call__(self):
-        return self.now
-
-
 @pytest.fixture
 def time():
-    return FakeClock()
+    return ManualClock()
 
 
 @pytest.fixture

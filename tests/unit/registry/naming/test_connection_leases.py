@@ -24,11 +24,6 @@ ONE = f"{CONNECTION_LEASE_PREFIX}one"
 TWO = f"{CONNECTION_LEASE_PREFIX}two"
 
 
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
-
-
 def connect(state, *leases):
     for lease in leases:
         state.attach(lease, kind=LeaseKind.CONNECTION)

@@ -18,11 +18,6 @@ from rollbook_registry.naming.self_preservation import SelfPreservationLimits
 UNHEALTHY, REMOVE = "preserved.heart.beat.timeout", "preserved.ip.delete.timeout"
 
 
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
-
-
 def test_an_instance_with_heartbeats_stays_healthy_without_changes(state):
     state.enter("a", an_entry())
     state.take()

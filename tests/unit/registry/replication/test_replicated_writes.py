@@ -30,11 +30,6 @@ from rollbook_registry.naming.model.write_conflicts import saved_write_wins
 HTTP = http_lease_id(a_ref())
 
 
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
-
-
 def end_write(lease="a", *, reason="released", **fields):
     return a_write(lease=lease, ended=True, whole=False, reason=reason, **fields)
 

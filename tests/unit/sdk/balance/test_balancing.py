@@ -10,6 +10,7 @@ import pytest
 from benchmarks.sdk import queues
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.programs.manual_clock import ManualClock
 
 from rollbook import balance
 from rollbook.balance import consistent_hash as balance_ring
@@ -24,16 +25,8 @@ def an_instance(name, **fields):
     return Instance(**{"key": name, "ip": name, "port": 80, **fields})
 
 
-class Clock:
-    def __init__(self):
-        self.now = 1000.0
-
-    def __call__(self):
-        return self.now
-
-
 def make_context(seed=1, clock=None, rules=None, zone=""):
-    clock = clock or Clock()
+    clock = clock or ManualClock()
     outliers = balance.Outliers(rules) if rules else None
     return balance.Surroundings(
         random.Random(seed), clock, balance.Feedback(clock, outliers), zone=lambda: zone
@@ -203,7 +196,7 @@ class MaxRandom(random.Random):
 @pytest.mark.parametrize("name", ["random", "weighted-random", "response-time"])
 def test_draw_index_never_exceeds_the_last_index(name):
     instances = tuple(an_instance(str(n), weight=0.1) for n in range(10))
-    clock = Clock()
+    clock = ManualClock()
     assert (
         balance.strategy(name, balance.Surroundings(MaxRandom(), clock)).pick(instances, "") is instances[-1]
     )
@@ -211,7 +204,7 @@ def test_draw_index_never_exceeds_the_last_index(name):
 
 def test_power_of_two_choices_never_compares_an_instance_with_itself():
     instances = tuple(an_instance(str(n), weight=0.1) for n in range(10))
-    context = balance.Surroundings(MaxRandom(), Clock())
+    context = balance.Surroundings(MaxRandom(), ManualClock())
     context.feedback.reported("9", 1.0)
     assert balance.strategy("power-of-two-choices", context).pick(instances, "").key == "8"
 
@@ -291,7 +284,7 @@ def test_unhealthy_instances_are_not_picked_while_there_is_a_healthy_one(
     """A pick succeeds if any instance is usable, and skips unhealthy, disabled, zero-weight, and ejected
     ones.
     """
-    clock = Clock()
+    clock = ManualClock()
     context = make_context(seed, clock, balance.Rules(failures=2, share=1.0), zone="zone-a")
     balancer = balance.Balancer(context, Balancing(strategy=name, prefer_zone=zone, slow_start=slow))
     for listed in lists:
@@ -352,7 +345,7 @@ def test_least_connections_does_not_let_a_busy_instance_catch_up():
 
 
 def test_response_time_gives_half_the_requests_for_twice_the_time():
-    clock = Clock()
+    clock = ManualClock()
     context = make_context(3, clock)
     strategy = balance.strategy("response-time", context)
     instances = weighted({"a": 1, "b": 1, "new": 1})
@@ -531,7 +524,7 @@ def test_only_populated_zone_receives_all_requests():
 
 
 def test_slow_start_applies_to_new_instances_but_not_to_the_first_list():
-    clock = Clock()
+    clock = ManualClock()
     balancer = balance.Balancer(make_context(clock=clock), Balancing(slow_start=100.0))
     three, four = weighted(dict.fromkeys("abc", 1)), weighted(dict.fromkeys("abcd", 1))
     assert share_of(balancer, three, lambda i: i.key == "a", 300) == pytest.approx(1 / 3, abs=0.01)
@@ -550,7 +543,7 @@ def test_disabled_instances_do_not_push_requests_out_of_the_zone():
 
 
 def test_zone_preference_starts_once_the_zone_is_known():
-    clock, listed = Clock(), in_zones(a=10, b=10)
+    clock, listed = ManualClock(), in_zones(a=10, b=10)
     context = make_context(clock=clock, zone=None)
     balancer = balance.Balancer(context, Balancing(prefer_zone=0.7))
     assert {balancer.pick(listed, listed).cluster for _ in range(20)} == {"a", "b"}
@@ -579,7 +572,7 @@ def test_slow_start_never_exceeds_the_full_weight():
 
 
 def test_failing_instance_is_ejected_and_then_probed():
-    clock = Clock()
+    clock = ManualClock()
     context = make_context(clock=clock, rules=balance.Rules(failures=2, ejection=10.0))
     balancer = balance.Balancer(context, Balancing(strategy="round-robin"))
     instances = weighted(dict.fromkeys("abc", 1))

@@ -8,6 +8,7 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.programs.manual_clock import ManualClock
 
 from rollbook.balance import STRATEGIES, Balancer, Surroundings
 from rollbook.balance import feedback as feedback_module
@@ -17,17 +18,9 @@ from rollbook.model import Instance
 from rollbook.model.balancing_settings import Balancing
 
 
-class Clock:
-    def __init__(self):
-        self.now = 1000.0
-
-    def __call__(self):
-        return self.now
-
-
 @pytest.fixture
 def clock():
-    return Clock()
+    return ManualClock()
 
 
 def instances(names, unhealthy=""):

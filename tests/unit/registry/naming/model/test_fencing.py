@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry
+from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.catalog import FENCE_CLEANUP_INTERVAL
 from rollbook_registry.naming.model.fencing import FENCE_TTL, EndedPods
-
-
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
 
 
 @pytest.fixture(params=["close", "fence"])

@@ -23,11 +23,6 @@ from rollbook_registry.naming.model.record_kinds import Override, OverrideChange
 from rollbook_registry.naming.reports.namespaces import count_readable_usage, find_namespaces
 
 
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
-
-
 def test_each_attachment_has_a_higher_term_than_any_before(state):
     assert state.attach("a") == (1, False)
     state.register("a", an_entry())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.registry.catalog import SimulatedCatalog, a_ref, an_entry, result_or_error_code
+from tests.support.registry.catalog import a_ref, an_entry, result_or_error_code
 
 from rollbook.model.identifiers import parse_instance_key
 from rollbook.model.records import PersistentInstance
@@ -15,11 +15,6 @@ from rollbook_registry.naming.model.merge import ListedInstance, apply_merge_rul
 from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 
 POD = {"owner": "u"}
-
-
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
 
 
 def operator(state, *entries, lease="operator", epoch=1):

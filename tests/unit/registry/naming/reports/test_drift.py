@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.registry.catalog import SimulatedCatalog, a_write, an_entry
+from tests.support.registry.catalog import a_write, an_entry
 
 from rollbook.errors import Problem
 from rollbook.protocol import GonePod
 from rollbook_registry.naming.reports.drift import DriftKind, count_drifting_pods, find_drifting_pods
 
 STUCK_AFTER = 300.0
-
-
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
 
 
 def find_drift(state):

@@ -230,11 +230,6 @@ RULE_SCENARIOS = [
 ]
 
 
-@pytest.fixture
-def state():
-    return SimulatedCatalog()
-
-
 def explained(state, ref=None):
     return explain_instance(state.catalog, ref or a_ref(), state.now)
 
