@@ -19,6 +19,7 @@ from tests.support.storage.format_samples import (
     LEASES,
     LISTS,
     MESSAGES,
+    ORDERS,
     PODS,
     RECORD_CHANGES,
     REMOVED,
@@ -32,6 +33,8 @@ from rollbook_registry.auth.core.user_records import UserChange
 from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
 from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, HistoryKey
+from rollbook_registry.discovery.outage_detection import OutageRecord
+from rollbook_registry.discovery.outage_persistence import OutageFile
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory
@@ -72,6 +75,21 @@ def test_files_from_the_first_release_are_decoded_completely():
         RECORD_CHANGES,
         [],
     )
+
+
+async def test_outage_file_stays_byte_identical(tmp_path):
+    # The first release did not write this file, so it is not among the fixtures.
+    data = bytes.fromhex(
+        "524c424b444f574e0001d8ed3d32a93de3360d288395e447b74e9186a77365727669636593a473686f70a3776562a66f7264"
+        "657273a573696e6365cb3ff8000000000000a9696e7374616e63657391ab31302e302e302e373a3830a46c6f7373a7657870"
+        "69726564a76c6f73745f6174cb4004000000000000ac6469736d69737365645f6174cb400c000000000000"
+    )
+    state = SimpleNamespace(records=[OutageRecord(ORDERS, 1.5, ("10.0.0.7:80",), "expired", 2.5, 3.5)])
+    file = OutageFile(tmp_path, SimpleNamespace(export_state=lambda: state), timeout=60)
+    await file.save_outages()
+    assert (tmp_path / "outages").read_bytes() == data
+    assert await file.load_outages() == state.records
+    await file.close()
 
 
 def test_stored_configurations_are_decoded_completely():

@@ -4,7 +4,7 @@ import pytest
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import make_config_key
-from rollbook_sidecar.configs.disk_cache import ConfigCopies, decode_copy
+from rollbook_sidecar.configs.disk_cache import ConfigCopies, decode_copy, encode_copy
 
 SECRET = "password: hunter2"
 APP, OTHER = (ConfigRef(make_config_key(name)) for name in ("app.yaml", "other.yaml"))
@@ -95,15 +95,16 @@ async def test_restored_copies_are_limited(copies):
     assert len(load(copies, max_bytes=10).versions) == 0
 
 
-def test_format_stays_readable():
-    data = (
+def test_format_stays_byte_identical():
+    data = bytes.fromhex(
         "524c424b434f4e4600015e27d3265155947158db4588e278a7cc87a96e616d657370616365a67075626c6963a567726f7570ad"
         "44454641554c545f47524f5550a7646174615f6964aa6f746865722e79616d6ca474657874a161a36d6435d920306363313735"
         "6239633066316236613833316333393965323639373732363631a776657273696f6e01aa6368616e6765645f6174cb00000000"
         "00000000"
     )
-    md5 = "0cc175b9c0f1b6a831c399e269772661"
-    assert decode_copy(bytes.fromhex(data)) == (OTHER, ConfigVersion(text="a", md5=md5, version=1))
+    version = ConfigVersion(text="a", md5="0cc175b9c0f1b6a831c399e269772661", version=1)
+    assert decode_copy(data) == (OTHER, version)
+    assert encode_copy(OTHER, version) == data
 
 
 async def test_failed_save_is_retried(copies, tmp_path):
