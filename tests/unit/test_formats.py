@@ -29,6 +29,7 @@ from tests.support.storage.record_exports import parse_export
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Check
+from rollbook_common.files.envelope import UnusableFileError
 from rollbook_registry.auth.core.user_records import UserChange
 from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.gray_release_matching import ConfigClient
@@ -36,7 +37,6 @@ from rollbook_registry.configs.core.records import FORMAL, ConfigRecord, History
 from rollbook_registry.discovery.outage_detection import OutageRecord
 from rollbook_registry.discovery.outage_persistence import OutageFile
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
-from rollbook_registry.discovery.snapshots.core.snapshot_format import UnusableFileError
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotDirectory
 from rollbook_registry.naming.model.record_kinds import PersistentInstanceChange
 from rollbook_registry.record_kinds import RECORD_CODEC
@@ -45,7 +45,6 @@ from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
 from rollbook_sidecar.discovery import cache_file
-from rollbook_sidecar.discovery.cache_file import CorruptCacheError
 
 
 def golden(name: str) -> bytes:
@@ -326,24 +325,16 @@ def test_invalid_value_of_a_known_field_is_reported_with_its_path():
 
 
 @pytest.mark.parametrize(
-    ("data", "read", "message"),
+    ("data", "read"),
     [
-        (
-            golden("snapshot"),
-            snapshot_format.decode_snapshot,
-            "format version 2 is newer than the supported version 1",
-        ),
-        (
-            golden("journal-7"),
-            journal_format.decode_journal,
-            "format version 2 is newer than the supported version 1",
-        ),
-        (golden("lists"), cache_file.decode_cache_file, r"unsupported format version 2 \(expected 1\)"),
+        (golden("snapshot"), snapshot_format.decode_snapshot),
+        (golden("journal-7"), journal_format.decode_journal),
+        (golden("lists"), cache_file.decode_cache_file),
     ],
 )
-def test_file_with_a_newer_format_version_is_rejected(data, read, message):
+def test_file_with_a_newer_format_version_is_rejected(data, read):
     newer = data[:8] + b"\x00\x02" + data[10:]
-    with pytest.raises((UnusableFileError, CorruptCacheError), match=message):
+    with pytest.raises(UnusableFileError, match="format version 2 is newer than the supported version 1"):
         read(newer)
 
 

@@ -1,7 +1,7 @@
 """Keeps outages and their dismissals across restarts.
 
-The records are stored separately because they cannot wait for the next snapshot. The file contains a header,
-an XXH3-128 checksum, and the records as MessagePack. No failure in this module is fatal.
+The records are stored separately because they cannot wait for the next snapshot. The file contains them as
+MessagePack in an `Envelope`. No failure in this module is fatal.
 
 Only a standalone registry restores the records, because a replica's file might predate a dismissal or a
 recovery. A replica still keeps the file current, in case it is later restarted as a standalone registry.
@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
-import xxhash
 
 from rollbook_common.files.durable_files import ReplaceableFile, rename_damaged_file
+from rollbook_common.files.envelope import Envelope, UnusableFileError
 from rollbook_registry.discovery.outage_detection import OutageRecord
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.registry")
 
-HEADER: Final = b"RLBKDOWN\x00\x01"
+ENVELOPE: Final = Envelope(b"RLBKDOWN", version=1)
 SAVE_PAUSE: Final = 0.25
 """Seconds between background saves, which limits the writes that a flapping service causes."""
 
@@ -67,14 +67,10 @@ class OutageFile:
 
     def _read_records(self) -> list[OutageRecord]:
         try:
-            data = self._path.read_bytes()
-            body = data[len(_add_header(b"")) :]
-            if data == _add_header(body):
-                return msgspec.msgpack.decode(body, type=list[OutageRecord])
-            reason = "the file is damaged, or has a newer format version"
+            return msgspec.msgpack.decode(ENVELOPE.unwrap(self._path.read_bytes()), type=list[OutageRecord])
         except FileNotFoundError:
             return []
-        except (OSError, msgspec.MsgspecError) as error:
+        except (OSError, UnusableFileError, msgspec.MsgspecError) as error:
             reason = str(error)
         log.warning("outages_unreadable", file=str(self._path), reason=reason)
         with contextlib.suppress(OSError):
@@ -84,7 +80,7 @@ class OutageFile:
     def _write_records(self, records: list[OutageRecord]) -> None:
         try:
             if records != self._saved:
-                ReplaceableFile(self._path).save_bytes(_add_header(msgspec.msgpack.encode(records)))
+                ReplaceableFile(self._path).save_bytes(ENVELOPE.wrap(msgspec.msgpack.encode(records)))
                 self._saved = records
         except OSError as error:
             if self._saved is not None:
@@ -96,7 +92,3 @@ class OutageFile:
                     remedy="free up space on the volume, or repair it",
                 )
             self._saved = None
-
-
-def _add_header(body: bytes) -> bytes:
-    return HEADER + xxhash.xxh3_128_digest(body) + body

@@ -1,9 +1,8 @@
 """Persists the watched configurations, so that the sidecar can restart during a registry outage.
 
-Each configuration is saved in its own file, which only the sidecar's user can read. A file consists of the
-magic string "RLBKCONF", a 2-byte format version, a 16-byte XXH3-128 checksum of the body, and the
-configuration encoded as MessagePack. The directory's modification time records when the sidecar was last
-connected to a registry.
+Each configuration is saved in its own file, which only the sidecar's user can read. A file contains the
+configuration as MessagePack in an `Envelope`. The directory's modification time records when the sidecar was
+last connected to a registry.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import asyncio
 import contextlib
 import math
 import os
-import struct
 import threading
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -24,8 +22,9 @@ import xxhash
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import ConfigKey
 from rollbook_common.files.durable_files import AtomicFile, remove_temporary_files
+from rollbook_common.files.envelope import Envelope, FileFault, UnusableFileError
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_sidecar.discovery.cache_file import CorruptCacheError, describe_os_error
+from rollbook_sidecar.discovery.cache_file import describe_os_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -33,14 +32,10 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.sidecar")
 
-COPY_MAGIC: Final = b"RLBKCONF"
-COPY_VERSION: Final = 1
-"""Increment only if older releases could not read the file. Adding a field with a default is compatible."""
+ENVELOPE: Final = Envelope(b"RLBKCONF", version=1)
 
 MAX_COPY_BYTES: Final = 8 * 1024 * 1024
 """Larger files are skipped when loading. The limit is well above the maximum size of a configuration."""
-
-_HEADER: Final = struct.Struct(f">{len(COPY_MAGIC)}sH16s")
 
 
 class ConfigCopy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -86,28 +81,20 @@ def encode_copy(ref: ConfigRef, version: ConfigVersion) -> bytes:
         gray=version.gray,
         changed_at=version.changed_at,
     )
-    body = _encode_body(copy)
-    return _HEADER.pack(COPY_MAGIC, COPY_VERSION, xxhash.xxh3_128_digest(body)) + body
+    return ENVELOPE.wrap(_encode_body(copy))
 
 
 def decode_copy(data: bytes) -> tuple[ConfigRef, ConfigVersion]:
     """Decode a saved configuration.
 
     Raises:
-        CorruptCacheError: the file is corrupt or uses an unsupported format version.
+        UnusableFileError: the file is corrupt or uses an unsupported format version.
     """
-    if len(data) < _HEADER.size:
-        raise CorruptCacheError(f"the file is truncated ({len(data)} bytes)")
-    magic, version, checksum = _HEADER.unpack_from(data)
-    if (magic, version) != (COPY_MAGIC, COPY_VERSION):
-        raise CorruptCacheError("unsupported file format")
-    body = memoryview(data)[_HEADER.size :]
-    if xxhash.xxh3_128_digest(body) != checksum:
-        raise CorruptCacheError("checksum mismatch")
     try:
-        copy = _decode_body(body)
+        copy = _decode_body(ENVELOPE.unwrap(data))
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise CorruptCacheError("the checksum is valid, but the content cannot be decoded") from None
+        detail = "the checksum is valid, but the content cannot be decoded"
+        raise UnusableFileError(FileFault.DAMAGED, detail) from None
     return copy.ref, ConfigVersion(
         text=copy.text,
         md5=copy.md5,
@@ -186,7 +173,7 @@ class ConfigCopies:
             try:
                 with path.open("rb") as file:
                     yield decode_copy(file.read(status.st_size))
-            except (OSError, CorruptCacheError) as error:
+            except (OSError, UnusableFileError) as error:
                 log.warning("config_copy_unusable", file=str(path), reason=describe_os_error(error))
 
     def note_change(self, ref: ConfigRef) -> None:

@@ -1,8 +1,7 @@
 """Persists the cached instance lists, so that the sidecar can restart during a registry outage.
 
-The file consists of the magic string "RLBKLIST", a 2-byte format version, a 16-byte XXH3-128 checksum of the
-body, and the lists encoded as MessagePack. Its modification time records when the lists were last known to be
-current. If the lists have not changed, a save only updates that timestamp.
+The file contains the lists as MessagePack in an `Envelope`. Its modification time records when the lists were
+last known to be current. If the lists have not changed, a save only updates that timestamp.
 
 The file is replaced atomically but is not synced to disk. If a power failure corrupts it, the checksum
 detects the damage.
@@ -12,14 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import struct
 import threading
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
-import xxhash
 
 from rollbook.model import Instance
 from rollbook.model.balancing_settings import DEFAULT_BALANCING, Balancing
@@ -27,6 +24,7 @@ from rollbook.model.identifiers import ServiceKey
 from rollbook.model.proxy_settings import ProxySettings
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.files.durable_files import AtomicFile
+from rollbook_common.files.envelope import Envelope, FileFault, UnusableFileError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -36,11 +34,7 @@ log = structlog.get_logger("rollbook.sidecar")
 
 SAVE_CHECK_INTERVAL: Final = 1.0
 
-CACHE_FILE_MAGIC: Final = b"RLBKLIST"
-CACHE_FILE_VERSION: Final = 1
-"""Increment only if older releases could not read the file. Adding a field with a default is compatible."""
-
-_CACHE_FILE_HEADER: Final = struct.Struct(f">{len(CACHE_FILE_MAGIC)}sH16s")
+ENVELOPE: Final = Envelope(b"RLBKLIST", version=1)
 
 
 class SavedList(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,33 +47,20 @@ class SavedList(msgspec.Struct, frozen=True, kw_only=True):
     proxy: ProxySettings | msgspec.UnsetType = msgspec.UNSET  # omitted if the service has no proxy settings
 
 
-class CorruptCacheError(Exception): ...
-
-
 _msgpack_encode = msgspec.msgpack.Encoder().encode
 _list_decoder = TolerantDecoder(list[SavedList])
 
 
 def encode_cache_file(lists: Iterable[SavedList]) -> bytes:
-    body = _msgpack_encode([msgspec.Raw(_msgpack_encode(saved)) for saved in lists])
-    return _CACHE_FILE_HEADER.pack(CACHE_FILE_MAGIC, CACHE_FILE_VERSION, xxhash.xxh3_128_digest(body)) + body
+    return ENVELOPE.wrap(_msgpack_encode([msgspec.Raw(_msgpack_encode(saved)) for saved in lists]))
 
 
 def decode_cache_file(data: bytes) -> list[SavedList]:
-    if len(data) < _CACHE_FILE_HEADER.size:
-        raise CorruptCacheError(f"the file is truncated ({len(data)} bytes)")
-    magic, version, checksum = _CACHE_FILE_HEADER.unpack_from(data)
-    if magic != CACHE_FILE_MAGIC:
-        raise CorruptCacheError(f"the file does not start with {CACHE_FILE_MAGIC.decode()}")
-    if version != CACHE_FILE_VERSION:
-        raise CorruptCacheError(f"unsupported format version {version} (expected {CACHE_FILE_VERSION})")
-    body = memoryview(data)[_CACHE_FILE_HEADER.size :]
-    if xxhash.xxh3_128_digest(body) != checksum:
-        raise CorruptCacheError("checksum mismatch")
     try:
-        return _list_decoder.decode(body)
+        return _list_decoder.decode(ENVELOPE.unwrap(data))
     except msgspec.MsgspecError as error:
-        raise CorruptCacheError(f"the checksum is valid, but the lists cannot be decoded: {error}") from None
+        detail = f"the checksum is valid, but the lists cannot be decoded: {error}"
+        raise UnusableFileError(FileFault.DAMAGED, detail) from None
 
 
 class RestoredLists(NamedTuple):
@@ -124,7 +105,7 @@ class CacheFile:
             lists = decode_cache_file(data)
         except FileNotFoundError:
             return None
-        except (OSError, CorruptCacheError) as error:
+        except (OSError, UnusableFileError) as error:
             log.warning(
                 "cache_file_unusable",
                 file=str(self._path),

@@ -26,15 +26,12 @@ from rollbook_common.files.durable_files import (
     remove_temporary_files,
     rename_damaged_file,
 )
+from rollbook_common.files.envelope import UnusableFileError
 from rollbook_common.program.pacing import paced
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
-from rollbook_registry.discovery.snapshots.core.snapshot_format import (
-    DecodedSnapshot,
-    SnapshotHeader,
-    UnusableFileError,
-)
+from rollbook_registry.discovery.snapshots.core.snapshot_format import DecodedSnapshot, SnapshotHeader
 from rollbook_registry.discovery.snapshots.disk_timeout import DiskThread
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
 

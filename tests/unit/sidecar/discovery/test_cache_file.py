@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 from tests.support.programs.killed_writers import run_and_kill_repeatedly
 from tests.support.sidecar.cache_files import Lists, a_list, check_copy, save_lists_continuously
 
+from rollbook_common.files.envelope import UnusableFileError
 from rollbook_sidecar.discovery import cache_file
-from rollbook_sidecar.discovery.cache_file import CacheFile, CorruptCacheError
+from rollbook_sidecar.discovery.cache_file import CacheFile
 
 
 class CacheFileHarness:
@@ -43,13 +44,13 @@ VALID_FILE = cache_file.encode_cache_file([a_list("a", 80, 81), a_list("b")])
 def test_changed_byte_is_detected(at, flipped):
     damaged = bytearray(VALID_FILE)
     damaged[at] ^= flipped
-    with pytest.raises(CorruptCacheError):
+    with pytest.raises(UnusableFileError):
         cache_file.decode_cache_file(bytes(damaged))
 
 
 @given(st.integers(0, len(VALID_FILE) - 1))
 def test_truncation_is_detected(length):
-    with pytest.raises(CorruptCacheError):
+    with pytest.raises(UnusableFileError):
         cache_file.decode_cache_file(VALID_FILE[:length])
 
 

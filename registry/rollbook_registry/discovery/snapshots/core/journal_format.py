@@ -22,22 +22,14 @@ import xxhash
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import LeaseId
 from rollbook.model.unknown_fields import TolerantDecoder
-from rollbook_registry.discovery.snapshots.core.snapshot_format import (
-    FileFault,
-    UnusableFileError,
-    check_file_header,
-    make_file_header,
-)
+from rollbook_common.files.envelope import Envelope, FileFault, UnusableFileError
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-MAGIC: Final = b"RLBKJRNL"
-VERSION: Final = 1
-"""Format version, which follows the same policy as :data:`.snapshot_format.VERSION`."""
-
-JOURNAL_HEADER: Final = make_file_header(MAGIC, VERSION)
+ENVELOPE: Final = Envelope(b"RLBKJRNL", version=1)
+JOURNAL_HEADER: Final = ENVELOPE.header
 _FRAME: Final = struct.Struct(">IQ")
 
 
@@ -92,7 +84,7 @@ def decode_journal(data: bytes) -> DecodedJournal:
     if not data:
         return DecodedJournal([], 0)
     try:
-        start = check_file_header(data, MAGIC, VERSION)
+        start = ENVELOPE.check_header(data)
     except UnusableFileError as error:
         if error.fault is FileFault.TRUNCATED:
             return DecodedJournal([], len(data))

@@ -17,13 +17,19 @@ journal (:mod:`.journal_format`).
 from __future__ import annotations
 
 import struct
-from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 import xxhash
 
 from rollbook.model.unknown_fields import TolerantDecoder
+from rollbook_common.files.envelope import (
+    CHECKSUM_SIZE,
+    Envelope,
+    FileFault,
+    UnusableFileError,
+    verify_checksum,
+)
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.naming.model.leases import LeaseWrite, PodRecord
 
@@ -31,56 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 LENGTH: Final = struct.Struct(">I")
-_VERSION: Final = struct.Struct(">H")
-
-MAGIC: Final = b"RLBKSNAP"
-VERSION: Final = 1
-"""Increment this only if older releases cannot read the file. Adding a field with a default is compatible."""
-
-
-_CHECKSUM_SIZE: Final = 16
+ENVELOPE: Final = Envelope(b"RLBKSNAP", version=1)
 
 _encoder = msgspec.msgpack.Encoder()
-
-
-class FileFault(StrEnum):
-    """The reason why a file is unusable. The values appear in logs."""
-
-    FOREIGN = "foreign"  # the file does not have the expected magic bytes
-    FUTURE = "future_version"
-    TRUNCATED = "truncated"
-    DAMAGED = "damaged"
-
-
-class UnusableFileError(Exception):
-    def __init__(self, fault: FileFault, detail: str) -> None:
-        super().__init__(detail)
-        self.fault = fault
-
-
-def make_file_header(magic: bytes, version: int) -> bytes:
-    return magic + _VERSION.pack(version)
-
-
-def check_file_header(data: bytes, magic: bytes, version: int) -> int:
-    """Validate the file header and return the offset of the body.
-
-    Raises:
-        UnusableFileError: The header is truncated, has the wrong magic bytes, or has an unknown version.
-    """
-    size = len(magic) + _VERSION.size
-    if data[: len(magic)] != magic[: len(data)]:
-        raise UnusableFileError(FileFault.FOREIGN, f"the file does not start with {magic.decode()}")
-    if len(data) < size:
-        raise UnusableFileError(FileFault.TRUNCATED, f"the file is truncated at {len(data)} bytes")
-    (found,) = _VERSION.unpack_from(data, len(magic))
-    if found > version:
-        raise UnusableFileError(
-            FileFault.FUTURE, f"format version {found} is newer than the supported version {version}"
-        )
-    if found != version:
-        raise UnusableFileError(FileFault.DAMAGED, f"unknown format version {found}")
-    return size
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +83,7 @@ def encode_snapshot(
 def _encode_snapshot_parts(
     header: SnapshotHeader, leases: Iterable[tuple[int, LeaseWrite]], pods: Iterable[PodRecord]
 ) -> Iterator[bytes]:
-    yield make_file_header(MAGIC, VERSION) + _encode_snapshot_frame(header)
+    yield ENVELOPE.header + _encode_snapshot_frame(header)
     taken: list[tuple[int, LeaseWrite]] = []
     size = 0
     for piece in leases:
@@ -152,12 +111,9 @@ def _encode_snapshot_frame(part: SnapshotHeader | _SnapshotBlock) -> bytes:
 
 
 def decode_snapshot(data: bytes) -> DecodedSnapshot:
-    start = check_file_header(data, MAGIC, VERSION)
-    body = memoryview(data)[:-_CHECKSUM_SIZE]
-    if len(body) < start:
-        raise UnusableFileError(FileFault.TRUNCATED, f"the file is truncated at {len(data)} bytes")
-    if xxhash.xxh3_128_digest(body) != data[-_CHECKSUM_SIZE:]:
-        raise UnusableFileError(FileFault.DAMAGED, "checksum mismatch: the file is corrupt or truncated")
+    start = ENVELOPE.check_header(data, min_rest=CHECKSUM_SIZE)
+    body = memoryview(data)[:-CHECKSUM_SIZE]
+    verify_checksum(body, data[-CHECKSUM_SIZE:])
     try:
         frames = _split_snapshot_frames(body, start)
         header = _header_decoder.decode(next(frames))

@@ -10,14 +10,11 @@ from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook.model import EntryRef
 from rollbook.model.identifiers import LeaseId
+from rollbook_common.files.envelope import FileFault, UnusableFileError
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.discovery.snapshots.core import journal_format, snapshot_format
 from rollbook_registry.discovery.snapshots.core.journal_format import JournalEntry, LeaseRemoval, Removals
-from rollbook_registry.discovery.snapshots.core.snapshot_format import (
-    FileFault,
-    SnapshotHeader,
-    UnusableFileError,
-)
+from rollbook_registry.discovery.snapshots.core.snapshot_format import SnapshotHeader
 from rollbook_registry.naming.model.leases import EntryRecord, LeaseKind, LeaseWrite, PodRecord
 
 HEADER = SnapshotHeader(saved=1000.0, boot="abcd", ordinal=2, generation=7)
@@ -107,8 +104,8 @@ def test_a_truncated_snapshot_is_unusable():
         (b"", FileFault.TRUNCATED),
         (b"RLBK", FileFault.TRUNCATED),
         (b"PK\x03\x04 something else entirely", FileFault.FOREIGN),
-        (snapshot_format.MAGIC + b"\x00\x09" + VALID_SNAPSHOT[10:], FileFault.FUTURE),
-        (snapshot_format.MAGIC + b"\x00\x00" + VALID_SNAPSHOT[10:], FileFault.DAMAGED),
+        (snapshot_format.ENVELOPE.magic + b"\x00\x09" + VALID_SNAPSHOT[10:], FileFault.FUTURE),
+        (snapshot_format.ENVELOPE.magic + b"\x00\x00" + VALID_SNAPSHOT[10:], FileFault.DAMAGED),
         (VALID_SNAPSHOT[:-1], FileFault.DAMAGED),
         (VALID_SNAPSHOT + b"\x00", FileFault.DAMAGED),
     ],
@@ -125,9 +122,7 @@ def test_valid_checksums_do_not_make_invalid_contents_usable(monkeypatch):
         leases: str
         pods: int
 
-    begin = snapshot_format.make_file_header(
-        snapshot_format.MAGIC, snapshot_format.VERSION
-    ) + snapshot_format._encode_snapshot_frame(HEADER)
+    begin = snapshot_format.ENVELOPE.header + snapshot_format._encode_snapshot_frame(HEADER)
     for other in (Other("x", 1), {"a": 1}, [[[0, {"id": 7}]]]):
         parts = [begin, snapshot_format._encode_snapshot_frame(other)]
         monkeypatch.setattr(snapshot_format, "_encode_snapshot_parts", lambda *_, parts=parts: iter(parts))
