@@ -3,11 +3,19 @@
 An encrypted value consists of `MAGIC`, the 4-byte ID of its key, a nonce, and the output of AES-256-GCM. The
 record's key is the associated data, so a value cannot be moved to another record.
 
-The nonce is an HMAC of the record's key and value, so it repeats only for an identical record. Because
+The nonce is an HMAC-SHA256 of the record's key and value under a separate key, truncated to 96 bits. Because
 encryption is deterministic, a writer can compute the stored bytes of the value that it expects, and the
 stores' compare-and-swap works without reading them first. The price is that an observer can tell when a
-record returns to an earlier value. AES-SIV has the same properties, but it takes twice as long to decrypt,
-which delays startup.
+record returns to an earlier value.
+
+The library's AES-SIV, or its AES-GCM-SIV with a fixed nonce, would be deterministic too. However, a registry
+decrypts every record at startup, and both take at least twice as long to decrypt as AES-GCM. The construction
+is now part of the stored format, so a different cipher would need a new `MAGIC`.
+
+One key can safely encrypt 2**32 distinct pairs of a record's key and value, including those that have since
+been overwritten. If two pairs share a nonce, GCM reveals the XOR of their values and allows forgeries. Among
+n pairs, the probability of this is less than n**2 / 2**97, which is 2**-33 at the limit. Nothing enforces the
+limit, which takes 16 months to reach at 100 new values per second. Rotating the key resets the count.
 """
 
 from __future__ import annotations
