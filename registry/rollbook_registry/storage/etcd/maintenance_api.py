@@ -42,7 +42,8 @@ SURVEY_TIMEOUT: Final = 20.0
 SPACE_ALARM: Final = "NOSPACE"
 
 PROBE_KEY: Final = ".probe"
-"""A key that never exists, because no record key starts with a dot."""
+"""A key that Rollbook never stores. It must differ from `STATE_KEY` and `ORIGIN_KEY`, which also start with a
+dot. The keys of ordinary records start with their kind, so they cannot collide with it."""
 
 
 class WholeCluster(NamedTuple):

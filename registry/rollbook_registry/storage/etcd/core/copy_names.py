@@ -10,7 +10,7 @@ from typing import Final
 ETCD_COPY_FILE: Final = "etcd-copy.db"
 
 ORIGIN_KEY: Final = ".origin"
-"""The key that identifies the source of the copy. It cannot collide, as no record key starts with a dot.
+"""The key that identifies the source of the copy. It cannot collide, as Rollbook never stores it in etcd.
 
 It is written last, so that an incomplete copy is never used.
 """
