@@ -12,6 +12,8 @@ MIB: Final = 1024 * 1024
 RESERVED_BYTES: Final = 48 * MIB
 """Room for the write-ahead log and the snapshots of ephemeral instances. Small volumes reserve less."""
 
+MOVE_LEFTOVER_PATTERNS: Final = ("*.db.moved*", "*.db.replaced-*")
+
 
 def measure_room(directory: Path) -> int:
     """Return the number of bytes that can be written without using the reserve."""
@@ -25,7 +27,7 @@ def format_mib(size: int) -> str:
 
 def advise_on_space(directory: Path) -> str:
     """Return advice on freeing disk space, listing any files left over from earlier moves."""
-    paths = sorted({*directory.glob("*.db.moved*"), *directory.glob("*.db.replaced-*")})
+    paths = sorted({path for pattern in MOVE_LEFTOVER_PATTERNS for path in directory.glob(pattern)})
     if not paths:
         return "expand the volume"
     files = ", ".join(f"{path} ({format_mib(path.stat().st_size)})" for path in paths)

@@ -31,6 +31,7 @@ from rollbook_registry.storage.core.encryption import (
     read_key_id,
 )
 from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreState
+from rollbook_registry.storage.disk_space import MOVE_LEFTOVER_PATTERNS
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE
 
@@ -45,7 +46,7 @@ log = structlog.get_logger("rollbook.registry")
 MAX_KEYS_FILE_BYTES: Final = 64 * 1024
 AGREEMENT_CHECK_INTERVAL: Final = 0.5
 
-_LEFTOVER_PATTERNS: Final = ("*.db.moved*", "*.db.replaced-*", "*.db.damaged-*", "*.db.incoming")
+_LEFTOVER_PATTERNS: Final = (*MOVE_LEFTOVER_PATTERNS, "*.db.damaged-*", "*.db.incoming")
 _STALE_COPY_ADVICE: Final = (
     "Only the local copy of etcd has been read. If you removed the key after a rotation and etcd still "
     f"contains the records, delete {ETCD_COPY_FILE} from the data directory instead"
