@@ -12,8 +12,7 @@ import math
 import re
 from typing import Any, Final, NamedTuple
 
-MAX_DEPTH: Final = 64
-"""Maximum nesting depth. It is far more than any manifest needs, and keeps the parsers' recursion bounded."""
+from rollbook.parsers.findings import MAX_MANIFEST_DEPTH
 
 _MAX_FIELD_LENGTH: Final = 512
 """Longer paths are truncated. Otherwise, a long key would be copied into the path of every value below it."""
@@ -118,8 +117,8 @@ def _scan_json(text: str) -> dict[str, int]:
             lines.setdefault(path, line)
             if first in "[{":
                 stack.append(_Container(path, is_object=first == "{"))
-            if len(stack) > MAX_DEPTH:
+            if len(stack) > MAX_MANIFEST_DEPTH:
                 raise DocumentError(
-                    line, f"invalid JSON: nested too deeply (the limit is {MAX_DEPTH} levels)"
+                    line, f"invalid JSON: nested too deeply (the limit is {MAX_MANIFEST_DEPTH} levels)"
                 )
     return lines

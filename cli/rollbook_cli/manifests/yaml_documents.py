@@ -14,13 +14,7 @@ import yaml
 
 from rollbook.parsers.findings import ContentError
 from rollbook.parsers.yaml_events import LONG_GAP
-from rollbook_cli.manifests.documents import (
-    MAX_DEPTH,
-    Document,
-    DocumentError,
-    join_field,
-    make_duplicate_error,
-)
+from rollbook_cli.manifests.documents import Document, DocumentError, join_field, make_duplicate_error
 from rollbook_common.files.yaml_loader import LimitedLoader
 
 _NON_BREAKING_SPACE: Final = re.compile(r"[ -]*\xa0|[^:]*:\xa0")
@@ -60,7 +54,7 @@ def parse_yaml(text: str) -> list[Document]:
 def _load_documents(parser: Any, text: str) -> list[Document]:
     documents = []
     try:
-        loader = LimitedLoader(parser, text, max_depth=MAX_DEPTH)
+        loader = LimitedLoader(parser, text)
         while loader.check_node():
             node = loader.get_node()
             lines: dict[str, int] = {}

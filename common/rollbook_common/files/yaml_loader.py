@@ -13,6 +13,7 @@ from yaml.composer import Composer
 from yaml.resolver import Resolver
 
 from rollbook.parsers.findings import (
+    MAX_MANIFEST_DEPTH,
     MAX_NUMBER_LENGTH,
     ContentError,
     Finding,
@@ -37,7 +38,7 @@ class LimitedLoader(Composer, CollisionCheckingConstructor, Resolver):
     stack on deeply nested input.
     """
 
-    def __init__(self, parser: Any, text: str, *, max_depth: int) -> None:
+    def __init__(self, parser: Any, text: str) -> None:
         check_tag_directives(text)
         Composer.__init__(self)
         CollisionCheckingConstructor.__init__(self, text)
@@ -45,7 +46,6 @@ class LimitedLoader(Composer, CollisionCheckingConstructor, Resolver):
         self.check_event = parser.check_event
         self.peek_event = parser.peek_event
         self.get_event = parser.get_event
-        self._max_depth = max_depth
         self._depth = self._values = self._aliased_values = 0
         self._anchor_sizes: dict[str, int] = {}
 
@@ -56,8 +56,8 @@ class LimitedLoader(Composer, CollisionCheckingConstructor, Resolver):
             self._count_alias(event)
             return node
         self._depth += 1
-        if self._depth > self._max_depth:
-            raise make_depth_error(self.text, get_offset(event), self._max_depth)
+        if self._depth > MAX_MANIFEST_DEPTH:
+            raise make_depth_error(self.text, get_offset(event), MAX_MANIFEST_DEPTH)
         self._anchor_sizes.pop(event.anchor, None)
         self._values += 1 + len(getattr(event, "value", "")) // _CHARACTERS_PER_VALUE
         node = super().compose_node(parent, index)

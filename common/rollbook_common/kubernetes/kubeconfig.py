@@ -30,7 +30,6 @@ SECTIONS: Final = {"clusters": "cluster", "users": "user", "contexts": "context"
 PATH_FIELDS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 # removed in Kubernetes 1.26 and 1.19, respectively
 UNSUPPORTED_CREDENTIALS: Final = ("auth-provider", "username")
-MAX_DEPTH: Final = 64
 
 
 def read_kubeconfig(paths: str) -> dict[str, Any]:
@@ -112,7 +111,7 @@ def _read_current_context(paths: str) -> dict[str, Any]:
 def _load_kubeconfig(file: Path) -> dict[str, Any]:
     try:
         text = decode_text(file.read_bytes())
-        loaded = LimitedLoader(yaml.SafeLoader(text), text, max_depth=MAX_DEPTH).get_single_data() or {}
+        loaded = LimitedLoader(yaml.SafeLoader(text), text).get_single_data() or {}
     except ContentError as error:
         raise LookupError(f"{file} is not valid YAML: {error}") from None
     except (yaml.YAMLError, ValueError) as error:
