@@ -97,7 +97,8 @@ class AccountComparison:
                     advice = f"rewrite it as NAMESPACE:GROUP:TYPE/NAME with only wildcards, {_OR_IGNORE}"
                     add("unsupported", detail=f"Rollbook cannot express {subject}; {advice}")
                 elif not all(_is_granted(need, granted) for need in needs):
-                    add("missing", detail=f"{subject}; grant it with --manifests, {_OR_IGNORE}")
+                    detail = f"{subject}; grant it with --manifests, {_OR_IGNORE}"
+                    add("missing", detail=detail, is_in_manifests=True)
                     self._new_members.setdefault(role, set()).add(user)
 
     async def _add_roles(self) -> None:

@@ -12,7 +12,15 @@ from rollbook_cli.manifests.export import print_manifests
 from rollbook_cli.manifests.schema import KINDS
 from rollbook_cli.migration.report import UNCHECKED
 from rollbook_cli.output import exit_codes
-from rollbook_cli.output.formats import JSON, TABLE, WIDE, YAML, no_headers_option, print_result
+from rollbook_cli.output.formats import (
+    JSON,
+    TABLE,
+    WIDE,
+    YAML,
+    no_headers_option,
+    print_result,
+    select_fields,
+)
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command
 from rollbook_common.program.tables import format_table, make_visible
 
@@ -22,6 +30,7 @@ if TYPE_CHECKING:
 
 _SHOWN_ADDRESSES: Final = 5
 _NOT_IN_MANIFESTS: Final = {UNCHECKED, "unsupported", "different"}
+_PRINTED_FIELDS: Final = ("namespace", "kind", "name", "state", "addresses", "detail")
 
 
 def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> list[str]:
@@ -149,8 +158,8 @@ async def show_migration_status(
             "can_switch_off": not findings,
             "complete": not report.is_incomplete,
             "namespaces": report.namespaces,
-            "findings": findings,
-            "notes": notes,
+            "findings": [select_fields(each, *_PRINTED_FIELDS) for each in findings],
+            "notes": [select_fields(each, *_PRINTED_FIELDS) for each in notes],
             "not_checked": report.not_checked,
         }
         print_result(output, result, lambda: _format_findings([*findings, *notes], output))
@@ -162,7 +171,7 @@ async def show_migration_status(
 
 
 def _needs_manual_step(finding: Finding) -> bool:
-    has_other_advice = finding.state == "missing" and finding.detail and "--manifests" not in finding.detail
+    has_other_advice = finding.state == "missing" and finding.detail and not finding.is_in_manifests
     return finding.state in _NOT_IN_MANIFESTS or bool(has_other_advice)
 
 

@@ -231,7 +231,7 @@ class _Comparison:
         except Problem as problem:
             add("unsupported", detail=problem.detail)
         else:
-            add("missing")
+            add("missing", is_in_manifests=True)
 
 
 def _is_bridge_copy(instance: NacosInstance) -> bool:

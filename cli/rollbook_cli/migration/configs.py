@@ -155,7 +155,7 @@ class ConfigComparison:
         else:
             try:
                 self._report.add_record(wanted)
-                add("missing", detail="create it with --manifests, or stop it in Nacos")
+                add("missing", detail="create it with --manifests, or stop it in Nacos", is_in_manifests=True)
             except Problem as problem:
                 add("unsupported", detail=problem.detail)
 

@@ -39,6 +39,8 @@ class Finding(msgspec.Struct, frozen=True, order=True):
     state: str
     addresses: tuple[str, ...] = ()
     detail: str = ""
+    is_in_manifests: bool = False
+    """Whether applying the output of ``--manifests`` resolves the finding."""
 
 
 class Report:
@@ -67,8 +69,10 @@ class Report:
         *,
         addresses: Iterable[str] = (),
         detail: str = "",
+        is_in_manifests: bool = False,
     ) -> None:
-        self.findings.add(Finding(namespace, kind, name, state, tuple(sorted({*addresses})), detail))
+        distinct = tuple(sorted({*addresses}))
+        self.findings.add(Finding(namespace, kind, name, state, distinct, detail, is_in_manifests))
 
     def note(self, namespace: str, kind: str, name: str, detail: str) -> None:
         self.notes.add(Finding(namespace, kind, name, "note", detail=detail))

@@ -120,6 +120,18 @@ async def test_the_printed_commands_create_users_and_administrators(cli, fake):
     assert await cli.findings(*fake.remote, "--ignore-users=it's $(me)") == (0, set())
 
 
+async def test_manifests_list_the_remaining_steps_whatever_the_users_are_named(cli, fake):
+    fake.users.append("ci--manifests")
+    fake.permissions = [("orders", "public:*:config/*", "r")]
+    remaining = (await cli.status(*fake.remote, "--manifests")).stderr
+    assert "rollbook user set ci--manifests" in remaining
+    assert "alice" not in remaining
+    findings = json.loads((await cli.status(*fake.remote, "-o", "json")).stdout)["findings"]
+    assert [list(each) for each in findings] == 2 * [
+        ["namespace", "kind", "name", "state", "addresses", "detail"]
+    ]
+
+
 async def test_a_rollbook_login_that_is_not_an_administrator_leaves_the_users_unchecked(cli, fake, tmp_path):
     (tmp_path / "alice").write_text(f"alice:{PASSWORD}")
     status, findings = await Cli(cli.registry, f"--token-file={tmp_path / 'alice'}").findings(*fake.remote)
