@@ -45,27 +45,43 @@ async def reencrypt_records(
     rewritten: set[str] = set()
     has_erased = False
     for _ in range(MAX_PASSES):
+        # Registries keep writing, so each pass loads the store again and performs only the next step.
         async with open_store() as store:
             await _wait_for_first_key(store)
             first, state = store.write_key, store.encryption
+
+            outdated = {key for key, key_id in store.key_ids.items() if key_id != first}
             # A registry discards a local copy of etcd whose origin it cannot read.
-            if keys := sorted({key for key, used in store.key_ids.items() if used != first} - {ORIGIN_KEY}):
+            outdated.discard(ORIGIN_KEY)
+            if outdated:
+                # Rewriting leaves the old values in the history. Record this first, in case of a crash.
                 await store.write_state(EncryptionState(first, HISTORY_PENDING))
-                await _rewrite_records(store, keys)
-                rewritten.update(keys)
+                await _rewrite_records(store, sorted(outdated))
+                rewritten.update(outdated)
                 has_erased = False
-            elif first == NO_KEY and state is not None:
+                continue
+
+            if state is not None and first == NO_KEY:
+                # No encrypted record is left, so remove the marks that keep older versions out of the store.
                 await store.write_state(None)
-            elif state is not None and not has_erased:
-                # A store that was empty when it received its key counts as erased, but it may have been used.
-                if remaining_steps := await store.inner.erase_history():
+                continue
+
+            # Erase the history even if it counts as erased. That status is given to any store that is empty
+            # when it receives its key, but the files of such a store can still contain deleted values.
+            if state is not None and not has_erased:
+                remaining_steps = await store.inner.erase_history()
+                history = HISTORY_ERASED
+                if remaining_steps:
                     report(remaining_steps)
-                is_erased = not remaining_steps or state.history == HISTORY_ERASED
-                history = HISTORY_ERASED if is_erased else HISTORY_MANUAL
+                    # If the history already counted as erased, `rollbook doctor` need not start to warn.
+                    if state.history != HISTORY_ERASED:
+                        history = HISTORY_MANUAL
+                # If someone else has changed the state in the meantime, a later pass erases again.
                 has_erased = await store.write_state(EncryptionState(first, history))
-            else:
-                form = "in plaintext" if first == NO_KEY else f"encrypted with the key {first}"
-                return f"{format_count(len(rewritten), 'record')} rewritten; all records are {form}"
+                continue
+
+            form = "in plaintext" if first == NO_KEY else f"encrypted with the key {first}"
+            return f"{format_count(len(rewritten), 'record')} rewritten; all records are {form}"
     raise Problem("conflict", "the records keep changing to another key; run `rollbook doctor` for the cause")
 
 
@@ -99,15 +115,17 @@ async def _rewrite_records(store: EncryptedStore, keys: Sequence[str]) -> None:
             changes = []
             for key, value in old.items():
                 if value is None or read_key_id(value) == store.write_key:
-                    continue
+                    continue  # It has been deleted or rewritten since the store was loaded.
                 plain = store.keys.decrypt(key, value)
                 if read_key_id(plain) != NO_KEY:
-                    corrupted.append(key)
+                    corrupted.append(key)  # `decrypt` returns a value that fails authentication as it is.
                     continue
-                change = KeyChange(key, new := store.keys.encrypt(key, plain, store.write_key))
+                new = store.keys.encrypt(key, plain, store.write_key)
+                change = KeyChange(key, new)
                 if measure_batch([change], {key: value}) <= MAX_BATCH_BYTES:
                     changes.append(change)
                     continue
+                # The old and the new value do not fit into one batch together.
                 with _leave_conflict_to_next_pass():
                     await store.inner.replace_large_value(key, old=value, new=new)
             for batch in split_into_batches(changes, old):
