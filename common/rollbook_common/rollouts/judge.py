@@ -209,9 +209,11 @@ class RolloutJudge:
         self._draining.clear()
         reached = find_reached(found.clients, targets)
         for target, clients in _group_by_target(reached).items():
-            if target in self.watched and self.watched[target].clients:
-                self.watched[target].note_evidence(clients)
-            elif target not in self.watched or any(map(is_working, clients)):
+            known = self.watched.get(target)
+            if known is not None and known.clients:
+                # Keep the earlier expectations. New ones would excuse any damage that the content has done.
+                known.note_evidence(clients)
+            elif known is None or any(map(is_working, clients)):
                 self._watch(target, clients, now)
         for watched in self.watched.values():
             watched.well_since, watched.waited = None, 0.0
@@ -242,17 +244,22 @@ class RolloutJudge:
         is_waiting = not is_complete
         for target, watched in list(self.watched.items()):
             clients = groups.get(target, [])
+            # A restart is not part of a normal termination, so this failure needs no grace period.
             if watched.has_restarted(clients):
                 raise RolloutError("a container in its pod restarted", watched.name, watched.ip)
             if self._release_if_terminated(target, clients, found, now):
                 continue
-            self._note_failure(watched, clients, (found.disconnects or {}).get(target, ()), now)
-            if watched.failure is not None or (
-                is_complete and not self._is_well(watched, clients, now, elapsed)
-            ):
+            disconnects = (found.disconnects or {}).get(target, ())
+            self._note_failure(watched, clients, disconnects, now)
+            if watched.failure is not None:
+                is_waiting = True  # The failure is not final yet, because the pod may be terminating.
+                continue
+            # A client that is missing from an incomplete list may only be connected to a silent replica.
+            if is_complete and not self._is_well(watched, clients, now, elapsed):
                 is_waiting = True
         if is_waiting:
             return Progress.WAITING
+        # A client that was already in trouble proves nothing about the content, so it cannot pass a step.
         verifying = [watched for watched in self.watched.values() if watched.clients]
         if not verifying:
             return Progress.EMPTY
@@ -270,12 +277,15 @@ class RolloutJudge:
     def _note_coverage(self, found: ConfigClients, now: float, max_gap: float) -> tuple[float, bool]:
         """Return the seconds that this list accounts for, and whether all clients were observed in them."""
         gap = 0.0 if self._checked_at is None else now - self._checked_at
-        has_restarted = self._recorded_since not in {None, found.recorded_since}
-        self._checked_at, elapsed = now, min(gap, max_gap)
+        self._checked_at = now
+        elapsed = min(gap, max_gap)
+        # A replica that restarts loses the disconnects that it has recorded.
+        has_restarted = self._recorded_since is not None and self._recorded_since != found.recorded_since
         if not found.silent_replicas:
             self._recorded_since = found.recorded_since
             if gap <= max_gap and not has_restarted:
                 return elapsed, True
+        # Any client may have failed unnoticed, so every pause starts again.
         for watched in self.watched.values():
             watched.well_since = None
         self._unobserved += elapsed
@@ -298,24 +308,32 @@ class RolloutJudge:
         self, target: str, clients: list[ListeningClient], found: ConfigClients, now: float
     ) -> bool:
         """Stop watching a client whose pod is being deleted, unless it had failed before that."""
-        watched, terminated_ago = self.watched[target], found.terminated_ago or {}
+        watched = self.watched[target]
         # The pod of a client with a pod ID is known. For other clients, only the address can reveal it.
         name = target if target.startswith(POD_ID_PREFIX) else watched.ip
+        terminated_ago = found.terminated_ago or {}
         terminated_at = now - terminated_ago.get(name, math.inf)
-        is_leaving = all(client.health == TERMINATING for client in clients)
-        if terminated_at <= watched.since and not (clients and is_leaving):
+        is_leaving = all(client.health == TERMINATING for client in clients)  # also true if none is connected
+
+        # A client that has crashed disappears too, so require a report of the termination. A termination
+        # from before the selection may concern an earlier pod at the same address.
+        is_listed_as_terminating = bool(clients) and is_leaving
+        if terminated_at <= watched.since and not is_listed_as_terminating:
             return False
         if not is_leaving and name != target:
             return False  # Another pod at this client's address has terminated.
-        if watched.absent_since is not None:
-            watched.failure = watched.failure or (
-                watched.absent_since,
-                DISAPPEARED,
-            )
-        if watched.failure is not None and watched.failure[0] + TERMINATION_GRACE <= terminated_at:
-            raise RolloutError(watched.failure[1], watched.name, watched.ip)
+
+        # Deleting a pod must not hide an earlier crash, which may show only as the client's absence.
+        if watched.failure is None and watched.absent_since is not None:
+            watched.failure = watched.absent_since, DISAPPEARED
+        if watched.failure is not None:
+            failed_at, reason = watched.failure
+            if failed_at + TERMINATION_GRACE <= terminated_at:
+                raise RolloutError(reason, watched.name, watched.ip)
+
         del self.watched[target]
         self._draining.add(target)
+        # An address stays selected while other clients remain there.
         if is_leaving:
             self.targets.pop(target, None)
         return True
@@ -323,13 +341,19 @@ class RolloutJudge:
     def _note_failure(
         self, watched: WatchedClient, clients: list[ListeningClient], disconnects: Iterable[float], now: float
     ) -> None:
+        # A new disconnect interrupts the pause, even if the client was back before this list was made.
         if not watched.disconnects.issuperset(disconnects):
             watched.disconnects.update(disconnects)
             watched.well_since = None
-        if watched.failure is None and (reason := watched.find_failure(clients, now)):
+        # The first failure is never cleared, so a client that recovers still stops the rollout.
+        if watched.failure is None:
+            reason = watched.find_failure(clients, now)
+            if not reason:
+                return
             watched.failure = now, reason
-        if watched.failure is not None and now - watched.failure[0] >= TERMINATION_GRACE:
-            raise RolloutError(watched.failure[1], watched.name, watched.ip)
+        failed_at, reason = watched.failure
+        if now - failed_at >= TERMINATION_GRACE:
+            raise RolloutError(reason, watched.name, watched.ip)
 
     def _is_well(
         self, watched: WatchedClient, clients: list[ListeningClient], now: float, elapsed: float
@@ -347,7 +371,9 @@ class RolloutJudge:
             if watched.well_since is None and watched.clients:
                 watched.well_since = now
             return True
-        if watched.absent_since is None or now - watched.absent_since > BRIEF_ABSENCE:
+        # Any delay restarts the pause, except for a brief absence such as the one between two long polls.
+        is_briefly_absent = watched.absent_since is not None and now - watched.absent_since <= BRIEF_ABSENCE
+        if not is_briefly_absent:
             watched.well_since = None
         watched.waited += elapsed
         if watched.waited > self._timeout:

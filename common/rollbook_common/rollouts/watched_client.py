@@ -113,9 +113,13 @@ class WatchedClient:
 
     def find_failure(self, clients: list[ListeningClient], now: float) -> str:
         """Return the reason why the client has failed, or an empty string."""
+        # One disconnect per connection only restarts the pause. More suggest a crash loop, which is not
+        # blamed on the content if the client was already down.
         was_down = self.was_unhealthy and not self.clients
-        if len(self.disconnects) > max(1, self.clients) and not was_down:
+        tolerated_disconnects = max(1, self.clients)
+        if len(self.disconnects) > tolerated_disconnects and not was_down:
             return f"it disconnected {len(self.disconnects)} times"
+        # Clients can share a name, so compare how many of each name are failing now and were failing before.
         failing = [client for client in clients if client.state in _FAILED_STATES]
         newly_failing = Counter(client.name for client in failing) - self.troubled
         for client in failing:
@@ -130,9 +134,15 @@ class WatchedClient:
 
     def _has_turned_unhealthy(self, clients: list[ListeningClient], now: float) -> bool:
         if self.was_unhealthy:
-            return len(clients) >= max(1, self.clients) and _count_instances(clients) < self.instances
+            # The health status was already bad, so only the loss of a healthy instance is evidence. A missing
+            # client lowers that count too, so the comparison waits until all clients are connected.
+            are_all_connected = len(clients) >= max(1, self.clients)
+            return are_all_connected and _count_instances(clients) < self.instances
+        if any(client.health == UNHEALTHY for client in clients):
+            return True
+        # A client can fail and recover between two lists, so also check the time of its last failure.
         failed_ago = min((c.failed_ago for c in clients if c.failed_ago is not None), default=math.inf)
-        return now - failed_ago > self.since or any(client.health == UNHEALTHY for client in clients)
+        return now - failed_ago > self.since
 
     def find_delay(self, clients: list[ListeningClient], md5: str) -> str:
         """Return the reason why the step must still wait for this client, or an empty string."""
