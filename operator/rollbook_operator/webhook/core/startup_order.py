@@ -126,31 +126,42 @@ def find_order_warnings(metadata: Mapping[str, Any], order: StartupOrder, config
 
 
 def _find_proxies(spec: Mapping[str, Any], config: PodConfig, registry: str) -> list[Container]:
+    """Return the native sidecars that the sidecar may need in order to reach the registry."""
     sidecars = [
         container
         for container in spec.get("initContainers") or []
         if is_native_sidecar(container) and container.get("name") != SIDECAR_CONTAINER
     ]
+    # A proxy starts before the configuration files exist, so a container that asks for them is taken for a
+    # proxy only if it has a well-known name.
     candidates = [each for each in sidecars if not _reads_files(each, config)]
-    proxies = [
-        each
-        for each in sidecars
-        if each.get("name") in MESH_PROXIES or (each in candidates and is_mesh_proxy(each))
-    ]
-    if sidecars and _is_forwarded_in_pod(spec, registry):
-        # One of the native sidecars must be the forwarder. Any client of the registry may have the port in
-        # its environment, so only the command line, ports, and probe count as evidence.
-        port = re.compile(rf"\b{DEFAULT_SESSION_PORT}\b")
-        listeners = [each for each in sidecars if port.search(_describe(each, "ports", "startupProbe"))]
-        proxies += (
-            [each for each in listeners if each in candidates]
-            or [each for each in candidates if re.search("proxy|envoy|forward", each.get("name", ""))]
-            or listeners
-            or proxies
-            or candidates
-            or sidecars
-        )
-    return proxies
+    proxies = []
+    for each in sidecars:
+        is_well_known = each.get("name") in MESH_PROXIES
+        if is_well_known or (each in candidates and is_mesh_proxy(each)):
+            proxies.append(each)
+    if not sidecars or not _is_forwarded_in_pod(spec, registry):
+        return proxies
+
+    # One of the native sidecars must be the forwarder, so look for the best evidence. Any client of the
+    # registry may have the port in its environment, so only the command line, ports, and probe count.
+    port = re.compile(rf"\b{DEFAULT_SESSION_PORT}\b")
+    listeners = [each for each in sidecars if port.search(_describe(each, "ports", "startupProbe"))]
+    listening_candidates = [each for each in listeners if each in candidates]
+    if listening_candidates:
+        return proxies + listening_candidates
+    # Such a name usually belongs to the application's own proxy, so it counts only in a pod with a forwarder.
+    named_candidates = [each for each in candidates if re.search("proxy|envoy|forward", each.get("name", ""))]
+    if named_candidates:
+        return proxies + named_candidates
+    # These containers ask for the files, but the files never arrive unless the forwarder starts first.
+    if listeners:
+        return proxies + listeners
+    # Without any other evidence, assume that the mesh proxy is the forwarder.
+    if proxies:
+        return proxies
+    # The pod may never start if the forwarder is missed, so include every container that could be it.
+    return candidates or sidecars
 
 
 def _is_forwarded_in_pod(spec: Mapping[str, Any], registry: str) -> bool:
