@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import InstanceKey
     from rollbook_bridge.services.copy_rules import Copies
 
+    _Versions = dict[InstanceKey, list[Instance]]
+
 TOMBSTONE_KEY: Final = "rollbook.stopped"
 
 DISPUTE_DELAY: Final = 1.5
@@ -58,7 +60,7 @@ class Corrections:
         self.due_at: float | None = None
         self._origin, self._shows_disabled = origin, shows_disabled
         self._disputed: dict[InstanceKey, float] = {}
-        self._learned: dict[InstanceKey, Instance | None] = {}
+        self._learned: dict[InstanceKey, Instance | None] = {}  # None withdraws the copy.
         self._selected: tuple[InstanceKey, ...] = ()  # Only the keys are stored, which saves memory.
         self._tombstones: Copies = {}
 
@@ -67,44 +69,70 @@ class Corrections:
 
     def confirm(self, sources: Iterable[Instance]) -> None:
         """Forget what was learned about the instances that have now been read from the source itself."""
-        for source in sources if self._learned else ():
+        if not self._learned:
+            return
+        for source in sources:
             self._learned.pop(copy_key(source), None)
 
     def apply(self, selected: Copies, target: Iterable[Instance], *, is_stale: bool, now: float) -> Copies:
         """Return what to publish instead of the copies that this replica has selected."""
-        versions: dict[InstanceKey, list[Instance]] = {}
+        versions: _Versions = {}
         stopped = set()
-        for i in target:
-            if is_copy_from(i, self._origin):
-                if TOMBSTONE_KEY in i.metadata:
-                    stopped.add(copy_key(i))
-                elif i.enabled:
-                    versions.setdefault(copy_key(i), []).append(i)
-        previous, self._selected = self._selected, tuple(selected)
+        for instance in target:
+            if not is_copy_from(instance, self._origin):
+                continue
+            if TOMBSTONE_KEY in instance.metadata:
+                stopped.add(copy_key(instance))
+            elif instance.enabled:  # A disabled copy receives no traffic, so it needs no correction.
+                versions.setdefault(copy_key(instance), []).append(instance)
         if is_stale:
+            # This replica cannot tell which instances still exist, so it must not declare any as stopped.
             self._tombstones = {}
-            # An instance that has moved to the target must not return as a copy when it stops there.
-            self._learned |= dict.fromkeys(key for key in previous if key not in selected)
-            self._learned |= dict.fromkeys(stopped.intersection(selected))
-            copies = self._correct(selected)
-            doubled = [key for key in copies if len(versions.get(key, ())) > 1]
-            self._learned |= {key: _adopt(copies[key], versions[key]) for key in self._await(doubled, now)}
+            self._follow_others(selected, versions, stopped, now)
         else:
-            self._learned = {key: i for key, i in self._learned.items() if key in selected}
-            strays = {key: found[0] for key, found in versions.items() if key not in selected}
-            held = {key: i for key, i in self._tombstones.items() if key in strays}
-            due = self._await([key for key in strays if key not in held], now)
-            self._tombstones = held | {key: self._make_tombstone(strays[key]) for key in due}
+            # The corrections of selected copies remain until `confirm` has seen their instances, because the
+            # selection can still contain instances that were retained from before the reconnection.
+            self._learned = {key: copy for key, copy in self._learned.items() if key in selected}
+            self._update_tombstones(selected, versions, now)
+        self._selected = tuple(selected)
         return self._correct(selected) | self._tombstones
+
+    def _follow_others(
+        self, selected: Copies, versions: _Versions, stopped: set[InstanceKey], now: float
+    ) -> None:
+        # An instance that has moved to the target must not return as a copy when it stops there.
+        for key in self._selected:
+            if key not in selected:
+                self._learned[key] = None
+        # Remember each tombstone, because it disappears once the copy has been withdrawn.
+        for key in stopped.intersection(selected):
+            self._learned[key] = None
+        # The target merges identical copies, so a second version means that another replica disagrees.
+        copies = self._correct(selected)
+        doubled = [key for key in copies if len(versions.get(key, ())) > 1]
+        for key in self._await(doubled, now):
+            self._learned[key] = _adopt(copies[key], versions[key])
+
+    def _update_tombstones(self, selected: Copies, versions: _Versions, now: float) -> None:
+        # A stray is a copy that the target lists although this replica, which is up to date, would not.
+        strays = {key: found[0] for key, found in versions.items() if key not in selected}
+        # A tombstone is needed only until its stray has been withdrawn or its instance has returned.
+        self._tombstones = {key: tombstone for key, tombstone in self._tombstones.items() if key in strays}
+        # Wait before marking a new stray, because its replica may only have received a push later.
+        unmarked = [key for key in strays if key not in self._tombstones]
+        for key in self._await(unmarked, now):
+            self._tombstones[key] = self._make_tombstone(strays[key])
 
     def _correct(self, selected: Copies) -> Copies:
         if not self._learned:
             return selected
-        return {key: copy for key, i in selected.items() if (copy := self._learned.get(key, i))}
+        corrected = {key: self._learned.get(key, copy) for key, copy in selected.items()}
+        return {key: copy for key, copy in corrected.items() if copy is not None}
 
     def _await(self, keys: list[InstanceKey], now: float) -> list[InstanceKey]:
         """Track the disputed copies, and return those that have been disputed for long enough."""
         delay = DISPUTE_DELAY if self._shows_disabled else EXPORT_DISPUTE_DELAY
+        # A dispute keeps its first deadline. One that has ended is forgotten, so the next one waits again.
         deadlines = {key: self._disputed.get(key, now + delay) for key in keys}
         self._disputed = {key: deadline for key, deadline in deadlines.items() if deadline > now}
         self.due_at = min(self._disputed.values(), default=None)
