@@ -1,5 +1,5 @@
-# The suites that are too slow for every change. A release waits for them too. The slow suites that need Docker or
-# extra privileges run every night in platforms.yml.
+# The suites that are too slow to run on every change. A release waits for them too. The slow suites that need
+# Docker or extra privileges run every night in platforms.yml.
 name: Nightly
 
 on:

@@ -1,5 +1,5 @@
-# Checks that need a Mac, Docker, or extra privileges. They report their results on every commit, and the slowest
-# ones every night, but a release does not wait for them.
+# Checks that need a Mac, Docker, or extra privileges. Most run on every commit, and the slowest run every night.
+# A release does not wait for them.
 name: Platforms
 
 on:

@@ -86,12 +86,12 @@ class Corrections:
             elif instance.enabled:  # A disabled copy receives no traffic, so it needs no correction.
                 versions.setdefault(copy_key(instance), []).append(instance)
         if is_stale:
-            # This replica cannot tell which instances still exist, so it must not declare any as stopped.
+            # This replica cannot tell which instances still exist, so it must not publish tombstones.
             self._tombstones = {}
             self._follow_others(selected, versions, stopped, now)
         else:
-            # The corrections of selected copies remain until `confirm` has seen their instances, because the
-            # selection can still contain instances that were retained from before the reconnection.
+            # The selection can still contain instances from before the reconnection, so keep the correction
+            # of each selected copy until `confirm` has seen its instance.
             self._learned = {key: copy for key, copy in self._learned.items() if key in selected}
             self._update_tombstones(selected, versions, now)
         self._selected = tuple(selected)
@@ -114,11 +114,11 @@ class Corrections:
             self._learned[key] = _adopt(copies[key], versions[key])
 
     def _update_tombstones(self, selected: Copies, versions: _Versions, now: float) -> None:
-        # A stray is a copy that the target lists although this replica, which is up to date, would not.
+        # A stray is a copy that the target lists but that this up-to-date replica has not selected.
         strays = {key: found[0] for key, found in versions.items() if key not in selected}
         # A tombstone is needed only until its stray has been withdrawn or its instance has returned.
         self._tombstones = {key: tombstone for key, tombstone in self._tombstones.items() if key in strays}
-        # Wait before marking a new stray, because its replica may only have received a push later.
+        # Wait before marking a new stray, because its replica may just be slower to receive a push.
         unmarked = [key for key in strays if key not in self._tombstones]
         for key in self._await(unmarked, now):
             self._tombstones[key] = self._make_tombstone(strays[key])
@@ -132,7 +132,7 @@ class Corrections:
     def _await(self, keys: list[InstanceKey], now: float) -> list[InstanceKey]:
         """Track the disputed copies, and return those that have been disputed for long enough."""
         delay = DISPUTE_DELAY if self._shows_disabled else EXPORT_DISPUTE_DELAY
-        # A dispute keeps its first deadline. One that has ended is forgotten, so the next one waits again.
+        # An ongoing dispute keeps its original deadline. If a dispute ends and recurs, the delay restarts.
         deadlines = {key: self._disputed.get(key, now + delay) for key in keys}
         self._disputed = {key: deadline for key, deadline in deadlines.items() if deadline > now}
         self.due_at = min(self._disputed.values(), default=None)

@@ -254,12 +254,12 @@ class RolloutJudge:
             if watched.failure is not None:
                 is_waiting = True  # The failure is not final yet, because the pod may be terminating.
                 continue
-            # A client that is missing from an incomplete list may only be connected to a silent replica.
+            # A client that is missing from an incomplete list may just be connected to a silent replica.
             if is_complete and not self._is_well(watched, clients, now, elapsed):
                 is_waiting = True
         if is_waiting:
             return Progress.WAITING
-        # A client that was already in trouble proves nothing about the content, so it cannot pass a step.
+        # A client that was already failing proves nothing about the content, so it does not verify a step.
         verifying = [watched for watched in self.watched.values() if watched.clients]
         if not verifying:
             return Progress.EMPTY
@@ -341,7 +341,7 @@ class RolloutJudge:
     def _note_failure(
         self, watched: WatchedClient, clients: list[ListeningClient], disconnects: Iterable[float], now: float
     ) -> None:
-        # A new disconnect interrupts the pause, even if the client was back before this list was made.
+        # A new disconnect interrupts the pause, even if the client has already reconnected.
         if not watched.disconnects.issuperset(disconnects):
             watched.disconnects.update(disconnects)
             watched.well_since = None

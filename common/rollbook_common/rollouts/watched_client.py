@@ -113,13 +113,13 @@ class WatchedClient:
 
     def find_failure(self, clients: list[ListeningClient], now: float) -> str:
         """Return the reason why the client has failed, or an empty string."""
-        # One disconnect per connection only restarts the pause. More suggest a crash loop, which is not
-        # blamed on the content if the client was already down.
+        # One disconnect per connection only restarts the pause. Further disconnects suggest a crash loop,
+        # which is not blamed on the content if the client was already down.
         was_down = self.was_unhealthy and not self.clients
         tolerated_disconnects = max(1, self.clients)
         if len(self.disconnects) > tolerated_disconnects and not was_down:
             return f"it disconnected {len(self.disconnects)} times"
-        # Clients can share a name, so compare how many of each name are failing now and were failing before.
+        # Clients can share a name, so compare the number of failing clients per name with the earlier count.
         failing = [client for client in clients if client.state in _FAILED_STATES]
         newly_failing = Counter(client.name for client in failing) - self.troubled
         for client in failing:

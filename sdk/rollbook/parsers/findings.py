@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 MAX_DEPTH: Final = 500
 """Maximum nesting of YAML, JSON and XML. Parsers keep state for every level, and many of them recurse."""
 MAX_MANIFEST_DEPTH: Final = 64
-"""Maximum nesting of manifests and kubeconfigs. It is far more than they need, and bounds the recursion."""
+"""Maximum nesting of manifests and kubeconfigs. It bounds recursion and is far more than they need."""
 MAX_NUMBER_LENGTH: Final = 4300
 """Python's limit on the digits of an integer, which exists because conversion takes quadratic time."""
 

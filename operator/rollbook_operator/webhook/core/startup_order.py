@@ -126,13 +126,13 @@ def find_order_warnings(metadata: Mapping[str, Any], order: StartupOrder, config
 
 
 def _find_proxies(spec: Mapping[str, Any], config: PodConfig, registry: str) -> list[Container]:
-    """Return the native sidecars that the sidecar may need in order to reach the registry."""
+    """Return the native sidecars that Rollbook's sidecar may need in order to reach the registry."""
     sidecars = [
         container
         for container in spec.get("initContainers") or []
         if is_native_sidecar(container) and container.get("name") != SIDECAR_CONTAINER
     ]
-    # A proxy starts before the configuration files exist, so a container that asks for them is taken for a
+    # A proxy starts before the configuration files exist, so a container that asks for them is treated as a
     # proxy only if it has a well-known name.
     candidates = [each for each in sidecars if not _reads_files(each, config)]
     proxies = []
@@ -143,18 +143,20 @@ def _find_proxies(spec: Mapping[str, Any], config: PodConfig, registry: str) -> 
     if not sidecars or not _is_forwarded_in_pod(spec, registry):
         return proxies
 
-    # One of the native sidecars must be the forwarder, so look for the best evidence. Any client of the
-    # registry may have the port in its environment, so only the command line, ports, and probe count.
+    # One of the native sidecars must forward connections to the registry, so try the strongest evidence
+    # first. Any client of the registry may have the port in its environment, so search only the command line,
+    # the ports, and the startup probe.
     port = re.compile(rf"\b{DEFAULT_SESSION_PORT}\b")
     listeners = [each for each in sidecars if port.search(_describe(each, "ports", "startupProbe"))]
     listening_candidates = [each for each in listeners if each in candidates]
     if listening_candidates:
         return proxies + listening_candidates
-    # Such a name usually belongs to the application's own proxy, so it counts only in a pod with a forwarder.
+    # A name such as "proxy" usually denotes the application's own proxy, so it is evidence only in a pod that
+    # has a forwarder.
     named_candidates = [each for each in candidates if re.search("proxy|envoy|forward", each.get("name", ""))]
     if named_candidates:
         return proxies + named_candidates
-    # These containers ask for the files, but the files never arrive unless the forwarder starts first.
+    # The remaining listeners ask for the files, but the files never arrive unless the forwarder starts first.
     if listeners:
         return proxies + listeners
     # Without any other evidence, assume that the mesh proxy is the forwarder.

@@ -12,10 +12,11 @@ The library's AES-SIV, or its AES-GCM-SIV with a fixed nonce, would be determini
 decrypts every record at startup, and both take at least twice as long to decrypt as AES-GCM. The construction
 is now part of the stored format, so a different cipher would need a new `MAGIC`.
 
-One key can safely encrypt 2**32 distinct pairs of a record's key and value, including those that have since
-been overwritten. If two pairs share a nonce, GCM reveals the XOR of their values and allows forgeries. Among
-n pairs, the probability of this is less than n**2 / 2**97, which is 2**-33 at the limit. Nothing enforces the
-limit, which takes 16 months to reach at 100 new values per second. Rotating the key resets the count.
+One encryption key can safely encrypt 2**32 distinct records (key-value pairs), including those that have
+since been overwritten. If two records share a nonce, GCM reveals the XOR of their values and allows
+forgeries. Among n records, the probability of this is less than n**2 / 2**97, which is 2**-33 at the limit.
+Nothing enforces the limit, which takes 16 months to reach at 100 new values per second. Rotating the
+encryption key resets the count.
 """
 
 from __future__ import annotations

@@ -66,14 +66,14 @@ async def reencrypt_records(
                 await store.write_state(None)
                 continue
 
-            # Erase the history even if it counts as erased. That status is given to any store that is empty
-            # when it receives its key, but the files of such a store can still contain deleted values.
+            # Erase the history even if it is already marked as erased. A store gets that mark if it is empty
+            # when it receives its key, but its files can still contain deleted values.
             if state is not None and not has_erased:
                 remaining_steps = await store.inner.erase_history()
                 history = HISTORY_ERASED
                 if remaining_steps:
                     report(remaining_steps)
-                    # If the history already counted as erased, `rollbook doctor` need not start to warn.
+                    # A history that was marked as erased keeps that mark, so `rollbook doctor` does not warn.
                     if state.history != HISTORY_ERASED:
                         history = HISTORY_MANUAL
                 # If someone else has changed the state in the meantime, a later pass erases again.
@@ -118,7 +118,7 @@ async def _rewrite_records(store: EncryptedStore, keys: Sequence[str]) -> None:
                     continue  # It has been deleted or rewritten since the store was loaded.
                 plain = store.keys.decrypt(key, value)
                 if read_key_id(plain) != NO_KEY:
-                    corrupted.append(key)  # `decrypt` returns a value that fails authentication as it is.
+                    corrupted.append(key)  # `decrypt` returns its input unchanged if authentication fails.
                     continue
                 new = store.keys.encrypt(key, plain, store.write_key)
                 change = KeyChange(key, new)

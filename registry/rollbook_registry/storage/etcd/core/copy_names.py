@@ -10,7 +10,8 @@ from typing import Final
 ETCD_COPY_FILE: Final = "etcd-copy.db"
 
 ORIGIN_KEY: Final = ".origin"
-"""The key that identifies the source of the copy. It cannot collide, as Rollbook never stores it in etcd.
+"""The key that identifies the source of the copy.
 
-It is written last, so that an incomplete copy is never used.
+Rollbook never stores this key in etcd, so it cannot collide with a copied record. It is written last, so that
+an incomplete copy is never used.
 """

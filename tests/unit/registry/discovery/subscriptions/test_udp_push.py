@@ -400,9 +400,9 @@ class Network(RuleBasedStateMachine):
     every list. Any client that acknowledges must converge on the latest list, and the cost per subscriber
     must stay bounded.
 
-    Only the client's next poll can repair two cases, so the network never produces them: an older list
-    replaces a newer one and its acknowledgment is lost, or an older list arrives again after the one resend
-    that its token allows.
+    The network never produces the two cases that only the client's next poll can repair. In the first, an
+    older list replaces a newer one and its acknowledgment is lost. In the second, an older list arrives again
+    after the one resend that its token allows.
     """
 
     CLIENTS = (("10.0.0.1", 30001, True), ("10.0.0.2", 30002, False), ("10.0.0.2", 30003, False))
