@@ -82,7 +82,7 @@ test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seed
 	@ROLLBOOK_REPLICAS_SEED=$(or $(ROLLBOOK_REPLICAS_SEED),1) $(BIN)/pytest -s \
 	  tests/replicas/test_history_checker.py tests/replicas/test_guarantees.py
 
-test-thorough: $(VENV)/.dev ## Run the unit and client tests that are too slow for CI
+test-thorough: $(VENV)/.dev ## Run the unit and client tests that are too slow for every change
 	@$(BIN)/pytest tests/main_job tests/unit -n $(QUICK_WORKERS) --dist worksteal -m thorough
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m thorough
 
@@ -92,12 +92,12 @@ test-simulation: $(VENV)/.dev ## Test replication under simulated faults
 test-integration: $(VENV)/.dev ## Test one registry with Prometheus, a fuzzer, SIGKILL and hostile clients; requires Helm and Go
 	@$(BIN)/pytest tests/integration tests/robustness -m "not privileged"
 
-test-privileged: $(VENV)/.dev ## Run the replica tests and the others that need root and Linux namespaces
+test-privileged: $(VENV)/.dev ## Run the replica tests and the others that need root; requires Go and micromamba
 	@tests/replicas/install-tools.sh
 	@$(BIN)/pytest tests/integration tests/robustness -m privileged
 	@$(BIN)/pytest tests/replicas
 
-test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that are too slow for CI
+test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that are too slow for every change
 	@$(BIN)/pytest tests/cluster
 
 # The suites run one at a time, because most are sensitive to timing. The cluster tests install Helm, which the

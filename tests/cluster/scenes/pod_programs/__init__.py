@@ -1,1 +1,1 @@
-"""Programs that run in test pods. They are passed to the pods as text, so they cannot import each other."""
+"""Programs that run in test pods. The pods receive them as source code, so they cannot import each other."""
