@@ -71,7 +71,8 @@ class _Rollout:
     async def run(self, percents: list[float]) -> None:
         if (beta := self.release.beta) is not None:
             self.report("Resuming the gray release")
-            (found,) = await self.runner.resume(beta.targets, time.time() - beta.version.changed_at)
+            age = time.time() - beta.version.changed_at
+            (found,) = await self.runner.resume(beta.targets, age, time.monotonic())
             # Repeat the last step that was reached, because its pause may not have ended.
             candidates = list_candidates(found)
             reached = len(find_reached(candidates, beta.targets))

@@ -72,14 +72,16 @@ class StepRunner:
     _lists: list[ConfigClients] = dataclasses.field(default_factory=list)
     _now: float = 0.0
 
-    async def resume(self, targets: Sequence[str], age: float) -> list[ConfigClients]:
-        """Take over a release that last changed ``age`` seconds ago, and return the client lists."""
-        lists, now = await self.release.poll_clients(0)
+    async def resume(self, targets: Sequence[str], age: float, now: float) -> list[ConfigClients]:
+        """Take over a release that last changed ``age`` seconds before ``now``, and return the clients."""
+        # Counting back from the time of a slow response would excuse a failure that followed the change.
+        since = now - max(0, age)
+        lists, _ = await self.release.poll_clients(0)
         connected = {name for found in lists for client in found.clients for name in (client.id, client.ip)}
         for number, (judge, found) in enumerate(zip(self.judges, lists, strict=True)):
             # It is unknown which configuration a missing client was watching, so the first judge expects it.
             missing = [] if number else [target for target in targets if target not in connected]
-            judge.resume(targets, missing, found, now - max(0, age))
+            judge.resume(targets, missing, found, since)
         return lists
 
     async def run(self, percents: Sequence[float]) -> None:

@@ -175,7 +175,7 @@ class MapRollout:
             beta = await self._call(lambda: self._registry.read_beta_release(next(iter(self.changes))))
             if beta is None:
                 raise RolloutError(_STOPPED)
-            await runner.resume(beta.targets, time.time() - beta.version.changed_at)
+            await runner.resume(beta.targets, time.time() - beta.version.changed_at, time.monotonic())
         elif not has_clients and not self.has_reached_clients:
             # If a client had received the content, the list might be empty because the content crashed it.
             await self._send("promoted")

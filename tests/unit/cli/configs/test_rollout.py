@@ -218,7 +218,12 @@ async def test_an_interrupted_rollout_stays_at_its_step_and_can_be_resumed(fleet
 
 
 @pytest.mark.parametrize("react", [Pod.crash, Pod.flap, Pod.fail_to_reload, Pod.exit_for_good])
-async def test_a_failure_while_the_command_was_not_running_is_not_forgiven(fleet, react):
+async def test_a_failure_while_the_command_was_not_running_is_not_forgiven(fleet, react, monkeypatch):
+    # A slow first response must not make the release look younger than the failure.
+    delays, poll = iter([0.3]), rollout_release.RolloutRelease.poll_clients
+    monkeypatch.setattr(
+        rollout_release.RolloutRelease, "poll_clients", lambda self, delay: poll(self, next(delays, delay))
+    )
     reacted = asyncio.Event()
 
     async def react_and_tell(pod):
