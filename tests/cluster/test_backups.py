@@ -41,7 +41,7 @@ def follow(cluster, tmp_path):
     return follow
 
 
-@pytest.fixture(params=["single", "replicated"])
+@pytest.fixture(params=["single", pytest.param("replicated", marks=pytest.mark.thorough)])
 def options(request, cluster, images, kubectl):
     """Provide the Secrets and volumes of an encrypted release, and return its Helm options."""
     options = [*VALUES, "--set=store.encryption.existingSecret=rollbook-keys,networkPolicy.enabled=true"]

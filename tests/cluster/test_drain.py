@@ -13,7 +13,7 @@ from scenes.callers import count_successes, failed_requests, start_traffic
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import stream_logs, wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough]
 
 REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
 TIMEOUT = 180
@@ -67,8 +67,8 @@ def registry_outage(stage, kubectl):
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("roll_outs", [2, pytest.param(10, marks=pytest.mark.thorough)])
-def test_no_requests_fail_during_consecutive_rolling_updates(stage, kubectl, roll_outs):
+def test_no_requests_fail_during_consecutive_rolling_updates(stage, kubectl):
+    roll_outs = 10
     deploy_shop(stage)
     callers = start_traffic(stage)
     drains = []
@@ -90,7 +90,6 @@ def test_no_requests_fail_during_consecutive_rolling_updates(stage, kubectl, rol
     assert min(count_successes(stage, caller) for caller in callers) > 100 * roll_outs
 
 
-@pytest.mark.thorough
 def test_no_requests_fail_during_a_liveness_probe_restart(stage, kubectl):
     probe = {"httpGet": {"path": "/live", "port": "http"}, "periodSeconds": 1, "timeoutSeconds": 10}
     deploy_shop(stage, livenessProbe=probe, startupProbe={**probe, "failureThreshold": 60})
@@ -115,7 +114,6 @@ def test_no_requests_fail_during_a_liveness_probe_restart(stage, kubectl):
     assert failed_requests(stage, callers) == []
 
 
-@pytest.mark.thorough
 def test_no_requests_fail_during_an_api_eviction(stage, kubectl):
     deploy_shop(stage)
     callers = start_traffic(stage)
@@ -133,7 +131,6 @@ def test_no_requests_fail_during_an_api_eviction(stage, kubectl):
     assert failed_requests(stage, callers) == []
 
 
-@pytest.mark.thorough
 def test_pod_evicted_by_the_kubelet_is_deregistered(stage, kubectl):
     """A pod that exceeds its disk limit has only one second to stop, which is too short to drain."""
     full = {"name": "scratch", "emptyDir": {"sizeLimit": "1Mi"}}
@@ -165,7 +162,6 @@ def test_pod_evicted_by_the_kubelet_is_deregistered(stage, kubectl):
     assert {event["involvedObject"]["name"] for event in events} == {name}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("dies", "grace"), [(True, 120), (False, 15)], ids=["dies", "hangs"])
 def test_the_operator_removes_a_deleted_pod_whose_sidecar_is_gone(stage, cluster, kubectl, dies, grace):
     """The application receives SIGTERM once the sidecar dies or the grace period expires."""
@@ -206,7 +202,6 @@ def restarted(stage, kubectl, pod):
     return status["restartCount"] == 1 and status.get("started")
 
 
-@pytest.mark.thorough
 def test_sidecar_restarted_during_a_registry_outage_serves_cached_instances(stage, cluster, kubectl):
     deploy_shop(stage)
     stage.caller("caller", "orders")
@@ -220,7 +215,6 @@ def test_sidecar_restarted_during_a_registry_outage_serves_cached_instances(stag
         assert stage.request("caller", url)[1]["instances"] == before
 
 
-@pytest.mark.thorough
 def test_pod_deleted_during_a_registry_outage_is_deregistered_afterward(stage, kubectl):
     deploy_shop(stage)
     stage.caller("caller", "orders")

@@ -36,7 +36,7 @@ from sdks.frameworks import (
     wait_for_providers,
 )
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -81,7 +81,6 @@ async def test_applications_need_only_the_address(install, kubectl, namespace, t
         await check_frameworks(applications, Stage(kubectl, namespace))
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("admin_secret")
 def test_helm_test_passes_although_anonymous_lookups_are_denied(install, helm):
     address = install("values-nacos-auth.yaml")
@@ -90,7 +89,6 @@ def test_helm_test_passes_although_anonymous_lookups_are_denied(install, helm):
     helm("test", "rollbook", f"--namespace={RELEASE_NAMESPACE}")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("more", [(), ("values-ha.yaml",)], ids=["single", "replicated"])
 @pytest.mark.usefixtures("admin_secret")
 async def test_applications_work_with_least_privilege(cluster, install, kubectl, namespace, tmp_path, more):
@@ -155,7 +153,6 @@ def java_files(cluster, install, tmp_path):
     shutil.rmtree(files)
 
 
-@pytest.mark.thorough
 async def test_annotated_pods_are_dubbo_providers(install, java_files, kubectl, namespace, tmp_path):
     server = install("values-nacos.yaml")
     pod = functools.partial(dubbo_pod, server=server, files=java_files)

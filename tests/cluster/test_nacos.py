@@ -37,30 +37,17 @@ async def orders(stage):
     return await asyncio.to_thread(stage.pods, "orders")
 
 
-@pytest.mark.parametrize("kind", [GRPC, HTTP])
-async def test_a_nacos_client_lists_annotated_pods_as_ordinary_instances(connect, orders, kind):
+async def test_nacos_clients_list_pods_and_drop_one_before_its_sigterm(stage, kubectl, connect, orders):
     ips = {pod["status"]["podIP"] for pod in orders}
-    async with connect(kind) as client:
-        await client.subscribe("orders")
-        seen = await client.sees("orders", lambda seen: sum(h["healthy"] for h in seen.hosts) == 2)
-        assert {host["ip"] for host in seen.hosts} == ips
-        for host in seen.hosts:
-            assert (host["port"], host["weight"], host["enabled"], host["ephemeral"]) == (
-                8080,
-                1.0,
-                True,
-                True,
-            )
-        assert {host["ip"] for host in await client.select("orders")} == ips
-
-
-async def test_nacos_subscribers_drop_a_pod_before_it_receives_sigterm(stage, kubectl, connect, orders):
     victim = orders[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]
     async with connect(GRPC) as one, connect(HTTP) as other:
         for client in (one, other):
             await client.subscribe("orders")
-            await client.sees("orders", lambda seen: len(seen.hosts) == 2)
+            seen = await client.sees("orders", lambda seen: sum(h["healthy"] for h in seen.hosts) == 2)
+            listed = {h["ip"]: (h["port"], h["weight"], h["enabled"], h["ephemeral"]) for h in seen.hosts}
+            assert listed == dict.fromkeys(ips, (8080, 1.0, True, True))
+            assert {host["ip"] for host in await client.select("orders")} == ips
         wall = time.time() - time.monotonic()
         with stream_logs(stage, [name]) as sinks:
             await asyncio.to_thread(
@@ -78,7 +65,7 @@ async def test_nacos_subscribers_drop_a_pod_before_it_receives_sigterm(stage, ku
             assert ip not in {host["ip"] for host in before[-1].hosts}, client.name
 
 
-@pytest.mark.parametrize("kind", [GRPC, HTTP])
+@pytest.mark.parametrize("kind", [GRPC, pytest.param(HTTP, marks=pytest.mark.thorough)])
 async def test_a_pods_sidecar_sees_a_nacos_clients_registration_and_removal(stage, connect, kind):
     service = f"carts-{kind}"
     # Nacos 1.x clients can shorten their timeouts through instance metadata.

@@ -99,6 +99,7 @@ def fleet(registry, stage, kubectl, tmp_path):
     return Fleet(registry, stage, token)
 
 
+@pytest.mark.thorough
 def test_a_rollout_stops_at_the_first_crash_and_a_good_one_reaches_all_pods(fleet, stage, kubectl, namespace):
     fleet.publish("pool: 1")
     fleet.deploy(10)
@@ -134,6 +135,7 @@ def test_a_rollout_stops_at_the_first_crash_and_a_good_one_reaches_all_pods(flee
     assert (code, [step["percent"] for step in result["steps"]]) == (0, [5, 5, 100])
 
 
+@pytest.mark.thorough
 def test_pods_that_connect_from_one_address_are_selected_and_judged_separately(fleet, stage, kubectl):
     """A relay hides the addresses of the sidecars, as NAT or a mesh proxy beside the registry does."""
     webhook = kubectl.json("get", "deployment", "rollbook-webhook", namespace=RELEASE_NAMESPACE)

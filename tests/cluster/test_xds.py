@@ -17,7 +17,7 @@ from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import wait_until
 from sdks import GRPC_BUILDS, MissingError
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 REGISTRY = f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/rollbook-registry-0:8848/proxy"
 TIMEOUT = 300
@@ -46,15 +46,8 @@ def install_client(library, files):
     return [program, *arguments]
 
 
-@pytest.mark.parametrize(
-    ("libraries", "updates"),
-    [
-        pytest.param(["grpcio"], 1, id="grpcio"),
-        pytest.param(["grpcio", "grpc-go", "grpc-java"], 3, id="all", marks=pytest.mark.thorough),
-    ],
-)
-def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namespace, libraries, updates):
-    service = "grpc-orders"
+def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namespace):
+    service, libraries = "grpc-orders", ["grpcio", "grpc-go", "grpc-java"]
     commands = {library: install_client(library, files) for library in libraries}
 
     def is_registered():
@@ -81,7 +74,7 @@ def test_no_grpc_calls_fail_during_rolling_updates(files, stage, kubectl, namesp
     kubectl("wait", "--for=condition=Ready", "pod/caller", f"--timeout={TIMEOUT}s", namespace=namespace)
     wait_until_only_current_pods_are_called()
 
-    for _ in range(updates):
+    for _ in range(3):
         old = [f"pod/{pod['metadata']['name']}" for pod in stage.pods(service)]
         kubectl("rollout", "restart", f"deployment/{service}", namespace=namespace)
         stage.wait_for_rollout(service, TIMEOUT)
