@@ -1,4 +1,4 @@
-"""Runs ``rollbook migration status`` and related commands against a registry process."""
+"""Runs ``rollbook migration status`` and related commands against a registry."""
 
 from __future__ import annotations
 

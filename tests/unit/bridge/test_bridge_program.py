@@ -23,12 +23,6 @@ async def sides(tmp_path):
         yield started
 
 
-@pytest.fixture
-async def local_only(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as started:
-        yield started
-
-
 async def register(sides, registry, service, **fields):
     client = await sides.client(registry)
     entry = Entry(service=service, ip="127.0.0.1", port=80, **fields)
@@ -156,14 +150,15 @@ async def test_an_http_port_of_another_registry_is_never_written_to(sides):
     assert [(await side.get("/configs/app.yaml"))[0] for side in (sides.local, sides.remote)] == [404, 404]
 
 
-async def test_the_sdk_does_not_publish_to_another_registry_on_the_default_port(sides, monkeypatch):
-    async with Client(sides.local.address) as client:
-        monkeypatch.setattr("rollbook.net.registry_address.DEFAULT_HTTP_PORT", sides.remote.http_port)
+async def test_the_sdk_does_not_publish_to_another_registry_on_the_default_port(start, tmp_path, monkeypatch):
+    own, other = [await start(data_dir=tmp_path / name, host="127.0.0.1") for name in ("own", "other")]
+    async with Client(own.address) as client:
+        monkeypatch.setattr("rollbook.net.registry_address.DEFAULT_HTTP_PORT", other.server.http_port)
         with pytest.raises(Problem, match="belong to different registries; set http_port"):
             await client.publish_config("app.yaml", "a")
-        monkeypatch.setattr("rollbook.net.registry_address.DEFAULT_HTTP_PORT", sides.local.http_port)
+        monkeypatch.setattr("rollbook.net.registry_address.DEFAULT_HTTP_PORT", own.server.http_port)
         await client.publish_config("app.yaml", "a")
-    assert [(await side.get("/configs/app.yaml"))[0] for side in (sides.local, sides.remote)] == [200, 404]
+    assert [(await side.exchange("GET", "/configs/app.yaml"))[0] for side in (own, other)] == [200, 404]
 
 
 @pytest.mark.thorough

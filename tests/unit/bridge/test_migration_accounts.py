@@ -7,10 +7,10 @@ import re
 import shlex
 
 import pytest
+import structlog.testing
 import yaml
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.migration_cli import Cli
-from tests.support.programs.processes import RegistryProcess
 
 pytestmark = pytest.mark.slow
 
@@ -19,12 +19,13 @@ MISSING = 1, {("permission", "alice", "missing")}
 
 
 @pytest.fixture
-async def cli(tmp_path):
+async def cli(start, tmp_path):
     """A registry that requires logins, and has the administrator ``nacos`` and the user ``alice``."""
     (tmp_path / "password").write_text(PASSWORD)
     (tmp_path / "login").write_text(f"nacos:{PASSWORD}")
-    flags = "--auth=users", f"--nacos-admin-password-file={tmp_path / 'password'}", "--service-roles=true"
-    async with RegistryProcess(tmp_path / "data", "--host=127.0.0.1", *flags) as registry:
+    users = {"auth": "users", "nacos_admin_password_file": tmp_path / "password", "service_roles": True}
+    with structlog.testing.capture_logs():
+        registry = await start(data_dir=tmp_path / "data", host="127.0.0.1", **users)
         cli = Cli(registry, f"--token-file={tmp_path / 'login'}")
         await succeed(cli, "user set alice --password-file -", input=PASSWORD)
         yield cli

@@ -11,7 +11,6 @@ from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.migration_cli import Cli
 from tests.support.network.ports import free_port
-from tests.support.programs.processes import RegistryProcess
 
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
@@ -20,12 +19,6 @@ pytestmark = pytest.mark.slow
 
 KEY = ConfigKey("public", "SHOP", "orders.yaml")
 NAME = "SHOP/orders.yaml"
-
-
-@pytest.fixture
-async def cli(tmp_path):
-    async with RegistryProcess(tmp_path, "--host=127.0.0.1") as registry:
-        yield Cli(registry)
 
 
 @pytest.fixture(params=[2, 3])

@@ -1,4 +1,4 @@
-"""Tests ``rollbook migration status`` against a registry process and Nacos."""
+"""Tests ``rollbook migration status`` against a registry and Nacos."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.driver import NacosDriver
 from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
-from tests.support.nacos.migration_cli import Cli
 from tests.support.network.ports import free_port
-from tests.support.programs.processes import RegistryProcess
 
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
@@ -28,12 +26,6 @@ pytestmark = pytest.mark.slow
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
 SETTINGS = ConfigKey("public", "DEFAULT_GROUP", "orders.yaml")
-
-
-@pytest.fixture
-async def cli(tmp_path):
-    async with RegistryProcess(tmp_path, "--host=127.0.0.1") as registry:
-        yield Cli(registry)
 
 
 @pytest.fixture

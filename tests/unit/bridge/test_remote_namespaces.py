@@ -6,7 +6,6 @@ import aiohttp
 import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import COMMAND, Sides, run_to_completion
-from tests.support.registry.fixtures import start, tls  # noqa: F401
 
 from rollbook import Entry
 from rollbook.errors import Problem
@@ -114,7 +113,7 @@ async def test_an_outage_does_not_pass_the_check(fake_nacos):
     assert "status 500" in await check(fake_nacos.address, "shop")
 
 
-async def test_rollbook_accepts_a_new_namespace_but_not_a_display_name(start):  # noqa: F811
+async def test_rollbook_accepts_a_new_namespace_but_not_a_display_name(start):
     registry = await start()
     names = {"customNamespaceId": "id-1", "namespaceName": "Shop"}
     async with aiohttp.request("POST", f"{registry.url}/nacos/v1/console/namespaces", data=names) as response:

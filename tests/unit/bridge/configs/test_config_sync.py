@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import sys
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -235,45 +233,30 @@ async def test_a_side_without_configurations_does_not_disturb_a_bridge_for_servi
     assert not status["skipped"]
 
 
-async def test_each_manager_can_replace_only_its_own_configurations(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as sides:
-        registry = sides.local
-        bridge, config_map = {"Rollbook-Source": SOURCE}, {"Rollbook-Source": "configmap shop/orders"}
-        await put(registry, "copy", "1", bridge, description="Orders")
-        await put(registry, "copy", "1", bridge, group="SHOP")
-        await put(registry, "managed", "1", config_map)
+async def test_each_manager_can_replace_only_its_own_configurations(cli):
+    registry = cli.registry
+    bridge, config_map = {"Rollbook-Source": SOURCE}, {"Rollbook-Source": "configmap shop/orders"}
+    await put(registry, "copy", "1", bridge, description="Orders")
+    await put(registry, "copy", "1", bridge, group="SHOP")
+    await put(registry, "managed", "1", config_map)
 
-        for name, headers in [
-            ("copy", config_map),
-            ("copy", {"Rollbook-Source": "remote registry north"}),
-            ("managed", bridge),
-        ]:
-            assert await put(registry, name, "2", headers) == 403
-            assert (await send(registry, "DELETE", name, headers=headers))[0] == 403
-        await put(registry, "plain", "1")
-        assert await put(registry, "plain", "2", {"If-Config-Version": "2"}) == 412
-        assert await put(registry, "managed", "2", detach="true") == 403
-        assert await put(registry, "copy", "2", bridge | {"If-Config-Version": "2"}) == 412
+    for name, headers in [
+        ("copy", config_map),
+        ("copy", {"Rollbook-Source": "remote registry north"}),
+        ("managed", bridge),
+    ]:
+        assert await put(registry, name, "2", headers) == 403
+        assert (await send(registry, "DELETE", name, headers=headers))[0] == 403
+    await put(registry, "plain", "1")
+    assert await put(registry, "plain", "2", {"If-Config-Version": "2"}) == 412
+    assert await put(registry, "managed", "2", detach="true") == 403
+    assert await put(registry, "copy", "2", bridge | {"If-Config-Version": "2"}) == 412
 
-        command = (
-            Path(sys.executable).with_name("rollbook"),
-            "--at",
-            registry.url,
-            "config",
-            "detach",
-            "*",
-            "--yes",
-        )
-        status, output, errors = await run_to_completion(*command)
-        assert (status, output.splitlines()[-1:]) == (0, ["2 configurations detached"]), errors
-        assert (await history(registry, "copy"))[0]["description"] == "Orders"
-        assert [await put(registry, name, "2") for name in ("copy", "managed")] == [200, 403]
-
-
-@pytest.fixture
-async def one_side(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as started:
-        yield started
+    result = await cli.run("config", "detach", "*", "--yes")
+    assert result.exit_code == 0, result.output
+    assert result.stdout.splitlines()[-1] == "2 configurations detached"
+    assert (await history(registry, "copy"))[0]["description"] == "Orders"
+    assert [await put(registry, name, "2") for name in ("copy", "managed")] == [200, 403]
 
 
 def make_key(name, group="DEFAULT_GROUP"):
@@ -281,36 +264,38 @@ def make_key(name, group="DEFAULT_GROUP"):
 
 
 @pytest.mark.parametrize("version", [2, 3])
-async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies(one_side, tmp_path, version):
+async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies(
+    local_only, tmp_path, version
+):
     (tmp_path / "login").write_text("nacos:secret")
     async with FakeNacos(version, "secret") as nacos:
         for name, text in {"app": "1", "large": "x" * (2**20 + 1), "blank": " ", "a/b": "1"}.items():
             nacos.publish(make_key(name), text)
         login = f"--remote-credentials-file={tmp_path / 'login'}"
-        bridge = await one_side.bridge(*IMPORT, f"--remote={nacos.address}", login)
+        bridge = await local_only.bridge(*IMPORT, f"--remote={nacos.address}", login)
 
         await wait_for_skipped(bridge, large="rejected", blank="rejected", b="rejected")
         nacos.publish(make_key("app"), "2")
-        await wait_for_text(one_side.local, "app", "2")
+        await wait_for_text(local_only.local, "app", "2")
 
         nacos.password = "changed"
         nacos.expire_tokens()
         nacos.publish(make_key("app"), None)
         await bridge.wait_for_metric("rollbook_bridge_connected", 0, link="remote-configs")
-        assert await read(one_side.local, "app") == "2"
+        assert await read(local_only.local, "app") == "2"
 
 
 @pytest.mark.parametrize("version", [2, 3])
-async def test_an_edit_of_only_the_description_and_tags_is_imported(one_side, real_nacos_address, version):
+async def test_an_edit_of_only_the_description_and_tags_is_imported(local_only, real_nacos_address, version):
     async with FakeNacos(version) as fake:
         fake.admin_api_needs_login = False
         async with NacosDriver(real_nacos_address or fake.address) as nacos:
             key = nacos.config("app")
             await nacos.publish(key, "1", desc="before", config_tags="a")
-            await one_side.bridge(
+            await local_only.bridge(
                 *IMPORT, f"--remote={nacos.address}", f"--namespaces=public={key.namespace}"
             )
-            await wait_for_text(one_side.local, "app", "1")
+            await wait_for_text(local_only.local, "app", "1")
             server = RemoteServer(NacosSettings([parse_remote_address(nacos.address)], None, None))
             async with server:
                 before = await server.list_configs(key.namespace)
@@ -319,7 +304,7 @@ async def test_an_edit_of_only_the_description_and_tags_is_imported(one_side, re
                 assert await server.list_configs(key.namespace) != before
 
             async def read_attributes():
-                _, body = await one_side.local.get("/configs/app/history")
+                _, body = await local_only.local.get("/configs/app/history")
                 latest = json.loads(body)["versions"][0]
                 return latest["description"], latest["tags"]
 
@@ -327,11 +312,11 @@ async def test_an_edit_of_only_the_description_and_tags_is_imported(one_side, re
 
 
 @pytest.mark.thorough
-async def test_two_replicas_export_to_nacos_once_and_an_idle_bridge_reads_nothing(one_side):
-    await put(one_side.local, "app", "1", type="yaml")
+async def test_two_replicas_export_to_nacos_once_and_an_idle_bridge_reads_nothing(local_only):
+    await put(local_only.local, "app", "1", type="yaml")
     async with FakeNacos() as nacos:
         flags = (*EXPORT, f"--remote={nacos.address}")
-        for bridge in await asyncio.gather(one_side.bridge(*flags), one_side.bridge(*flags)):
+        for bridge in await asyncio.gather(local_only.bridge(*flags), local_only.bridge(*flags)):
             await bridge.wait_for_metric("rollbook_bridge_copies", 1, kind="configs", direction="export")
         assert nacos.configs == {make_key("app"): "1"}
         assert nacos.details[make_key("app")]["config_tags"] == "rollbook:east"
@@ -345,16 +330,16 @@ async def test_two_replicas_export_to_nacos_once_and_an_idle_bridge_reads_nothin
 
 
 @pytest.mark.thorough
-async def test_known_mappings_are_merged_with_a_nacos_that_does_not_list_them(one_side):
+async def test_known_mappings_are_merged_with_a_nacos_that_does_not_list_them(local_only):
     key = make_key("shop.Greeter", "mapping")
-    await put(one_side.local, key.data_id, "east", group=key.group)
+    await put(local_only.local, key.data_id, "east", group=key.group)
     async with FakeNacos(3) as nacos:
         nacos.publish(key, "west")
 
-        bridge = await one_side.bridge(f"--remote={nacos.address}")
+        bridge = await local_only.bridge(f"--remote={nacos.address}")
 
         assert nacos.configs[key] == "west,east"
-        assert await read(one_side.local, key.data_id, group=key.group) == "east,west"
+        assert await read(local_only.local, key.data_id, group=key.group) == "east,west"
         assert (await bridge.status())["links"]["remote-configs"]["connected"]
 
 

@@ -75,12 +75,6 @@ async def sides(tmp_path):
 
 
 @pytest.fixture
-async def local_only(tmp_path):
-    async with Sides(tmp_path, with_remote=False) as sides:
-        yield sides
-
-
-@pytest.fixture
 async def nacos():
     async with FakeNacos() as nacos:
         yield nacos
