@@ -57,14 +57,6 @@ async def start_bridge(sides, nacos):
     return await sides.bridge(f"--remote={nacos.address}", f"--namespaces=public={nacos.namespace}")
 
 
-async def test_a_bridge_is_reported_as_a_caller_that_ignores_splits(sides, nacos):
-    (await sides.client(sides.local)).put(entry(1))
-    await start_bridge(sides, nacos)
-    await wait_for(lambda: list_origins(nacos), {1: "east"})
-    report = json.loads((await sides.local.get("/services/orders/split-callers"))[1])
-    assert [caller["support"] for caller in report["callers"]] == ["none"]
-
-
 async def test_starting_instances_do_not_trip_the_protection_threshold(sides, nacos):
     east, service = await sides.client(sides.local), nacos.service()
     await nacos.register(service, [host(1)])

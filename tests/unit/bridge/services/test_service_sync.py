@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import time
 
@@ -226,7 +227,7 @@ async def test_bridge_syncs_more_than_the_limits_of_one_session_allow(sides):
         await wait_listed(west, {11: "", 12: "", 13: ""}, key)
 
 
-async def test_values_derived_from_a_split_do_not_cross_the_bridge(sides):
+async def test_a_bridge_ignores_splits_and_is_reported_as_ignoring_them(sides):
     east, west = await sides.client(sides.local), await sides.client(sides.remote)
     settings = {"balancing": {"split": [{"selector": "version=v2", "percent": 0}]}}
     for side in (sides.local, sides.remote):
@@ -239,6 +240,9 @@ async def test_values_derived_from_a_split_do_not_cross_the_bridge(sides):
         east.put(entry(n, weight=7, metadata=metadata))
         west.put(entry(10 + n, weight=7, metadata=metadata))
     await sides.bridge()
+    await wait_listed(west, {1: "east", 2: "east", 11: "", 12: ""})
+    report = json.loads((await sides.local.get("/services/orders/split-callers"))[1])
+    assert [caller["support"] for caller in report["callers"]] == ["none"]
     for client in (east, west):
         await wait_listed(client, dict.fromkeys((1, 2, 11, 12), 7), field="weight")
         for i in client.follow(ORDERS).view.instances:
