@@ -94,7 +94,9 @@ class Guide:
         await self.upgrade(yaml.safe_load(block.text))
 
 
-@pytest.fixture(params=["real"] if os.environ.get("NACOS_HOME") else [2, 3])
+@pytest.fixture(
+    params=["real"] if os.environ.get("NACOS_HOME") else [pytest.param(2, marks=pytest.mark.thorough), 3]
+)
 async def unused_nacos(request, tmp_path_factory):
     """The address of a server that no other test uses, because the final check covers all of it."""
     if home := os.environ.get("NACOS_HOME"):
@@ -219,7 +221,7 @@ async def test_following_the_guide_ends_with_a_nacos_that_can_be_switched_off(
             assert await publish(SETTINGS, "version: 3") == 200
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 async def test_instances_in_every_state_migrate_without_skipped_items(unused_nacos, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -82,6 +82,7 @@ async def test_a_reversal_writes_nothing_and_an_export_preserves_all_attributes(
     await wait_for_content(nacos, key, None)
 
 
+@pytest.mark.thorough
 async def test_changes_in_nacos_after_the_reversal_are_kept_and_reported(sides, nacos):
     texts = {"fixed": "hotfix", "reverted": "1", "created": "new"}
     for name in ("fixed", "reverted"):
@@ -132,7 +133,9 @@ async def test_a_configuration_that_nacos_encrypts_is_written_once_per_change(si
     assert headers["Encrypted-Data-Key"]
 
 
-@pytest.mark.parametrize("alter", [str.upper, lambda _: None], ids=["altered", "ignored"])
+@pytest.mark.parametrize(
+    "alter", [str.upper, pytest.param(lambda _: None, marks=pytest.mark.thorough)], ids=["altered", "ignored"]
+)
 async def test_an_export_that_does_not_converge_stops_until_the_source_changes(sides, fake_nacos, alter):
     fake_nacos.alter = alter
     await put(sides.local, "app", "a")
@@ -165,6 +168,7 @@ async def test_an_export_that_does_not_converge_stops_until_the_source_changes(s
     await until(read_contents, lambda seen: seen == ["b"], "the change is exported")
 
 
+@pytest.mark.thorough
 async def test_an_import_that_keeps_being_undone_stops_until_the_source_changes(sides, nacos):
     key = nacos.config("app")
     await nacos.publish(key, "1")

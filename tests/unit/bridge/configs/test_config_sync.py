@@ -23,6 +23,7 @@ pytestmark = pytest.mark.slow
 SOURCE = "remote registry west"
 IMPORT = ("--direction=none", "--configs=public=import")
 EXPORT = ("--direction=none", "--configs=public=export")
+DIRECTIONS = [IMPORT, pytest.param(EXPORT, marks=pytest.mark.thorough)]
 
 
 async def send(registry, method, path, text=None, headers=None, **query):
@@ -102,7 +103,7 @@ async def test_imported_copies_are_exact_and_read_only_and_conflicts_are_left_al
     assert await read(local, "managed") == "local"
 
 
-@pytest.mark.parametrize("flags", [IMPORT, EXPORT], ids=["import", "export"])
+@pytest.mark.parametrize("flags", DIRECTIONS, ids=["import", "export"])
 async def test_two_replicas_write_each_pushed_change_once_and_in_order(sides, flags):
     source, destination = (sides.remote, sides.local) if flags == IMPORT else (sides.local, sides.remote)
     await put(source, "app", "0")
@@ -144,7 +145,7 @@ async def test_export_tags_its_copies_and_modifies_nothing_else(sides):
     assert [await read(remote, name) for name in ("same", "differs", "own")] == ["local", "remote", "remote"]
 
 
-@pytest.mark.parametrize("flags", [IMPORT, EXPORT], ids=["import", "export"])
+@pytest.mark.parametrize("flags", DIRECTIONS, ids=["import", "export"])
 async def test_a_source_that_comes_back_empty_does_not_wipe_the_copies(sides, flags):
     side, destination = ("remote", sides.local) if flags == IMPORT else ("local", sides.remote)
     source = getattr(sides, side)
@@ -178,6 +179,7 @@ async def test_a_restarted_bridge_catches_up_without_rewriting_anything(sides):
     assert len(await history(sides.local, "kept")) == 1
 
 
+@pytest.mark.thorough
 async def test_the_direction_can_be_reversed_twice_while_old_and_new_replicas_overlap(sides):
     local, remote = sides.local, sides.remote
     for name in ("app", "obsolete"):
@@ -204,7 +206,9 @@ async def test_the_direction_can_be_reversed_twice_while_old_and_new_replicas_ov
     assert await read(local, "obsolete") is None
 
 
-@pytest.mark.parametrize("flags", [(), IMPORT], ids=["services", "configs"])
+@pytest.mark.parametrize(
+    "flags", [(), pytest.param(IMPORT, marks=pytest.mark.thorough)], ids=["services", "configs"]
+)
 async def test_dubbo_mappings_are_merged_and_stay_writable(sides, flags):
     local, remote, name = sides.local, sides.remote, "shop.Greeter"
     await put(local, name, "east", group="mapping")
@@ -221,7 +225,7 @@ async def test_dubbo_mappings_are_merged_and_stay_writable(sides, flags):
     assert await read(local, "app") == ("1" if flags else None)
 
 
-@pytest.mark.parametrize("side", ["local", "remote"])
+@pytest.mark.parametrize("side", [pytest.param("local", marks=pytest.mark.thorough), "remote"])
 async def test_a_side_without_configurations_does_not_disturb_a_bridge_for_services(sides, side):
     await getattr(sides, side).end()
     await sides.start_registry(side, "--configs=false")
@@ -263,7 +267,7 @@ def make_key(name, group="DEFAULT_GROUP"):
     return ConfigKey("public", group, name)
 
 
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [2, pytest.param(3, marks=pytest.mark.thorough)])
 async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies(
     local_only, tmp_path, version
 ):
@@ -285,7 +289,7 @@ async def test_unusable_configurations_are_skipped_and_a_denial_keeps_the_copies
         assert await read(local_only.local, "app") == "2"
 
 
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [pytest.param(2, marks=pytest.mark.thorough), 3])
 async def test_an_edit_of_only_the_description_and_tags_is_imported(local_only, real_nacos_address, version):
     async with FakeNacos(version) as fake:
         fake.admin_api_needs_login = False

@@ -20,6 +20,10 @@ STATES = {
     "deregistered": None,
 }
 EVENTS = list(itertools.product(SIDES, STATES))
+INITIAL_STATES = [
+    pytest.param(state, marks=pytest.mark.thorough if state in {"changed", "crashed"} else ())
+    for state in STATES
+]
 
 
 class CorrectingBridge:
@@ -119,11 +123,12 @@ def test_every_order_of_three_events_converges(first, replicas):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost_side", SIDES)
-@pytest.mark.parametrize("before", list(itertools.product(STATES, repeat=2)), ids="-".join)
-def test_a_replica_that_is_cut_off_follows_the_other_replica(before, lost_side):
+@pytest.mark.parametrize("in_nacos", INITIAL_STATES)
+@pytest.mark.parametrize("in_rollbook", INITIAL_STATES)
+def test_a_replica_that_is_cut_off_follows_the_other_replica(in_rollbook, in_nacos, lost_side):
     for seed, events in enumerate(itertools.product(EVENTS, repeat=2)):
         scenario = BridgeScenario(2, seed)
-        scenario.native = {side: STATES[state] for side, state in zip(SIDES, before, strict=True)}
+        scenario.native = {"rollbook": STATES[in_rollbook], "nacos": STATES[in_nacos]}
         scenario.settle()
         scenario.replicas[0].cut_off(lost_side)
         for side, state in events:

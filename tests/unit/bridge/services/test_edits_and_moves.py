@@ -87,9 +87,9 @@ async def scene(tmp_path, nacos, fake_nacos, real_nacos_address):
     "request_line",
     [
         "PUT /v1/ns/instance",
-        "PUT /v2/ns/instance",
-        "PATCH /v1/ns/instance",
-        "PUT /v1/ns/instance/metadata/batch",
+        pytest.param("PUT /v2/ns/instance", marks=pytest.mark.thorough),
+        pytest.param("PATCH /v1/ns/instance", marks=pytest.mark.thorough),
+        pytest.param("PUT /v1/ns/instance/metadata/batch", marks=pytest.mark.thorough),
     ],
 )
 async def test_an_instance_is_exported_after_its_imported_copy_was_edited(scene, request_line):
@@ -138,6 +138,7 @@ async def test_the_edits_of_copies_expire_after_the_bridge_is_killed(scene):
     await scene.wait_in_nacos((1, "", True), (2, "", True), (4, "", True), seconds=10)
 
 
+@pytest.mark.thorough
 async def test_an_edit_lasts_while_another_replica_exports_the_copy(scene):
     scene.east.put(entry(1))
     first = await scene.start_bridge()
@@ -154,7 +155,7 @@ async def test_an_edit_lasts_while_another_replica_exports_the_copy(scene):
     await scene.wait_in_nacos((2, "east", True))
 
 
-@pytest.mark.parametrize("threshold", [None, 0.6])
+@pytest.mark.parametrize("threshold", [pytest.param(None, marks=pytest.mark.thorough), 0.6])
 async def test_a_killed_client_that_restarts_in_rollbook_stays_available_in_nacos(scene, threshold):
     await scene.start_bridge()
     await scene.register_over_http(1)

@@ -118,6 +118,7 @@ async def test_native_instances_are_imported_or_reported_after_their_copies_were
     assert await list_origins(nacos) == {1: "", 2: "", 3: "north"}
 
 
+@pytest.mark.thorough
 async def test_growing_services_move_to_other_connections_without_a_gap(sides, fake_nacos):
     """Only the fake reveals the size of a replication message, which a standalone Nacos never sends."""
     east, names, ports = await sides.client(sides.local), ("a", "b", "c"), range(1, 501)
