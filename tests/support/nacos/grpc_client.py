@@ -128,6 +128,7 @@ class RawGrpcClient:
 
     async def close(self):
         await self.channel.close()
+        self.call = None  # gRPC keeps the connection open for as long as a call object exists.
 
 
 @contextlib.asynccontextmanager
