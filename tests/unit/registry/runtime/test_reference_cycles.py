@@ -38,6 +38,13 @@ def describe_registry_garbage(found):
     return kinds
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_older_objects():
+    """Exclude the objects of earlier tests from collections, which would otherwise take seconds each."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 async def registry(start):
     return await start(nacos_grpc=True, grpc_port=0)

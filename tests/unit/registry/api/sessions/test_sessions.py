@@ -219,17 +219,17 @@ INVALID_FRAMES = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("frame", "code", "field"), INVALID_FRAMES)
-async def test_invalid_frames_are_rejected_and_the_session_continues(registry, speaker, frame, code, field):
+async def test_invalid_frames_are_rejected_and_the_session_continues(registry, speaker):
     await speaker.attach()
     await speaker.register(an_entry())
-    answer = await speaker.ask(frame, protocol.Refused)
-    assert (answer.problem.code, answer.problem.field) == (code, field)
-    assert answer.problem.accepted
-    assert answer.id == getattr(frame, "id", 0)
-    assert isinstance(await speaker.ask(protocol.Ping()), protocol.Pong)
-    service = registry.catalog.get_service(ORDERS)
-    assert [(i.port, i.healthy) for i in service.instances.values()] == [(8080, True)]
+    for frame, code, field in INVALID_FRAMES:
+        answer = await speaker.ask(frame, protocol.Refused)
+        assert (answer.problem.code, answer.problem.field) == (code, field), frame
+        assert answer.problem.accepted
+        assert answer.id == getattr(frame, "id", 0)
+        assert isinstance(await speaker.ask(protocol.Ping()), protocol.Pong)
+        service = registry.catalog.get_service(ORDERS)
+        assert [(i.port, i.healthy) for i in service.instances.values()] == [(8080, True)]
 
 
 @pytest.mark.parametrize(
@@ -452,15 +452,10 @@ async def test_session_that_disconnects_under_backpressure_is_cleaned_up(registr
 @pytest.mark.slow
 async def test_an_ended_session_is_freed_without_garbage_collection(registry):
     gc.collect()
-    # Ignore sessions that other tests in this process have left behind.
-    others = {id(o) for o in gc.get_objects() if isinstance(o, (SessionConnection, RegistrySession))}
+    gc.freeze()  # This hides the objects that other tests in this process have left behind.
 
     def live_session_types():
-        return [
-            type(o)
-            for o in gc.get_objects()
-            if isinstance(o, (SessionConnection, RegistrySession)) and id(o) not in others
-        ]
+        return [type(o) for o in gc.get_objects() if isinstance(o, (SessionConnection, RegistrySession))]
 
     gc.disable()
     try:
