@@ -1,4 +1,4 @@
-"""Tests for the operators of two Kubernetes clusters that connect to the same registry process."""
+"""Tests for the operators of two Kubernetes clusters that connect to the same registry."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 from kubernetes.aio.client import Configuration
 from tests.support.kubernetes.fake_api_server import PUBLISH, FakeKube, make_pod, until
-from tests.support.programs.processes import RegistryProcess
+from tests.support.registry.servers import starter
 
 from rollbook.client import Client
 from rollbook.errors import Problem
@@ -71,10 +71,10 @@ class PopulatedKube(FakeKube):
 
 
 class SharedRegistryHarness:
-    """One registry process, and the fake Kubernetes clusters and operators that connect to it."""
+    """One registry, and the fake Kubernetes clusters and operators that connect to it."""
 
-    def __init__(self, stack, registry, http):
-        self._stack, self.registry, self._http = stack, registry, http
+    def __init__(self, stack, registry):
+        self._stack, self.registry = stack, registry
 
     async def cluster(self, uid, name="first", number=1):
         cluster = PopulatedKube(uid, name, number)
@@ -94,7 +94,7 @@ class SharedRegistryHarness:
             reconcile_interval=1,
             lease_duration=2,
             configs=True,
-            **{"registry_http_port": self.registry.http_port, **more},
+            **{"registry_http_port": self.registry.server.http_port, **more},
         )
         app = OperatorApp(settings, cluster.api, health_host="127.0.0.1")
         task = asyncio.create_task(app.run_until_stopped())
@@ -105,9 +105,8 @@ class SharedRegistryHarness:
             await asyncio.wait_for(task, 60)
 
     async def request(self, method, path, **options):
-        url = f"http://127.0.0.1:{self.registry.http_port}{path}"
-        async with self._http.request(method, url, **options) as response:
-            return await response.json() if response.status == 200 else {}
+        status, body, _ = await self.registry.request(method, path, **options)
+        return body if status == 200 else {}
 
     async def contents(self):
         instances = (await self.request("GET", "/services/orders")).get("instances", [])
@@ -145,9 +144,8 @@ class SharedRegistryHarness:
 async def harness(tmp_path, monkeypatch):
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.0)
     monkeypatch.setattr(cluster_claim, "MAX_POLL_INTERVAL", 0.1)
-    async with contextlib.AsyncExitStack() as stack:
-        registry = await stack.enter_async_context(RegistryProcess(tmp_path, "--configs=true"))
-        yield SharedRegistryHarness(stack, registry, await stack.enter_async_context(aiohttp.ClientSession()))
+    async with starter(tmp_path) as start, contextlib.AsyncExitStack() as stack:
+        yield SharedRegistryHarness(stack, await start(configs=True))
 
 
 async def test_second_cluster_changes_nothing_and_says_why(harness):

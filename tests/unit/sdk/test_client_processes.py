@@ -14,7 +14,7 @@ import pytest
 from tests.support.network.ports import free_port
 from tests.support.programs.processes import RegistryProcess
 from tests.support.registry.catalog import a_ref, an_entry
-from tests.support.registry.servers import until
+from tests.support.registry.servers import starter, until
 
 from rollbook import Client, protocol, timeouts
 
@@ -93,6 +93,7 @@ async def test_client_registers_again_after_the_registry_is_killed(tmp_path, kee
             await with_timeout(orders.wait_for(lambda instances: not [i for i in instances if i.port == 3]))
 
 
+@pytest.mark.thorough
 async def test_thousand_known_lists_are_not_sent_again(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         names = [f"s{n}" for n in range(SERVICES)]
@@ -171,8 +172,8 @@ async def run(registry, body):
 
 
 async def reasons(registry):
-    _, body = await registry.get("/services/orders/events")
-    return [event["reason"] for event in json.loads(body)["events"]]
+    _, body, _ = await registry.request("GET", "/services/orders/events")
+    return [event["reason"] for event in body["events"]]
 
 
 @pytest.mark.parametrize(
@@ -196,7 +197,9 @@ async def reasons(registry):
     ids=["end", "exception", "exit", "own handler of TERM", "interrupt"],
 )
 async def test_entries_are_removed_however_the_program_ends(tmp_path, body, number, status):
-    async with RegistryProcess(tmp_path) as registry, Client(registry.address) as other:
+    async with starter(tmp_path) as start:
+        registry = await start()
+        other = await registry.client()
         orders = await with_timeout(other.subscribe("orders"))
         process = await run(registry, body)
         await with_timeout(orders.wait_for(lambda instances: len(instances) == 1))
@@ -215,8 +218,9 @@ async def test_entries_are_removed_however_the_program_ends(tmp_path, body, numb
 async def test_sdk_installs_no_signal_handlers(tmp_path):
     """Without a handler, SIGTERM terminates the program immediately, and its entry expires."""
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
-    flags = "--unhealthy-after", "1s", "--remove-after", "2s", "--beat-interval", "500ms"
-    async with RegistryProcess(tmp_path, *flags) as registry, Client(registry.address) as other:
+    async with starter(tmp_path) as start:
+        registry = await start(unhealthy_after=1.0, remove_after=2.0, heartbeat_interval=0.5)
+        other = await registry.client()
         orders = await with_timeout(other.subscribe("orders"))
         assert {number: signal.getsignal(number) for number in before} == before
         process = await run(registry, "await asyncio.Event().wait()")

@@ -70,18 +70,18 @@ TEXTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("charset", ["UTF-8", "GBK", "utf8"])
-@pytest.mark.parametrize("text", TEXTS.values(), ids=TEXTS)
 @pytest.mark.parametrize("is_quoted", [True, False])
-async def test_content_is_returned_unchanged(registry, charset, text, is_quoted):
-    value = quote(text) if is_quoted else text.replace("%", "%25").replace("&", "%26").replace("+", "%2B")
-    body = f"dataId=app.yaml&group=G&content={value}&".encode()
-    media = {"Content-Type": f"application/x-www-form-urlencoded;charset={charset}"}
-    async with aiohttp.ClientSession() as session:
-        await session.post(f"{registry.url}/nacos/v1/cs/configs", data=body, headers=media)
-    for headers in ({}, UNKNOWN_HEADER):
-        status, content, found = await read_bytes(registry, headers=headers)
-        assert (status, content) == (200, text.encode())
-        assert found["Content-MD5"] == compute_md5(text.encode())
+async def test_content_is_returned_unchanged(registry, charset, is_quoted):
+    for text in TEXTS.values():
+        value = quote(text) if is_quoted else text.replace("%", "%25").replace("&", "%26").replace("+", "%2B")
+        body = f"dataId=app.yaml&group=G&content={value}&".encode()
+        media = {"Content-Type": f"application/x-www-form-urlencoded;charset={charset}"}
+        async with aiohttp.ClientSession() as session:
+            await session.post(f"{registry.url}/nacos/v1/cs/configs", data=body, headers=media)
+        for headers in ({}, UNKNOWN_HEADER):
+            status, content, found = await read_bytes(registry, headers=headers)
+            assert (status, content) == (200, text.encode())
+            assert found["Content-MD5"] == compute_md5(text.encode())
 
 
 async def test_fast_path_and_aiohttp_return_the_same_read_response(registry, nacos):

@@ -261,9 +261,8 @@ async def test_pod_instance_unknown_to_the_operator_is_rejected(registry):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("method", "path", "field"),
-    [
+async def test_errors_name_invalid_parameters(registry):
+    for method, path, field in (
         ("GET", "/services?namspace=x", "query"),
         ("GET", "/services?page=0", "page"),
         ("GET", "/services?page=x", "page"),
@@ -292,12 +291,10 @@ async def test_pod_instance_unknown_to_the_operator_is_rejected(registry):
         ("PATCH", f"{INSTANCES}/nonsense", "key"),
         ("POST", f"{INSTANCES}?cluster=a", "query"),
         ("POST", f"{INSTANCES}?namespace=a@b", "namespace"),
-    ],
-)
-async def test_errors_name_invalid_parameters(registry, method, path, field):
-    problem = await registry.problem(method, path, json=BODY if method in {"POST", "PATCH"} else None)
-    assert (problem["status"], problem["code"], problem["field"]) == (400, "bad_value", field)
-    assert problem["accepted"]
+    ):
+        problem = await registry.problem(method, path, json=BODY if method in {"POST", "PATCH"} else None)
+        assert (problem["status"], problem["code"], problem["field"]) == (400, "bad_value", field), path
+        assert problem["accepted"]
 
 
 async def test_query_values_accept_the_same_formats_as_settings(registry):
@@ -317,9 +314,11 @@ async def test_body_may_begin_with_a_byte_order_mark(registry):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH"])
-@pytest.mark.parametrize(
-    ("data", "field"),
-    [
+async def test_invalid_body_registers_nothing(registry, method):
+    path = {"POST": INSTANCES, "PUT": f"{INSTANCES}/{KEY}/beat", "PATCH": f"{INSTANCES}/{KEY}"}[method]
+    if method == "PATCH":
+        await registry.request("POST", INSTANCES, json=BODY)
+    for body, field in (
         (b"{", "body"),
         (b"\xff\xfe", "body"),
         (b'{"metadata":{"a":"\xff"}}', "body"),
@@ -332,21 +331,15 @@ async def test_body_may_begin_with_a_byte_order_mark(registry):
         (b'{"weight":-1,"ip":"10.0.0.1","port":8080}', "weight"),
         (b'{"weight":1e999,"ip":"10.0.0.1","port":8080}', "weight"),
         (b'{"metadata":' + b'{"a":' * 5000 + b"1" + b"}" * 5000 + b"}", "metadata[...]"),
-    ],
-)
-async def test_invalid_body_registers_nothing(registry, method, data, field):
-    path = {"POST": INSTANCES, "PUT": f"{INSTANCES}/{KEY}/beat", "PATCH": f"{INSTANCES}/{KEY}"}[method]
-    if method == "PATCH":
-        await registry.request("POST", INSTANCES, json=BODY)
-        data = data.replace(b',"ip":"10.0.0.1","port":8080', b"")
-    problem = await registry.problem(method, path, data=data)
-    assert (problem["status"], problem["code"]) == (400, "bad_value")
-    assert problem["field"] == field
-    service = registry.catalog.get_service(ORDERS)
-    if method == "PATCH":
-        assert service.instances[KEY].weight == 1.0
-    else:
-        assert service is None
+    ):
+        data = body.replace(b',"ip":"10.0.0.1","port":8080', b"") if method == "PATCH" else body
+        problem = await registry.problem(method, path, data=data)
+        assert (problem["status"], problem["code"], problem["field"]) == (400, "bad_value", field), data
+        service = registry.catalog.get_service(ORDERS)
+        if method == "PATCH":
+            assert service.instances[KEY].weight == 1.0
+        else:
+            assert service is None
 
 
 @pytest.mark.parametrize(

@@ -389,9 +389,9 @@ async def test_errors_are_protocol_responses_that_name_the_field(connect, kind, 
 ILLEGAL = "is illegal, illegal characters should not appear in the param."
 
 
-@pytest.mark.parametrize(
-    ("kind", "body", "message"),
-    [
+async def test_invalid_parameter_does_not_make_clients_reconnect(connect):
+    raw = await connect()
+    for kind, body, message in (
         (
             "Instance",
             {"instance": {"ip": "1.1.1.1", "port": 1, "clusterName": "a.b"}},
@@ -410,16 +410,14 @@ ILLEGAL = "is illegal, illegal characters should not appear in the param."
         ("SubscribeService", {"groupName": "a b"}, f"'group' {ILLEGAL}"),
         ("SubscribeService", {"subscribe": True, "clusters": "x" * 2000}, "clusters"),
         ("ServiceList", {"groupName": "a b"}, f"'group' {ILLEGAL}"),
-    ],
-)
-async def test_invalid_parameter_does_not_make_clients_reconnect(connect, kind, body, message):
-    raw = await connect()
-    request = {"serviceName": "a", "type": "registerInstance", **body}
-    response_type, problem = await raw.ask(f"{kind}Request", requestId="9", **request)
-    answer = {"PersistentInstance": "Instance", "ServiceQuery": "QueryService"}.get(kind, kind)
-    assert (response_type, problem["resultCode"], problem["errorCode"]) == (f"{answer}Response", 500, 400)
-    assert problem["message"].startswith("Param check invalid:")
-    assert message in problem["message"]
+    ):
+        request = {"serviceName": "a", "type": "registerInstance", **body}
+        response_type, problem = await raw.ask(f"{kind}Request", requestId="9", **request)
+        answer = {"PersistentInstance": "Instance", "ServiceQuery": "QueryService"}.get(kind, kind)
+        assert response_type == f"{answer}Response", message
+        assert (problem["resultCode"], problem["errorCode"]) == (500, 400), message
+        assert problem["message"].startswith("Param check invalid:")
+        assert message in problem["message"]
 
 
 async def test_instance_fields_are_converted_like_nacos(connect):
