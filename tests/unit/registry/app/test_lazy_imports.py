@@ -85,6 +85,8 @@ async def test_features_that_are_off_load_no_code_and_run_no_timers(tmp_path):
 async def test_a_disabled_nacos_api_is_not_imported(tmp_path, flag, expected):
     registry = await inspect_registry(tmp_path, flag, "false")
     assert {NACOS_GRPC, NACOS_HTTP, NACOS_UDP}.intersection(registry.modules) == expected
+    assert (registry.find_log_events("serving")[0]["grpc"] == "off") is (NACOS_GRPC not in expected)
+    assert registry.find_modules("google.protobuf") == set()
 
 
 PUBLISH_AND_READ = """
@@ -111,7 +113,7 @@ print("cryptography" in sys.modules)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("has_keys", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_a_running_registry_imports_cryptography_only_if_it_has_a_keys_file(tmp_path, has_keys):
     (tmp_path / "keys").write_bytes(base64.b64encode(bytes(range(32))))
     command = [sys.executable, "-c", PUBLISH_AND_READ, *(["keys"] if has_keys else [])]

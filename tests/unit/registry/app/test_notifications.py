@@ -8,8 +8,6 @@ import hashlib
 import hmac
 import json
 import re
-import subprocess
-import sys
 import time
 from datetime import datetime
 from pathlib import Path
@@ -356,20 +354,6 @@ async def test_registries_in_one_process_send_only_their_own_events(receiver, tm
             await write(registry, f"PUT /configs/{name}")
     sent = sorted((path, json.loads(body)["object"]) for path, _, body in receiver.requests)
     assert sent == [("/a", "public/DEFAULT_GROUP/a"), ("/b", "public/DEFAULT_GROUP/b")]
-
-
-@pytest.mark.slow
-def test_the_sender_is_not_imported_while_notifications_are_off(tmp_path):
-    script = """
-import asyncio, pathlib, sys
-from rollbook_registry.app.cli import RegistryServer, RegistrySettings
-async def main():
-    ports = {"http_port": 0, "session_port": 0, "nacos_grpc": False, "host": "127.0.0.1"}
-    async with RegistryServer(RegistrySettings(data_dir=pathlib.Path(sys.argv[1]), **ports)):
-        assert "rollbook_registry.app.notifications" not in sys.modules
-asyncio.run(main())
-"""
-    subprocess.run([sys.executable, "-c", script, tmp_path], check=True, timeout=60)
 
 
 def test_every_documented_action_can_be_selected():

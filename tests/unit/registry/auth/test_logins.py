@@ -7,8 +7,6 @@ import base64
 import contextlib
 import json
 import sqlite3
-import subprocess
-import sys
 import threading
 
 import jwt
@@ -998,12 +996,6 @@ async def test_a_registry_applies_its_settings(registries, tmp_path):
     assert found.verify_token(login.access_token).name == "nacos"
     await expect_problem(found.log_in("nacos", "wrong", peer=HERE))
     assert (await expect_problem(found.log_in("nacos", "wrong", peer=HERE))).code == "limit_reached"
-
-
-@pytest.mark.slow
-def test_a_registry_without_logins_loads_no_cryptography():
-    code = "import sys, rollbook_registry.app.server as s; sys.exit('cryptography' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

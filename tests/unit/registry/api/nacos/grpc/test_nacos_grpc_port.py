@@ -147,22 +147,7 @@ async def test_unused_port_is_released_at_shutdown(start):
 
 
 @pytest.mark.slow
-async def test_command_asks_clients_to_reconnect_when_it_stops(run):
-    process, serving = await run("--grpc-port", "0")
-    async with connected(serving["grpc"]) as raw:
-        silent = await raw.stream()
-        process.send_signal(signal.SIGTERM)
-        await raw.hear("ConnectResetRequest")
-        await raw.close()
-        async with asyncio.timeout(TIMEOUT):
-            logged = (await process.stderr.read()).splitlines()
-            assert await process.wait() == 0
-        silent.cancel()
-    assert logged_events(logged) == ["stopped"]
-
-
-@pytest.mark.slow
-async def test_goaway_text_is_not_logged(run):
+async def test_command_logs_no_goaway_text_and_asks_clients_to_reconnect_when_it_stops(run):
     process, serving = await run("--grpc-port", "0")
     _, writer = await asyncio.open_connection("127.0.0.1", serving["grpc"])
     payload = b"I am not a line of a log"
@@ -172,20 +157,17 @@ async def test_goaway_text_is_not_logged(run):
     await writer.drain()
     writer.write_eof()
     # By the time the server responds to another client, it has read the GOAWAY frame.
-    async with connected(serving["grpc"]):
-        pass
-    process.send_signal(signal.SIGTERM)
-    async with asyncio.timeout(TIMEOUT):
-        logged = (await process.stderr.read()).splitlines()
+    async with connected(serving["grpc"]) as raw:
+        silent = await raw.stream()
+        process.send_signal(signal.SIGTERM)
+        await raw.hear("ConnectResetRequest")
+        await raw.close()
+        async with asyncio.timeout(TIMEOUT):
+            logged = (await process.stderr.read()).splitlines()
+            assert await process.wait() == 0
+        silent.cancel()
     writer.close()
     assert logged_events(logged) == ["stopped"]
-
-
-@pytest.mark.slow
-@requires_proc
-async def test_command_runs_without_grpc(run):
-    process, serving = await run("--nacos-grpc", "false")
-    assert (serving["event"], serving["grpc"], is_protobuf_loaded(process)) == ("serving", "off", False)
 
 
 @pytest.mark.slow
