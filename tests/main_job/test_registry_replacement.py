@@ -82,6 +82,7 @@ async def test_a_canary_stays_at_zero_until_its_policy_changes(launcher):
     await caller.wait_for_picks(STABLE, CANARY, ADDED)
 
 
+@pytest.mark.thorough
 async def test_a_policy_that_was_deleted_before_it_was_applied_again_is_not_retained(launcher):
     _, operator, caller = await replace_registry(launcher, *LONG_INITIAL_SYNC)
     launcher.kube.custom.delete(POLICIES, "orders")
@@ -89,6 +90,7 @@ async def test_a_policy_that_was_deleted_before_it_was_applied_again_is_not_reta
     await caller.wait_for_picks(STABLE, CANARY, ADDED)
 
 
+@pytest.mark.thorough
 async def test_a_split_that_nobody_applies_again_expires_with_the_initial_sync(launcher):
     registry, _, caller = await replace_registry(launcher)
     await register(registry, CANARY, "v2")

@@ -57,7 +57,7 @@ def test_missing_extra_prints_the_install_command(program):
     ]
 
 
-@pytest.mark.parametrize("source", ["checkout", "wheel"])
+@pytest.mark.parametrize("source", [pytest.param("checkout", marks=pytest.mark.thorough), "wheel"])
 def test_the_install_commands_work_without_a_package_index(source, tmp_path):
     if source == "wheel":
         build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path]

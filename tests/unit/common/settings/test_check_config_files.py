@@ -242,11 +242,17 @@ def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case,
         assert SECRET not in result.output
 
 
+def is_sampled(case, name):
+    """Select one valid and one invalid file per program to start it with on every change."""
+    first = next(other for other in CASES if other.program == case.program)
+    return case is first and name in {case.valid, case.invalid.split()[0]}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "name"),
     [
-        (case, name)
+        pytest.param(case, name, marks=() if is_sampled(case, name) else pytest.mark.thorough)
         for case in CASES
         if (case.program, case.flag) not in RETRIED
         for name in (case.valid, *case.invalid.split())

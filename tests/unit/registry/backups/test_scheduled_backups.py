@@ -211,6 +211,7 @@ async def test_unusable_directories_are_reported(tmp_path):
 # --- the schedule ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("site", ["etcd", pytest.param("sqlite", marks=pytest.mark.thorough)], indirect=True)
 async def test_the_schedule_rotates_encrypted_backups_and_reports_them(site, tmp_path, logged, monkeypatch):
     monkeypatch.setenv("ROLLBOOK_ETCD_PREFIX", "/overridden-by-a-flag/")
     site.settings |= {"encryption_keys_file": write_keys(tmp_path, OLD), "etcd_prefix": "/rollbook/"}
@@ -238,6 +239,7 @@ async def test_a_restart_does_not_repeat_a_backup_that_is_not_due(tmp_path):
     assert numbers(site) == [1]
 
 
+@pytest.mark.parametrize("site", ["sqlite", pytest.param("etcd", marks=pytest.mark.thorough)], indirect=True)
 async def test_a_failing_schedule_keeps_the_backups_and_recovers_after_a_restore(site, logged):
     await fill(site, ["secret-name"])
     await site.back_up()
@@ -252,6 +254,7 @@ async def test_a_failing_schedule_keeps_the_backups_and_recovers_after_a_restore
         assert (await run_doctor(registry))[1]["backups"][0] == "ok"
 
 
+@pytest.mark.parametrize("site", ["etcd", pytest.param("sqlite", marks=pytest.mark.thorough)], indirect=True)
 async def test_a_registry_reports_a_schedule_in_another_process(site):
     await fill(site)
     port = free_port()

@@ -55,7 +55,7 @@ async def read_contents(response):
     return [archive.read(name) for name in archive.namelist() if name.startswith("G/")]
 
 
-@pytest.mark.parametrize("path", [NACOS, CONSOLE])
+@pytest.mark.parametrize("path", [NACOS, pytest.param(CONSOLE, marks=pytest.mark.thorough)])
 async def test_a_stalled_download_keeps_its_selection_and_does_not_delay_others(registry, download, path):
     stalled = await download(path)
     await publish(registry, [COUNT - 1, COUNT], b"new")

@@ -144,7 +144,7 @@ async def test_a_new_configuration_can_be_proposed_and_is_listed_only_for_its_re
     assert bob.status == 403
 
 
-@pytest.mark.parametrize("data_id", ["app.yaml", "-a.yaml"])
+@pytest.mark.parametrize("data_id", [pytest.param("app.yaml", marks=pytest.mark.thorough), "-a.yaml"])
 async def test_the_copied_command_runs_and_names_the_reviewed_proposal(registry, team, tmp_path, data_id):
     ann, bob, _ = team
     address = APP.replace("app.yaml", data_id)

@@ -29,7 +29,7 @@ def test_unused_metadata_is_limited_in_size(length, limit_mib):
     assert measure_retained_mib(lambda n: intern_metadata(interner, {"k": f"{n:{length}}"}), 600) < limit_mib
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @requires_proc
 async def test_a_registry_does_not_grow_when_large_metadata_keeps_changing(tmp_path):
     async with (

@@ -115,12 +115,12 @@ class BalancingReplicas:
     ("counts", "seeds"),
     [
         ((0, 22, 68), 30),
-        ((0, 45, 45), 30),
-        ((0, 0, 90), 30),
+        pytest.param((0, 45, 45), 30, marks=pytest.mark.thorough),
+        pytest.param((0, 0, 90), 30, marks=pytest.mark.thorough),
         ((0, 60), 10),
         ((0, 50, 100, 150, 200), 10),
         ((0, 2400, 7600), 2),
-        ((0, 5000, 5000), 2),
+        pytest.param((0, 5000, 5000), 2, marks=pytest.mark.thorough),
     ],
     ids=str,
 )

@@ -135,7 +135,11 @@ async def test_sdk_clients_spread_out_and_miss_nothing(three, stack, allow_moves
     assert "clients_rebalanced" in {event["event"] for event in logged}
 
 
-@pytest.mark.parametrize("drained_on", [0, 2], ids=["another replica", "the same replica"])
+@pytest.mark.parametrize(
+    "drained_on",
+    [0, pytest.param(2, marks=pytest.mark.thorough)],
+    ids=["another replica", "the same replica"],
+)
 async def test_a_drain_waits_until_a_moved_subscriber_has_arrived(three, stack, allow_moves, drained_on):
     pod = await stack.enter_async_context(Client(three[drained_on].address, follows_splits=False))
     await stack.enter_async_context(pod.register(an_entry(1)))

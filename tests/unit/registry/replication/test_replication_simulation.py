@@ -22,7 +22,14 @@ def test_invariants_hold_for_sixty_seeds():
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("plan", ["rolling", "chaos", "disorder"])
+@pytest.mark.parametrize(
+    "plan",
+    [
+        pytest.param("rolling", marks=pytest.mark.thorough),
+        "chaos",
+        pytest.param("disorder", marks=pytest.mark.thorough),
+    ],
+)
 def test_simulation_is_deterministic_for_a_seed(plan):
     first, again = simulate(7, plan=plan), simulate(7, plan=plan)
     assert first == again

@@ -364,7 +364,7 @@ async def restart(group, ordinal, keys_file):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_empty", [False, True])
+@pytest.mark.parametrize("is_empty", [False, pytest.param(True, marks=pytest.mark.thorough)])
 async def test_replicas_use_a_key_only_once_all_of_them_have_it(tmp_path, etcd, keys, is_empty):
     async with replicas(tmp_path, etcd_endpoints=(etcd.url,)) as group:
         first, *_ = await group.ready()

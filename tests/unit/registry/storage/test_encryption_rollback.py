@@ -165,7 +165,7 @@ async def test_with_a_new_volume_etcd_is_neither_reported_as_empty_nor_claimed(o
         assert not any(key.endswith(guard.encode()) for key in etcd.at() for guard in GUARD_RECORDS)
 
 
-@pytest.mark.parametrize("has_snapshot", [False, True])
+@pytest.mark.parametrize("has_snapshot", [pytest.param(False, marks=pytest.mark.thorough), True])
 async def test_a_rolled_back_replica_never_becomes_ready(old, tmp_path, has_snapshot):
     keys = tmp_path / "keys"
     keys.write_text(KEY)

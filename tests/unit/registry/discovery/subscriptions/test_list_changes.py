@@ -146,7 +146,9 @@ steps = st.one_of(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("large", [1, services.LARGE_SERVICE_INSTANCES])
+@pytest.mark.parametrize(
+    "large", [1, pytest.param(services.LARGE_SERVICE_INSTANCES, marks=pytest.mark.thorough)]
+)
 @settings(max_examples=200)
 @given(st.lists(steps, min_size=20, max_size=60), st.sampled_from(protocol.SUBPROTOCOLS))
 def test_clients_converge_regardless_of_delivery_delays(large, steps, second):

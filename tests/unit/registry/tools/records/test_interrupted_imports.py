@@ -210,7 +210,7 @@ def save(path, records):
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.timeout(300)
 async def test_every_configuration_is_readable_after_a_kill_at_a_random_point(site, tmp_path):
     await kill_imports(site, tmp_path, rounds=2 if site.etcd else 4)  # The fake etcd is slow at this size.
