@@ -73,6 +73,11 @@ class _Rollout:
             self.report("Resuming the gray release")
             age = time.time() - beta.version.changed_at
             (found,) = await self.runner.resume(beta.targets, age, time.monotonic())
+            if found.recorded_since > beta.version.changed_at:
+                self.report(
+                    "Warning: a registry has restarted since the last step began, so any failures of the "
+                    "selected clients before the restart may go unnoticed"
+                )
             # Repeat the last step that was reached, because its pause may not have ended.
             candidates = list_candidates(found)
             reached = len(find_reached(candidates, beta.targets))

@@ -214,6 +214,7 @@ async def test_an_interrupted_rollout_stays_at_its_step_and_can_be_resumed(fleet
     assert await fleet.read_state() == (OLD, (NEW, ["127.0.1.1", "127.0.1.2"]))
     result = await fleet.roll_out("--steps 25,50,100")
     assert [step["percent"] for step in result["steps"]] == [50, 100]
+    assert "has restarted" not in result["progress"]
     assert [pod.seen for pod in fleet.pods] == [[OLD_MD5, NEW_MD5]] * 4
 
 
@@ -421,6 +422,22 @@ async def test_nacos_clients_are_verified(fleet, kind, applies):
         assert result["evidence"] == ("connection" if applies else None)
         assert result["progress"].count("nothing shows that the application works") == (3 if applies else 0)
         assert await fleet.read_state() == (NEW if applies else OLD,)
+
+
+async def test_a_resumed_rollout_warns_if_a_registry_restart_has_erased_the_earlier_failures(tmp_path):
+    with structlog.testing.capture_logs():
+        async with replicas(tmp_path, 1) as cluster, running_application() as application:
+            (registry,) = await cluster.ready()
+            fleet = Fleet(registry, None)
+            await fleet.write("PUT", "", OLD)
+            await fleet.write("PUT", "/gray/beta?ips=127.0.0.1", NEW)
+            await registry.stop()
+            (fleet.registry,) = await cluster.ready(http_port=registry.server.http_port)
+            async with running_sidecar(fleet.registry.address, tmp_path / "files", application):
+                await fleet.wait_for_client("127.0.0.1", state="delivered")
+                assert (
+                    "Warning: a registry has restarted" in (await fleet.roll_out("--steps 100"))["progress"]
+                )
 
 
 async def test_a_rollout_survives_a_restart_of_the_registry(tmp_path):
