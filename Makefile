@@ -105,7 +105,7 @@ test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that ar
 test-all: ## Run every suite, including simulations and fault injection; takes about three hours on two cores
 	@tests/console/install-chromium.sh
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going test test-slow test-console test-sdks test-thorough \
-	  test-simulation test-cluster-all test-integration test-privileged
+	  test-simulation test-cluster-all test-integration test-privileged test-faults
 
 test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SECONDS=600, ROLLBOOK_REPLICAS_SEED=...)
 	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(BIN)/pytest tests/replicas -m chance -s

@@ -1,4 +1,4 @@
-# Runs one Makefile target for the other workflows. It runs as root in a Debian 12 container, because some tests
+# Runs Makefile targets for the other workflows. It runs as root in a Debian 12 container, because some tests
 # download Debian 12 packages by name.
 name: Container
 
@@ -6,7 +6,7 @@ on:
   workflow_call:
     inputs:
       target:
-        description: The target, optionally followed by variables.
+        description: The arguments of make, such as a target and its variables.
         type: string
         required: true
       privileged:
@@ -42,7 +42,7 @@ jobs:
         with:
           node-version: "20.20.2"
           package-manager-cache: false
-      - if: startsWith(inputs.target, 'test-pythons') || inputs.target == 'test-privileged'
+      - if: startsWith(inputs.target, 'test-pythons') || contains(inputs.target, 'test-privileged')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           micromamba-version: 2.9.0-0
@@ -52,7 +52,7 @@ jobs:
         with:
           version: v4.2.0
       - name: Install Java and Maven
-        if: inputs.target == 'test-sdks' || inputs.target == 'test-thorough'
+        if: inputs.target == 'test-sdks' || inputs.target == 'test-thorough' || contains(inputs.target, 'test-privileged')
         run: apt-get update && apt-get install --yes --no-install-recommends openjdk-17-jdk-headless maven
       - name: Install systemd-analyze
         if: inputs.target == 'test-slow'

@@ -49,7 +49,7 @@ jobs:
     if: github.event_name == 'schedule' || inputs.thorough
     uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
     with:
-      target: test-privileged
+      target: --keep-going test-privileged test-faults
       privileged: true
 
   kind:

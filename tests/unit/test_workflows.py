@@ -42,7 +42,7 @@ def test_the_workflows_run_every_target_of_the_local_checks_and_of_test_all():
     run_by_workflows = {
         *TARGETS,
         *JOBS["nightly"]["check"]["strategy"]["matrix"]["target"],
-        *(job["with"]["target"] for job in platforms if "with" in job),
+        *(word for job in platforms if "with" in job for word in job["with"]["target"].split()),
         *(step.get("run", "").removeprefix("make ") for job in platforms for step in job.get("steps", ())),
     }
     assert {*local, *ALL_SUITES} <= run_by_workflows
