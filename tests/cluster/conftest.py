@@ -51,27 +51,9 @@ ORDER = {
     "test_operator_scale.py": 1,
     "test_resources.py": 1,
     "test_release.py": 1,
-    "test_manual.py": 2,
-    "test_publishing.py": 2,
-    "test_rollouts.py": 2,
-    "test_upgrade.py": 2,
-    "test_rolling_upgrade.py": 2,
-    "test_configs.py": 2,
-    "test_config_reload.py": 2,
-    "test_config_admission.py": 2,
-    "test_config_status.py": 2,
-    "test_config_volume.py": 2,
-    "test_rollback.py": 2,
-    "test_frameworks.py": 2,
-    "test_production.py": 2,
-    "test_bridge.py": 2,
-    "test_ca_changes.py": 2,
-    "test_endpoint_slices.py": 2,
-    "test_gateway.py": 2,
-    "test_network_policies.py": 2,
     "test_uninstall.py": 4,
 }
-"""The order of test files; files that are not listed have rank 3 and share the default installation.
+"""The order of test files. Other files have rank 3 if they use the default installation, and otherwise 2.
 
 Tests that run their own operator (1) or install their own release (2) must finish before that installation
 exists, because its webhook would inject sidecars into their pods."""
@@ -139,7 +121,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.path.is_relative_to(HERE) and _cluster_fixtures(item):
             item.add_marker(pytest.mark.cluster)
     slots = [number for number, item in enumerate(items) if item.path.is_relative_to(HERE)]
-    ours = sorted((items[number] for number in slots), key=lambda item: ORDER.get(item.path.name, 3))
+    shared = {item.path for item in items if "rollbook" in getattr(item, "fixturenames", ())}
+    ours = [items[number] for number in slots]
+    ours.sort(key=lambda item: ORDER.get(item.path.name, 3 if item.path in shared else 2))
     for number, item in zip(slots, ours, strict=True):
         items[number] = item
 
