@@ -34,8 +34,8 @@ def find_marker(*directories):
     """Return the files that contain the marker."""
     found = []
     for path in (path for directory in directories for path in directory.rglob("*")):
-        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-            if MARKER in path.read_bytes():
+        with contextlib.suppress(FileNotFoundError):
+            if path.is_file() and MARKER in path.read_bytes():
                 found.append(path)
     return found
 
