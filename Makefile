@@ -92,7 +92,7 @@ test-simulation: $(VENV)/.dev ## Test replication under simulated faults
 test-integration: $(VENV)/.dev ## Test one registry with Prometheus, a fuzzer, SIGKILL and hostile clients; requires Helm and Go
 	@$(BIN)/pytest tests/integration tests/robustness -m "not privileged"
 
-test-privileged: $(VENV)/.dev ## Run the replica tests and the others that need root; requires Go and micromamba
+test-privileged: $(VENV)/.dev ## Run the replica tests and other tests that need root; see docs/development/testing.md
 	@tests/replicas/install-tools.sh
 	@$(BIN)/pytest tests/integration tests/robustness -m privileged
 	@$(BIN)/pytest tests/replicas

@@ -6,7 +6,7 @@ on:
   workflow_call:
     inputs:
       target:
-        description: The arguments of make, such as a target and its variables.
+        description: The arguments to pass to make, such as targets, options, and variables.
         type: string
         required: true
       privileged:

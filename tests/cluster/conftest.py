@@ -53,7 +53,7 @@ ORDER = {
     "test_release.py": 1,
     "test_uninstall.py": 4,
 }
-"""The order of test files. Other files have rank 3 if they use the default installation, and otherwise 2.
+"""The order of test files. An unlisted file has rank 3 if it uses the default installation, or else rank 2.
 
 Tests that run their own operator (1) or install their own release (2) must finish before that installation
 exists, because its webhook would inject sidecars into their pods."""

@@ -37,7 +37,7 @@ async def orders(stage):
     return await asyncio.to_thread(stage.pods, "orders")
 
 
-async def test_nacos_clients_list_pods_and_drop_one_before_its_sigterm(stage, kubectl, connect, orders):
+async def test_nacos_clients_list_pods_and_drop_a_pod_before_sigterm(stage, kubectl, connect, orders):
     ips = {pod["status"]["podIP"] for pod in orders}
     victim = orders[0]
     name, ip = victim["metadata"]["name"], victim["status"]["podIP"]

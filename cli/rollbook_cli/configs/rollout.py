@@ -75,8 +75,8 @@ class _Rollout:
             (found,) = await self.runner.resume(beta.targets, age, time.monotonic())
             if found.recorded_since > beta.version.changed_at:
                 self.report(
-                    "Warning: a registry has restarted since the last step began, so any failures of the "
-                    "selected clients before the restart may go unnoticed"
+                    "Warning: a registry has restarted since the last step began, so the rollout may not "
+                    "detect clients that failed before the restart"
                 )
             # Repeat the last step that was reached, because its pause may not have ended.
             candidates = list_candidates(found)

@@ -73,8 +73,11 @@ class StepRunner:
     _now: float = 0.0
 
     async def resume(self, targets: Sequence[str], age: float, now: float) -> list[ConfigClients]:
-        """Take over a release that last changed ``age`` seconds before ``now``, and return the clients."""
-        # Counting back from the time of a slow response would excuse a failure that followed the change.
+        """Take over a release that last changed ``age`` seconds before the monotonic time ``now``.
+
+        Returns the client list of each configuration.
+        """
+        # The time of a slow poll would make the change seem more recent, and excuse failures just after it.
         since = now - max(0, age)
         lists, _ = await self.release.poll_clients(0)
         connected = {name for found in lists for client in found.clients for name in (client.id, client.ip)}
