@@ -31,7 +31,7 @@ class UnusableFileError(Exception):
 
 
 class Envelope(NamedTuple):
-    """Identifies a file format. The methods that read a file raise `UnusableFileError`.
+    """The magic string and version of a file format. Validation raises `UnusableFileError` for a bad file.
 
     Increment ``version`` only if older releases cannot read the file. Adding a field with a default is
     compatible.

@@ -243,7 +243,7 @@ def test_an_invalid_file_is_reported_with_its_flag_and_without_its_content(case,
 
 
 def is_sampled(case, name):
-    """Return whether a case runs on every change, as one valid and one invalid file per program do."""
+    """Return whether a case is in the quick sample: one valid and one invalid file per program."""
     first = next(other for other in CASES if other.program == case.program)
     return case is first and name in {case.valid, case.invalid.split()[0]}
 

@@ -30,7 +30,7 @@ def ping(n):
 
 
 class RecordingSocketListener:
-    """Records the messages and the flow control and close events of a WebSocket."""
+    """Records a WebSocket's messages, flow control events, and close events."""
 
     def __init__(self):
         self.messages = []
