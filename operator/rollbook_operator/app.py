@@ -43,6 +43,7 @@ from rollbook_operator.kube_clients.leader_election import (
 )
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController
+from rollbook_operator.pods.nacos_pods import NacosPodReporter
 from rollbook_operator.pods.pod_and_node_reader import ClusterReader
 from rollbook_operator.pods.readiness_gates import ReadinessGates
 from rollbook_operator.pods.reconciler import Reconciler
@@ -223,6 +224,7 @@ class OperatorApp:
         cluster = ClusterReader(kube)
         gates = ReadinessGates(kube, metrics)
         registrations = ServiceRegistrations()
+        nacos_pods = NacosPodReporter(client, event_recorder, gates)
         pod_controller = PodController(
             client,
             cluster,
@@ -231,6 +233,7 @@ class OperatorApp:
             metrics,
             registrations,
             namespace_rules=rules,
+            nacos_pods=nacos_pods,
             expect_sidecars=chosen.expect_sidecars,
             on_selection_change=lambda: resource_controller.request_round(),  # noqa: PLW0108  # the name is bound later
         )
@@ -257,7 +260,6 @@ class OperatorApp:
             pods_counted=lambda: reconciler.complete,
             namespace_rules=rules,
         )
-        on_gap = reconciler.request_reconcile
         trackers = {
             kind: ResourceTracker(kind, kube, resource_controller, metrics, interval=interval)
             for kind in ResourceKind
@@ -266,16 +268,21 @@ class OperatorApp:
             kube,
             trackers,
             crd_retry_interval=interval,
-            on_pod_gap=on_gap,
+            on_pod_gap=reconciler.request_reconcile,
             on_start=self._install_signal_handlers,
         )
         unmanaged = UnmanagedPodWatch(
-            kube, pod_controller, metrics, on_gap=on_gap, on_pod_metadata=ca_delivery.observe_pod
+            kube,
+            pod_controller,
+            metrics,
+            on_gap=reconciler.request_reconcile,
+            on_pod_metadata=ca_delivery.observe_pod,
         )
         memo = OperatorMemo(kopf_runner, pod_controller, trackers, ca_delivery.observe_pod)
         client.listen(resource_controller.handle_session_event)
         status_client.listen(resource_controller.handle_list_event)
         client.listen(pod_controller.handle_entry_event)
+        client.listen(nacos_pods.handle_session_event)
         claim.waiting_listeners.append(resource_controller.handle_claim_problem)
         client.listen(claim.handle_session_event)
         client.listen(self._on_session_event)
@@ -299,6 +306,11 @@ class OperatorApp:
             },
             "events": event_recorder.post_queued_events,
             "readiness gates": gates.patch_queued_pods,
+            "pod reports": nacos_pods.expire_reports,
+            "gates of Nacos clients": nacos_pods.open_gates,
+            "foreign addresses": lambda: nacos_pods.report_foreign_addresses(
+                registry_client, interval=interval
+            ),
             "silent sidecars": lambda: report_silent_sidecars(
                 registry_client, pod_controller.pods, event_recorder, interval=interval
             ),
@@ -320,9 +332,10 @@ class OperatorApp:
                 pods_listed=reconciler.listed,
             )
             client.listen(publisher.handle_session_event)
-            watch = ConfigMapWatch(kube, publisher, metrics, namespace_rules=rules)
             tasks["configurations"] = publisher.publish_changes
-            tasks["ConfigMap watch"] = watch.follow_changes
+            tasks["ConfigMap watch"] = ConfigMapWatch(
+                kube, publisher, metrics, namespace_rules=rules
+            ).follow_changes
         if chosen.endpoint_slices:
             from rollbook_operator.endpoint_slices.controller import SliceController  # noqa: PLC0415
 

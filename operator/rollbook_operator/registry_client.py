@@ -45,6 +45,7 @@ from rollbook.net.http_client import (
 )
 from rollbook.net.registry_address import make_http_url
 from rollbook_common.api.config_delivery import FILE_KEPT
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.responses import DriftReport, Namespaces
 from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutConfig, RolloutUpdate
 from rollbook_operator.core.config_source_field import SOURCE_PREFIX, PublishedConfig, parse_source
@@ -166,6 +167,9 @@ class RegistryClient(HttpClient):
         """Return the seconds without sidecar heartbeats for each affected ready pod, keyed by pod UID."""
         found = await self.get("/disagreements", DriftReport)
         return {pod.owner: pod.seconds for pod in found.disagreements if pod.kind == "silent"}
+
+    async def read_nacos_clients(self) -> NacosClientReport:
+        return await self.get("/nacos-clients", NacosClientReport)
 
     async def read_deliveries(self) -> PodDeliveries:
         return await self.get("/config-deliveries", PodDeliveries)

@@ -747,6 +747,13 @@ class Client:
         done = await self._wait_for_answer(self.session.request_barrier(services, timeout))
         return done.complete
 
+    async def pod_barrier(self, uid: str, state: str, *, timeout: float) -> protocol.Done:
+        """Send a barrier for the instances of a pod's Nacos clients. Only the operator and sidecars do so."""
+        self._require_running()
+        return await self._wait_for_answer(
+            self.session.request_barrier((), timeout, pod=uid, pod_state=state)
+        )
+
     def close_pods(self, *uids: str) -> None:
         """Report that pods are terminating. Only the operator calls this method."""
         self.session.announce_terminating_pods(uids)

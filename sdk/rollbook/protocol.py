@@ -220,11 +220,17 @@ class Barrier(Frame, frozen=True, kw_only=True):
     Attributes:
         services: Services as (namespace, group, service) tuples.
         timeout: Seconds to wait before the registry responds with ``complete: false``.
+        pod: UID of a pod whose application registers itself. The barrier also covers those instances. Only
+            the operator and sidecars set this field, and older registries reject it.
+        pod_state: State that those instances must be in. If they are not, the registry responds immediately
+            with ``complete: false`` and their actual state.
     """
 
     id: int
     services: list[tuple[str, str, str]]
     timeout: float = 10.0
+    pod: str = ""
+    pod_state: str = ""
 
 
 class Close(Frame, frozen=True, kw_only=True):
@@ -395,6 +401,7 @@ class Done(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     id: int
     term: int = 0
     complete: bool = True
+    pod_state: str = ""
 
 
 class Refused(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):

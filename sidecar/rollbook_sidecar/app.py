@@ -32,6 +32,7 @@ from rollbook_sidecar.discovery.own_zone import ZoneDetector
 from rollbook_sidecar.discovery.picker import InstancePicker
 from rollbook_sidecar.lifecycle import health_checks, own_address, registration
 from rollbook_sidecar.lifecycle.drain import Drain
+from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
 from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.proxy import Proxy
@@ -107,6 +108,15 @@ class Sidecar:
             services=registration.list_registered_services(settings),
             timeout=settings.drain_timeout,
             linger=settings.linger,
+            nacos_instances=NacosInstances(
+                self.client,
+                pod=settings.owner,
+                ip=settings.ip,
+                drain_timeout=settings.drain_timeout,
+                grace_period=settings.grace_period,
+            )
+            if settings.nacos_client
+            else None,
             metrics=self.metrics,
         )
         self.cache_file = (
@@ -341,11 +351,16 @@ class Sidecar:
         settings = self.settings
         monitors: list[health_checks.HealthMonitor] = []
 
+        def mark_draining() -> None:
+            for monitor in monitors:
+                monitor.mark_draining()
+
         def mark_restarting() -> None:
             for monitor in monitors:
                 monitor.mark_restarting(settings.grace_period)
 
-        self.drain.on_drain_start = mark_restarting
+        self.drain.on_drain_start = mark_draining
+        self.drain.on_drain_end = mark_restarting
         async with asyncio.TaskGroup() as tasks:
             for target in health_checks.list_check_targets(settings, entries):
                 health_state = HealthState(

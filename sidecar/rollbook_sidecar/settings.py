@@ -96,6 +96,11 @@ class SidecarSettings(SidecarTuning):
         "Additional services to register the application in, as a JSON array. The webhook sets this option.",
         hidden=True,
     )
+    nacos_client: bool = setting(
+        default=False,
+        help="Also drain the instances that the application registers itself. The webhook sets this option.",
+        hidden=True,
+    )
     namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")
     group: str = setting(DEFAULT_GROUP, "Group to register the application in.")
     cluster: str = setting(
@@ -444,6 +449,8 @@ class SidecarSettings(SidecarTuning):
             raise missing_value(
                 "--ports", "a value such as 8080 or http=8080,grpc=9090 when --service is set"
             )
+        if self.nacos_client and not (self.owner and self.ip):
+            raise bad_value("--nacos-client", "true", "false unless --owner and --ip identify a pod")
         self._check_address_options()
         settings_formats.parse_metadata(self.metadata)
         settings_formats.parse_health_check(self.health_check)

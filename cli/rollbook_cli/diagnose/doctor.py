@@ -46,6 +46,7 @@ from rollbook_cli.diagnose.doctor_encryption import check_encryption
 from rollbook_cli.diagnose.doctor_findings import CERTIFICATE_WARNING_DAYS, Level
 from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum, check_replicas, check_security
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
+from rollbook_cli.diagnose.doctor_nacos_clients import check_nacos_clients
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, print_result
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
@@ -54,6 +55,7 @@ from rollbook_common.api.cluster_view import ClusterView, MemberView
 from rollbook_common.api.config_delivery import describe_state, group_problems
 from rollbook_common.api.encryption import EncryptionStatus
 from rollbook_common.api.installation import InstallationReport
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.outages import OutageReport
 from rollbook_common.api.rejections import PROBE_HEADER, PROBE_SERVICE, RejectionReport
 from rollbook_common.api.store_failures import EtcdSpace, get_store_advice
@@ -331,6 +333,7 @@ class _Server:
         for check in (
             self._check_rejections,
             self._check_outages,
+            self._check_nacos_clients,
             self._check_deliveries,
             self._check_rollouts,
         ):
@@ -499,6 +502,16 @@ class _Server:
             names = ", ".join(str(service.key) for service in report.unregistered[:MAX_LISTED])
             advice = "If clients need these services, check that they are running and that the names match."
             yield Finding("warning", "subscriptions", f"subscribed to but not registered: {names}", advice)
+
+    async def _check_nacos_clients(self) -> AsyncIterator[Finding]:
+        try:
+            report = await self._api.fetch_json("/nacos-clients", NacosClientReport, scoped=False)
+        except click.ClickException as error:
+            if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
+                yield Finding("warning", "Nacos clients", f"could not be checked: {error.message}")
+            return
+        for fields in check_nacos_clients(report):
+            yield Finding(*fields)
 
     async def _check_deliveries(self) -> AsyncIterator[Finding]:
         subject = "mounted configurations"

@@ -46,6 +46,12 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
     if not instances:
         await print_hints(api, service)
     keys = [str(each.key) for each in instances if is_named_instance(which, each)]
+    if which and not keys and ":" not in which:
+        # If an application registered itself, only the explanation names its pod.
+        for each in (i for i in instances if i.ephemeral and not i.owner):
+            found = await api.fetch_json(f"{instance_url_path(service, each.key)}/explain", ExplainedInstance)
+            if (found.explanation.pod_name or "").partition("/")[2] == which:
+                keys.append(each.key)
     if which and not keys:
         # The registry can still explain a removed instance, but only by its key, which contains a colon.
         if ":" not in which:

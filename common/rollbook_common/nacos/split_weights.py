@@ -69,6 +69,7 @@ class _Distribution:
         self._largest = 0.0
         self._scale: float | None = None
         self.idle_subsets: set[int] = set()
+        self.can_serve = False
 
     def count(self, instance: Instance, subset: int, weight: float, *, is_listed: bool) -> None:
         if weight:
@@ -82,6 +83,7 @@ class _Distribution:
         kept = exclude_idle_subsets(self._split, self._listed.values(), self._serving.values())
         self.idle_subsets = {n for n, instance in self._listed.items() if instance not in kept}
         available = [bool(weights) and n not in self.idle_subsets for n, weights in enumerate(self._weights)]
+        self.can_serve = any(available)
         self._shares = compute_shares(self._split, available)
         self._totals = list(map(sum, self._weights))
         fractions = {
@@ -151,7 +153,17 @@ class SplitWeights:
             self._is_counting = False
             self._nacos.finish_counting()
             self._dubbo.finish_counting()
-        return [i if i.port == NO_PORT else self._derive(i) for i in instances]
+        return [i if i.port == NO_PORT else self._derive(i) for i in instances if not self._is_omitted(i)]
+
+    def _is_omitted(self, instance: Instance) -> bool:
+        """Omit the subsets at 0%, because some callers, such as Higress, turn a weight of 0 into 1.
+
+        Dubbo providers stay listed, so that tagged calls still reach them. Nothing is omitted if no other
+        instance can serve, because some clients ignore an empty list.
+        """
+        if instance.port == NO_PORT or _is_dubbo_provider(instance.metadata):
+            return False
+        return self._nacos.can_serve and self._subset_of[instance.key] in self._nacos.idle_subsets
 
     def _count(self, instances: Iterable[Instance], *, protected: bool, is_listed: bool) -> None:
         for i in instances:

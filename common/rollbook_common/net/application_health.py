@@ -40,6 +40,12 @@ class HealthState:
         self._interval = interval
         self._contradicting_results = 0
         self._ignored_successes = 0
+        self._is_draining = False
+
+    def begin_drain(self) -> None:
+        """Keep the application unhealthy until :meth:`expect_restart`, regardless of any check results."""
+        self.alive = False
+        self._is_draining = True
 
     def expect_restart(self, seconds: float) -> None:
         """Mark the application unhealthy because it is about to be terminated.
@@ -47,12 +53,15 @@ class HealthState:
         The old process may keep passing checks while it shuts down, so successes are ignored until a check
         fails. If checks keep passing for ``seconds``, assume that it was not terminated after all.
         """
+        self._is_draining = False
         self.alive = False
         self._contradicting_results = 0
         self._ignored_successes = math.ceil(seconds / self.next_check_delay)
 
     def record_result(self, *, healthy: bool) -> bool:
         """Record the result of a check, and return whether the state changed."""
+        if self._is_draining:
+            return False
         self._ignored_successes = max(0, self._ignored_successes - 1) if healthy else 0
         if self._ignored_successes:
             return False

@@ -24,6 +24,7 @@ from rollbook_operator.core.excluded_pods import (
     REASON_NOT_REQUESTED,
     create_exclusion_entries,
 )
+from rollbook_operator.core.nacos_pods import is_nacos_pod
 from rollbook_operator.core.pod_entries import (
     InvalidAnnotationsError,
     choose_pod_address,
@@ -170,7 +171,7 @@ def compute_desired_state(
     metadata, spec, status = pod["metadata"], pod.get("spec") or {}, pod.get("status") or {}
     given: Mapping[str, str] = metadata.get("annotations") or {}
     ips = pod_addresses(status)
-    has_sidecar_ports = bool(sidecar_ports(pod))
+    registers_itself = bool(sidecar_ports(pod)) or is_nacos_pod(pod)
 
     def result(
         state: PodState, reason: str, problems: Sequence[AnnotationProblem] = (), **more: Any
@@ -182,7 +183,7 @@ def compute_desired_state(
             state=state,
             reason=reason,
             ips=() if spec.get("hostNetwork") else ips,
-            uses_rollbook=pod_annotations.has_rollbook_annotations(given) or has_sidecar_ports,
+            uses_rollbook=pod_annotations.has_rollbook_annotations(given) or registers_itself,
             awaits_gate=reason in {"registered", "not_asked_for"}
             and not problems
             and awaits_readiness_gate(pod),
@@ -197,7 +198,7 @@ def compute_desired_state(
 
     # Check for termination before validating the annotations, because a sidecar or SDK client may have
     # registered the pod even if they are invalid.
-    if has_sidecar_ports or given.get(pod_annotations.REGISTER, "").strip() == "true":
+    if registers_itself or given.get(pod_annotations.REGISTER, "").strip() == "true":
         if status.get("phase") in {"Succeeded", "Failed"}:
             return result(PodState.GONE, "finished")
         if metadata.get("deletionTimestamp"):

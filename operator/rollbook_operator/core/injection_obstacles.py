@@ -25,7 +25,7 @@ class InjectionObstacle(NamedTuple):
     Attributes:
         reason: ``host_network``, ``windows``, ``static``, ``name_taken``, ``no_room``, or ``bad_annotation``.
         expected: Whether this kind of pod never supports a sidecar. If so, an Event is recorded only if the
-            pod explicitly requests one with the ``inject``, ``xds`` or ``configs`` annotation.
+            pod explicitly requests one with an annotation other than ``register``.
     """
 
     reason: str

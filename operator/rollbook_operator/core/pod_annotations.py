@@ -71,6 +71,7 @@ LINGER: Final = f"{PREFIX}linger"
 READINESS_GATE: Final = f"{PREFIX}readiness-gate"
 SIDECAR_RESOURCES: Final = f"{PREFIX}sidecar-resources"
 SIDECAR_SETTINGS: Final = f"{PREFIX}sidecar-settings"
+NACOS_CLIENT: Final = f"{PREFIX}nacos-client"
 XDS: Final = f"{PREFIX}xds"
 GRPC_PORT: Final = f"{PREFIX}grpc-port"
 CONFIGS: Final = f"{PREFIX}configs"
@@ -153,7 +154,7 @@ class PodConfig:
 
     Attributes:
         inject: Whether to inject a sidecar. If ``None``, the pod gets a sidecar when it registers a service,
-            mounts configurations, or uses xDS.
+            mounts configurations, or uses xDS or a Nacos client.
         ports: Ports to register, each as a separate instance.
         extra_services: Additional services for the sidecar to register. The webhook fills this in, because
             an invalid extra service must not invalidate the other annotations.
@@ -167,6 +168,7 @@ class PodConfig:
         linger: How long to wait for late requests. If ``None``, it is derived from the grace period.
         sidecar_resources: Quantities keyed by section and resource, such as ``("requests", "cpu")``.
         sidecar_settings: Values of sidecar settings, keyed by field name, that override the chart's.
+        nacos_clients: The frameworks through which the application registers itself or calls services.
         xds: Whether the sidecar serves xDS to the pod's gRPC clients.
         configs: Configurations to mount as files, in the syntax that the sidecar expects.
         configs_path: Mount path of the configuration files in the application's containers.
@@ -198,6 +200,7 @@ class PodConfig:
     readiness_gate: bool = False
     sidecar_resources: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
     sidecar_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    nacos_clients: frozenset[str] = frozenset()
     xds: bool = False
     configs: tuple[str, ...] = ()
     configs_path: str = DEFAULT_CONFIGS_PATH
@@ -206,9 +209,17 @@ class PodConfig:
     configs_tag: str = ""
 
     @property
+    def may_have_instances(self) -> bool:
+        return self.register or bool(self.nacos_clients)
+
+    @property
     def has_sidecar(self) -> bool:
         """Whether the annotations request a sidecar. The webhook may still be unable to inject it."""
-        return (self.register or self.xds or bool(self.configs)) if self.inject is None else self.inject
+        return (
+            (self.may_have_instances or self.xds or bool(self.configs))
+            if self.inject is None
+            else self.inject
+        )
 
 
 class _InvalidValue(Exception):  # noqa: N818  # internal control flow, not an error
@@ -289,6 +300,13 @@ def _parse_container_names(text: str) -> tuple[str, ...]:
     return names
 
 
+def parse_nacos_clients(text: str) -> frozenset[str]:
+    kinds = frozenset(part.strip().lower() for part in text.split(","))
+    if not kinds <= {"spring", "dubbo", "other"}:
+        raise ValueError(text)
+    return kinds
+
+
 def _parse_reload(text: str) -> str:
     mount_options.parse_reload_target(text, CONFIGS_RELOAD)
     return text
@@ -344,6 +362,9 @@ _FORMATS: Final = {
     ),
     SIDECAR_SETTINGS: _Format(
         "sidecar_settings", lambda text: parse_sidecar_settings(text, SIDECAR_SETTINGS)
+    ),
+    NACOS_CLIENT: _Format(
+        "nacos_clients", parse_nacos_clients, "spring, dubbo, other, or a list such as spring,dubbo"
     ),
     XDS: _Format("xds", _parse_bool, '"true" or "false"'),
     CONFIGS: _Format("configs", _parse_configs, mount_options.ACCEPTED_CONFIG_FILES),

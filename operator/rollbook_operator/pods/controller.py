@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from rollbook_operator.core.service_registrations import SelectedPod, Selection, ServiceRegistrations
     from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
+    from rollbook_operator.pods.nacos_pods import NacosPodReporter
     from rollbook_operator.pods.pod_and_node_reader import ClusterReader
     from rollbook_operator.pods.readiness_gates import ReadinessGates
 
@@ -189,6 +190,7 @@ class PodController:
         metrics: OperatorMetrics,
         registrations: ServiceRegistrations,
         *,
+        nacos_pods: NacosPodReporter,
         namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
         expect_sidecars: bool = True,
         on_selection_change: Callable[[], None] = lambda: None,
@@ -198,6 +200,7 @@ class PodController:
         self._cluster = cluster
         self._event_recorder = event_recorder
         self._gates = gates
+        self._nacos_pods = nacos_pods
         self._metrics = metrics
         self._registrations = registrations
         self._namespace_rules = namespace_rules
@@ -348,6 +351,7 @@ class PodController:
     def _send_to_registry(self, changes: RegistryChanges) -> None:
         self.on_changes(changes)
         # Send additions before removals, so that a rollout never leaves a service without instances.
+        self._nacos_pods.send_reports()
         if changes.put:
             self._registry.put(*changes.put)
         if changes.close:
@@ -391,6 +395,7 @@ class PodController:
         awaits_gate = desired.awaits_gate and not known.gate_opened
         known.is_undecided = (awaits_gate or is_excluded) and not is_decided
         known.awaits_gate = awaits_gate and is_decided
+        self._update_nacos_pod(observed.pod, known, desired)
         self._update_selected(known, selection and selection.describe_result(desired))
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
         self._finish_if_confirmed(uid)
@@ -403,6 +408,13 @@ class PodController:
         changes.health[uid] = _read_health(observed.pod) if desired.uses_rollbook else None
         if not desired.uses_rollbook:
             del self.pods[uid]
+
+    def _update_nacos_pod(self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState) -> None:
+        # If the operator does not register the pod, its gate waits for the application to register itself.
+        awaits_application = known.awaits_gate and desired.reason != "registered"
+        is_reported = self._nacos_pods.update_pod(pod, awaits_gate=awaits_application)
+        if is_reported and awaits_application:
+            known.awaits_gate = False
 
     def _compute_desired_state(
         self, pod: Mapping[str, Any], known: TrackedPod | None, zone: str, selection: Selection | None
@@ -508,6 +520,7 @@ class PodController:
         """
         known = self.pods.pop(uid, None)
         self._fenced_at[uid] = self._clock()
+        self._nacos_pods.mark_pod_gone(uid)
         changes.fence.append(GonePod(uid=uid, ips=list(known.ips) if known is not None else []))
         if known is None:
             return

@@ -37,7 +37,7 @@ def explain_missing_sidecar(pod: Mapping[str, Any], *, expect_sidecars: bool) ->
     # Invalid annotations and missing configuration files have their own Events.
     if isinstance(config, list) or not config.has_sidecar or config.configs:
         return ""
-    is_explicit = config.inject or config.xds
+    is_explicit = config.inject or config.xds or config.nacos_clients
     if obstacle := find_obstacle(metadata, spec):
         return f"sidecar not injected: {obstacle.text}" if is_explicit else ""
     # The label shows that the webhook saw the pod and had a reason to add no sidecar.

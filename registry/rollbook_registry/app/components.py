@@ -14,6 +14,7 @@ from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.serving.long_polls import LongPolls
 from rollbook_registry.api.http.serving.middleware import Availability
 from rollbook_registry.api.metrics import ApiMetrics
+from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.api.sessions.connections import SessionServer
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.service_roles import ServiceAccess
@@ -49,6 +50,8 @@ from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.tls import ServerCertificateFiles
 
 if TYPE_CHECKING:
+    from rollbook_common.api.nacos_clients import NacosClientReport
+    from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.backups.monitor import BackupMonitor
 
@@ -163,6 +166,7 @@ class RegistryComponents:
             if settings.tls_certificate_file is not None and settings.tls_key_file is not None
             else None
         )
+        self.nacos_context: NacosContext | None = None
         self.availability = Availability()
         self.time = HybridClock(time.time)
         self.outage_file = OutageFile(
@@ -237,6 +241,10 @@ class RegistryComponents:
             configs=self.configs.list_client_configs(ip, limit),
             services=self.registry.subscriptions.list_client_subscriptions(ip, limit),
         )
+
+    def describe_nacos_clients(self) -> NacosClientReport:
+        clients = self.nacos_context.iter_clients() if self.nacos_context is not None else ()
+        return find_client_problems(self.registry.catalog, clients)
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None

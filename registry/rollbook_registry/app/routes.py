@@ -67,7 +67,13 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *ProposalsApi(parts.configs).routes(),
         *RolloutsApi(parts.configs).routes(),
         *ConfigClientsApi(parts.configs, parts.registry, replication).routes(),
-        *DiagnosticsApi(parts.api, replication, parts.encrypted_store, parts.settings.data_dir).routes(),
+        *DiagnosticsApi(
+            parts.api,
+            replication,
+            parts.encrypted_store,
+            parts.settings.data_dir,
+            parts.describe_nacos_clients,
+        ).routes(),
         *InstallationApi(
             parts.api,
             parts.configs,

@@ -93,7 +93,6 @@ class RegistryServer(RegistryComponents):
         self.replication: Replication | None = None
         self._peers: PeerConnections | None = None
         self.application: web.Application | None = None
-        self.nacos_context: NacosContext | None = None
         self.nacos_http: NacosHttpApi | None = None
         self.nacos_grpc: NacosGrpcServer | None = None
         self.http_port = self.session_port = self.grpc_port = self.udp_port = 0

@@ -11,7 +11,8 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_registry.auth.audit import get_audited_request
-from rollbook_registry.naming.model.events import EventReason, PodsEnded
+from rollbook_registry.auth.core.identity import CLOCK_LEEWAY
+from rollbook_registry.naming.model.events import EventReason, PodReported, PodsEnded
 from rollbook_registry.naming.model.record_kinds import (
     CatalogChange,
     OverrideChange,
@@ -24,6 +25,8 @@ from rollbook_registry.storage.core.interface import MAX_CHANGES, StoreState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from rollbook.model import EntryRef
+    from rollbook.model.records import Override
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.storage.core.record_kind import RecordChange
     from rollbook_registry.storage.record_service import RecordService
@@ -60,6 +63,7 @@ class RecordSync:
             lambda: self._record_service.store_state is not StoreState.UNKNOWN
         )
         self._registry.listeners[PodsEnded].append(self._on_pods_ended)
+        self._registry.listeners[PodReported].append(self._on_pod_reported)
         self._start_override_cleanup()
 
     async def close(self) -> None:
@@ -93,22 +97,32 @@ class RecordSync:
         if any(pod.fenced for pod in event.pods):
             self._start_override_cleanup()
 
+    def _on_pod_reported(self, event: PodReported) -> None:
+        if event.reason is EventReason.REGISTERED:
+            self._start_override_cleanup()
+
     def _start_override_cleanup(self) -> None:
         idle = self._is_started and (self._override_cleanup is None or self._override_cleanup.done())
-        if idle and self._find_stale_overrides():
+        if idle and self._registry.catalog.durable_records.overrides:
             # Use an empty context, so that the deletions are not attributed to the current request's client.
             self._override_cleanup = asyncio.create_task(
                 self._delete_stale_overrides(), name="override cleanup", context=contextvars.Context()
             )
 
     def _find_stale_overrides(self) -> list[OverrideChange]:
-        catalog = self._registry.catalog
-        stale = (
-            ref
-            for ref in catalog.durable_records.overrides
-            if ref.owner and catalog.pods.pod_state(ref.owner) == "fenced"
-        )
+        overrides = self._registry.catalog.durable_records.overrides
+        stale = (ref for ref, override in overrides.items() if self._has_outlived_pod(ref, override))
         return [OverrideChange(ref, None) for ref in islice(stale, MAX_CHANGES)]
+
+    def _has_outlived_pod(self, ref: EntryRef, override: Override) -> bool:
+        catalog = self._registry.catalog
+        if ref.owner:
+            return catalog.pods.pod_state(ref.owner) == "fenced"
+        # This override is keyed only by its address, so the next pod at that address would inherit it.
+        pod = catalog.groups.nacos_pods.find_pod_at(ref.ip)
+        if pod is None or ref in catalog.durable_records.persistent_instances:
+            return False
+        return catalog.pods.pod_state(pod.uid) == "fenced" or 0 < override.at < pod.created_at - CLOCK_LEEWAY
 
     async def _delete_stale_overrides(self) -> None:
         while stale := self._find_stale_overrides():

@@ -31,6 +31,7 @@ from rollbook_registry.naming.model.events import (
     LeaseChanged,
     LeaseDeadline,
     LeaseWritten,
+    PodReported,
     PodsEnded,
     ServiceChanged,
     ServiceRemoved,
@@ -222,6 +223,7 @@ class Registry:
             LeaseChanged: [self.expiry.cancel_lease_check],
             LeaseWritten: [],
             ChangeNotice: [],
+            PodReported: [],
             PodsEnded: [self.initial_sync.remember_ended_pods],
         }
         if self._logs_debug:
@@ -257,6 +259,8 @@ class Registry:
             )
             if (known := self.catalog.leases.by_id.get(lease)) is not None:
                 known.registrant = client
+            if self.catalog.groups.nacos_pods.by_address:
+                self.catalog.groups.nacos_pods.note_http_lease(client.rpartition(" ")[2], lease)
             return term
         finally:
             self._dispatch_events()

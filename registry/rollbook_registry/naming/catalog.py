@@ -19,7 +19,7 @@ from rollbook_registry.naming.commands.superseded_entries import SupersededEntri
 from rollbook_registry.naming.expiry import ExpiryCommands
 from rollbook_registry.naming.model.events import Event, InstanceRegistered
 from rollbook_registry.naming.model.fencing import EndedPods
-from rollbook_registry.naming.model.merge import group_key, separate_instance_key
+from rollbook_registry.naming.model.merge import group_key, make_instance, separate_instance_key
 from rollbook_registry.naming.model.services import ServiceIndex
 from rollbook_registry.naming.quotas import QuotaChecks, Quotas
 from rollbook_registry.naming.state.durable_records import DurableRecords
@@ -191,6 +191,9 @@ class Catalog:
         if group is None:
             return None
         instances = group.listed_at(ref)
+        if not instances and not ref.owner:
+            # The entry duplicates an instance of its pod, which takes precedence.
+            instances = [make_instance(e, alive=e.alive) for e in group.entries if e.lease == id_]
         if len(instances) > 1:
             # Several publishers without a pod share this endpoint, so prefer this lease's own instance.
             key = separate_instance_key(

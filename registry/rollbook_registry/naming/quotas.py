@@ -10,11 +10,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections import Counter
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, limits
-from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseEntry
+from rollbook_common.kubernetes.nacos_pods import is_pod_report
+from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseEntry, is_client_lease_id
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.metadata_size import (
     METADATA_PAIR_BYTES,
@@ -108,7 +110,8 @@ class QuotaChecks:
                 for resource in resources:
                     demand[resource] += 1
 
-        for entry in entries:
+        # Pod reports are exempt, because a full quota must not keep a pod from becoming ready or draining.
+        for entry in filterfalse(is_pod_report, entries) if is_client_lease_id(id_) else entries:
             is_known = self._is_known_instance(id_, entry)
             replaces = is_known and not self._is_duplicate_entry(id_, entry)
             more = self._metadata_growth(entry) if replaces else metadata_size(entry.metadata)

@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 from rollbook.errors import Problem
 from rollbook.model.config_responses import PodDeliveries
 from rollbook_common.api.cluster_view import ClusterView, MemberView, StreamView
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.waiting import wait_for_event
@@ -36,6 +37,7 @@ from rollbook_registry.replication.core.messages import (
     ClientRequest,
     ConfigClientsRequest,
     DeliveriesRequest,
+    NacosClientsRequest,
     OutageUpdate,
     PodHealthRequest,
     Refusal,
@@ -131,6 +133,7 @@ class Replication:
         describe_client: Callable[[str, int], ClientReport],
         describe_deliveries: Callable[[], PodDeliveries],
         describe_pod_health: Callable[[list[str]], PodHealthReport],
+        describe_nacos_clients: Callable[[], NacosClientReport],
         list_rejections: Callable[[], list[Rejection]],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
         read_store_position: Callable[[], StorePosition | None],
@@ -174,6 +177,7 @@ class Replication:
         queries.describe_client = describe_client
         queries.describe_deliveries = describe_deliveries
         queries.describe_pod_health = describe_pod_health
+        queries.describe_nacos_clients = describe_nacos_clients
         queries.list_rejections = list_rejections
         self._event_counter = StaticCounter(
             "rollbook_cluster_turns",
@@ -459,6 +463,11 @@ class Replication:
         """Ask the other replicas about the health of pods. ``None`` means that a replica timed out."""
         reports = await self._ask_replicas(lambda n: PodHealthRequest(n=n, uids=uids), timeout)
         return {o: report if isinstance(report, PodHealthReport) else None for o, report in reports.items()}
+
+    async def ask_nacos_clients(self, *, timeout: float) -> dict[int, NacosClientReport | None]:
+        """Ask the other replicas about their Nacos clients. ``None`` means that a replica timed out."""
+        reports = await self._ask_replicas(lambda n: NacosClientsRequest(n=n), timeout)
+        return {o: report if isinstance(report, NacosClientReport) else None for o, report in reports.items()}
 
     async def ask_rejections(self, *, timeout: float) -> dict[int, RejectionReport | None]:
         """Ask the other replicas about their rejections. ``None`` means that a replica timed out."""

@@ -27,6 +27,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
 from rollbook.timeouts import MAX_BACKOFF
+from rollbook_common.kubernetes.nacos_pods import InstancesState
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from rollbook.client import Client
     from rollbook.events import Event
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
     from rollbook_sidecar.lifecycle.registration import Registrar
     from rollbook_sidecar.metrics import SidecarMetrics
 
@@ -41,6 +43,8 @@ log = structlog.get_logger("rollbook.sidecar")
 
 DrainOutcome = Literal["acknowledged", "timeout", "unreachable", "refused", "nothing"]
 """The result of waiting for subscribers. ``nothing`` means that the sidecar has no service to drain."""
+
+_COMPLETE_OUTCOMES: Final = ("acknowledged", "nothing")
 
 ATTACH_TIMEOUT: Final = 1.0
 """Seconds to wait for a new session to attach to the lease.
@@ -55,6 +59,7 @@ BARRIER_REQUEST_TIMEOUT: Final = 30.0
 """Maximum seconds per barrier request. The registry limits their duration, so long drains send several."""
 
 _POLL_INTERVAL: Final = 0.02
+_POD_POLL_INTERVAL: Final = 0.1
 
 
 class DrainResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +80,7 @@ class Drain:
         timeout: float,
         linger: float,
         metrics: SidecarMetrics,
+        nacos_instances: NacosInstances | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -84,6 +90,7 @@ class Drain:
         self._timeout = timeout
         self._linger = linger
         self._metrics = metrics
+        self._nacos_instances = nacos_instances
         self._sleep = sleep
         self._clock = clock
         self._task: asyncio.Task[DrainResult] | None = None
@@ -93,11 +100,15 @@ class Drain:
         self._reconnected_at = -math.inf
         self._completed_at_pod_end = False
         self.on_drain_start: Callable[[], None] = lambda: None
+        self.on_drain_end: Callable[[], None] = lambda: None
 
     def handle_client_event(self, event: Event) -> None:
         match event:
             case Disconnected():
                 self._disconnected = True
+                if self._nacos_instances is not None:
+                    # The client would send the report again, and it would then cover the new process too.
+                    self._nacos_instances.forget_restart()
             case Connected() if self._disconnected:
                 self._disconnected = False
                 self._reconnected_at = self._clock()
@@ -114,6 +125,8 @@ class Drain:
             self._start_drain()
         else:
             self._registrar.remove_application()
+            if self._nacos_instances is not None:
+                self._start_drain()  # a container with its own preStop hook does not request the drain
 
     async def wait_until_drained(self) -> DrainResult:
         # Shield the drain so that it continues if the caller disconnects.
@@ -144,6 +157,8 @@ class Drain:
             # Pod termination began during the drain, so subscribers must also acknowledge the removal.
             outcome = await self._wait_for_subscribers(deadline)
         waited = self._clock() - started
+        if self._nacos_instances is not None and outcome not in _COMPLETE_OUTCOMES:
+            self._nacos_instances.report_drain()  # the registry may still return during the linger time
         await self._sleep(self._linger)
         self._complete_deregistration()
         total = self._clock() - started
@@ -151,6 +166,11 @@ class Drain:
         result = DrainResult(outcome=outcome, waited=round(waited, 3), lingered=round(total - waited, 3))
         log.info("drained", outcome=outcome, waited=result.waited, lingered=result.lingered)
         self._completed_at_pod_end = self._pod_terminating
+        if not self._pod_terminating:
+            # The application is stopped only now, so its grace period must not include the linger time.
+            self.on_drain_end()
+            if self._nacos_instances is not None:
+                self._nacos_instances.expect_restart()
         return result
 
     def _complete_deregistration(self) -> None:
@@ -159,7 +179,7 @@ class Drain:
             self._registrar.remove_application()
 
     async def _wait_for_subscribers(self, deadline: float) -> DrainOutcome:
-        if not self._services:
+        if not self._services and self._nacos_instances is None:
             return "nothing"
         try:
             async with asyncio.timeout(deadline - self._clock()):
@@ -172,7 +192,7 @@ class Drain:
                     if outcome == "unreachable":
                         await asyncio.sleep(_POLL_INTERVAL)
                         continue
-                    if outcome != "acknowledged" or self._reconnect_time_left <= 0:
+                    if outcome not in _COMPLETE_OUTCOMES or self._reconnect_time_left <= 0:
                         return outcome
                     await self._sleep(self._reconnect_time_left)
         except TimeoutError:
@@ -180,15 +200,37 @@ class Drain:
 
     async def _request_barrier(self, deadline: float) -> DrainOutcome:
         while True:
-            timeout = max(0.0, min(BARRIER_REQUEST_TIMEOUT, deadline - self._clock()))
+            is_last_request = self._limit_request(deadline) < BARRIER_REQUEST_TIMEOUT
             try:
-                if await self._client.barrier(*self._services, timeout=timeout):
-                    return "acknowledged"
+                outcome = await self._wait_for_nacos_instances(deadline)
+                if self._services and outcome != "timeout":
+                    is_complete = await self._client.barrier(
+                        *self._services, timeout=self._limit_request(deadline)
+                    )
+                    outcome = "acknowledged" if is_complete else "timeout"
             except Problem as problem:
                 log.warning("barrier_refused", code=problem.code, reason=problem.detail)
                 return "unreachable" if problem.code == "registry_unreachable" else "refused"
-            if timeout < BARRIER_REQUEST_TIMEOUT:
-                return "timeout"
+            if outcome != "timeout" or is_last_request:
+                return outcome
+
+    def _limit_request(self, deadline: float) -> float:
+        return max(0.0, min(BARRIER_REQUEST_TIMEOUT, deadline - self._clock()))
+
+    async def _wait_for_nacos_instances(self, deadline: float) -> DrainOutcome:
+        """Repeat the barrier until the registry has drained the instances that the application registered."""
+        instances = self._nacos_instances
+        if instances is None:
+            return "nothing"
+        while True:
+            done = await instances.request_barrier(self._limit_request(deadline))
+            if not done.pod_state:
+                return "acknowledged" if done.complete else "timeout"
+            if done.pod_state == InstancesState.NONE:
+                return "nothing"
+            waited = self._timeout - (deadline - self._clock())
+            instances.report_drain_if_due(waited, is_pod_terminating=self._pod_terminating)
+            await asyncio.sleep(_POD_POLL_INTERVAL)
 
     async def _wait_until_attached(self) -> None:
         if not self._registrar.has_entries:

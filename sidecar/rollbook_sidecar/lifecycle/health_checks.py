@@ -87,6 +87,10 @@ class HealthMonitor:
         self._check_now = asyncio.Event()
         self._logged_reason = ""
 
+    def mark_draining(self) -> None:
+        self._health_state.begin_drain()
+        self._on_health_change(self._target.refs, False)  # noqa: FBT003
+
     def mark_restarting(self, seconds: float) -> None:
         self._health_state.expect_restart(seconds)
         self._on_health_change(self._target.refs, False)  # noqa: FBT003

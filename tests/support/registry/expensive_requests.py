@@ -155,7 +155,10 @@ def form(names, label, make_fields, expected=HANDLED, **options):
 
 
 http(
-    ["GET /{healthz,readyz,cluster,drift,disagreements,rejections,metrics,namespaces,users,permissions}"],
+    [
+        "GET /{healthz,readyz,cluster,drift,disagreements,rejections,metrics,namespaces,users,permissions}",
+        "GET /nacos-clients",
+    ],
     quick=True,
 )
 http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /roles/{role}"])

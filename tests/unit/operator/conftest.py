@@ -21,6 +21,7 @@ from rollbook_operator import retry
 from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController
+from rollbook_operator.pods.nacos_pods import NacosPodReporter
 
 
 class OperatorSessionRegistry:
@@ -225,7 +226,14 @@ async def rig(monkeypatch):
     registry, cluster, events = FakeRegistryWriter(), FakeClusterReader(), FakeEventRecorder()
     gates, metrics = FakeReadinessGates(), OperatorMetrics()
     controller = PodController(
-        registry, cluster, events, gates, metrics, ServiceRegistrations(), clock=lambda: clock.now
+        registry,
+        cluster,
+        events,
+        gates,
+        metrics,
+        ServiceRegistrations(),
+        nacos_pods=NacosPodReporter(registry, events, gates),
+        clock=lambda: clock.now,
     )
     task = asyncio.create_task(controller.process_queue())
     yield types.SimpleNamespace(

@@ -30,6 +30,7 @@ from rollbook_operator.core.injection_obstacles import (
 )
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
+from rollbook_operator.core.spring_cache import create_cache_patch
 from rollbook_operator.webhook.core import ca_bundle, config_volume, startup_order, xds_bootstrap
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
@@ -176,6 +177,7 @@ def _inject_if_requested(
     extras, extra_problems = find_extra_services(pod, config) if config.register else ({}, [])
     config = dataclasses.replace(config, extra_services=tuple(extras.values()))
     skipped = [str(problem) for problem in extra_problems]
+    cache_patch = create_cache_patch(spec) if "spring" in config.nacos_clients else []
     if not config.has_sidecar:
         ignored = [
             f"{annotation} has no effect without a sidecar; see {pod_annotations.INJECT}"
@@ -188,9 +190,11 @@ def _inject_if_requested(
             if value
         ]
         return Injection(
-            patch=_create_label_patch(metadata) + _create_gate_patch(spec, config) if config.register else [],
+            patch=_create_label_patch(metadata) + _create_gate_patch(spec, config) + cache_patch
+            if config.may_have_instances
+            else [],
             warnings=skipped + ignored,
-            reason="labelled" if config.register else "not_asked_for",
+            reason="labelled" if config.may_have_instances else "not_asked_for",
         )
     config = dataclasses.replace(config, sidecar_settings={**settings.tuning, **config.sidecar_settings})
     obstacle = find_obstacle(metadata, spec) or _find_limit_obstacle(config)
@@ -202,16 +206,31 @@ def _inject_if_requested(
         except NoResourcesLeftError as error:
             obstacle = InjectionObstacle("no_room", str(error), expected=False)
         else:
+            patch = _merge_new_lists(patch + cache_patch)
             return Injection(
                 patch=patch, warnings=skipped + warnings, reason="injected" if patch else "present"
             )
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
-    patch = _create_label_patch(metadata) + _create_gate_patch(spec, config)
-    if config.inject or config.xds or config.configs or not obstacle.expected:
+    patch = _create_label_patch(metadata) + _create_gate_patch(spec, config) + cache_patch
+    if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
+
+
+def _merge_new_lists(patch: list[PatchOperation]) -> list[PatchOperation]:
+    """Combine the operations that create the same ``env`` list, because the last would replace the others."""
+    created: dict[str, PatchOperation] = {}
+    merged = []
+    for operation in patch:
+        path = operation["path"]
+        if path.endswith("/env") and path in created:
+            created[path]["value"] += operation["value"]
+        else:
+            created[path] = operation
+            merged.append(operation)
+    return merged
 
 
 def _find_limit_obstacle(config: PodConfig) -> InjectionObstacle | None:
@@ -286,6 +305,7 @@ def make_sidecar_environment(
         "SUBSCRIBE": ",".join(config.subscribe),
         "HOME_NAMESPACE": "" if default_namespace == DEFAULT_NAMESPACE else default_namespace,
         "CLUSTER": config.cluster,
+        "NACOS_CLIENT": "true" if config.nacos_clients else "",
         "CONFIGS_TAG": config.configs_tag,
         "HOOKS_METRICS": "true" if settings.metrics else "",
     }
@@ -362,7 +382,7 @@ def _create_sidecar_patch(
         patch += startup_order.create_probe_patch(order)
         if config_volume_name := config_volume.find_config_volume(present):
             patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
-    if config.register:
+    if config.may_have_instances:
         patch += create_drain_hook_patch(spec, drain_secret)
     if config.configs and present is None:
         warnings += config_volume.find_config_warnings(metadata, spec, config)
@@ -468,7 +488,7 @@ def _has_room_for_annotation(metadata: Mapping[str, Any], name: str, size: int) 
 
 def _create_gate_patch(spec: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
     gates = [gate.get("conditionType") for gate in spec.get("readinessGates") or []]
-    if not (config.readiness_gate and config.register) or REGISTERED_CONDITION in gates:
+    if not (config.readiness_gate and config.may_have_instances) or REGISTERED_CONDITION in gates:
         return []
     return _append_to_list(spec, "readinessGates", {"conditionType": REGISTERED_CONDITION})
 

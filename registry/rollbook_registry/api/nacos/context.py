@@ -62,6 +62,7 @@ class ConnectedClient(NamedTuple):
     app: str
     version: str
     last_active_at: float
+    iter_subscriptions: Callable[[], Iterator[NacosSubscription]]
 
 
 @dataclass(kw_only=True, eq=False)

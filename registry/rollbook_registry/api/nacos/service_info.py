@@ -2,6 +2,10 @@
 
 Filtering follows ``com.alibaba.nacos.naming.utils.ServiceUtil``. Disabled instances are omitted. If a service
 reaches its protection threshold, every instance is reported as healthy.
+
+Some callers, such as Dubbo and Higress, use every instance in a list regardless of its health. An instance
+that a pod or a sidecar reports as unhealthy is therefore omitted, as long as a healthy instance remains. The
+list is never emptied in this way, because the Go and Python clients ignore an empty list.
 """
 
 from __future__ import annotations
@@ -13,9 +17,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
-from rollbook.model.identifiers import DEFAULT_CLUSTER
+from rollbook.model.identifiers import DEFAULT_CLUSTER, NO_PORT
 from rollbook.model.protect_threshold import reaches_threshold
 from rollbook_common.nacos.split_weights import SplitWeights
+from rollbook_common.nacos_client.copy_marks import is_native
 from rollbook_common.program.pausable_computations import finish_steps, split_into_steps
 from rollbook_registry.api.http.services.list_cache import EncodedListCache, insert_instances, select_in_parts
 from rollbook_registry.api.nacos import service_names
@@ -24,6 +29,8 @@ from rollbook_registry.api.nacos.instance_normalization import (
     client_spelled_ip,
     simple_instance_id,
 )
+from rollbook_registry.naming.model.leases import LeaseKind
+from rollbook_registry.naming.model.overrides import instance_ref
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -121,6 +128,8 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         instances = service.instances.values() if service else ()
         shown = query.select_instances(instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
+        if service and service.healthy < len(instances) and not protected:
+            finish_steps(self._omit_unready(key, shown))
         if settings.balancing.split:
             finish_steps(_apply_split(shown, list(instances), query, settings, protected=protected))
         return shown, protected
@@ -143,14 +152,36 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         info = self._wrap_hosts(key, query, [], protected=False)
         settings = self._registry.catalog.durable_records.subscriber_settings(key)
         instances = list(service.instances.values())
+        has_unhealthy = service.healthy < len(instances)
         shown = yield from select_in_parts(instances, query.select_instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
+        if has_unhealthy and not protected:
+            yield from (b"" for _ in self._omit_unready(key, shown))
         if settings.balancing.split:
             yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
         info = msgspec.structs.replace(info, reach_protection_threshold=protected)
         yield from insert_instances(
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)
         )
+
+    def _omit_unready(self, key: ServiceKey, shown: list[Instance]) -> Steps[None]:
+        kept: list[Instance] = []
+        can_serve = False
+        for part in split_into_steps(shown):
+            kept += [i for i in part if i.healthy or not self._is_known_unready(key, i)]
+            can_serve = can_serve or any(i.healthy and i.weight and i.port != NO_PORT for i in part)
+            yield
+        if can_serve:
+            shown[:] = kept
+
+    def _is_known_unready(self, key: ServiceKey, unhealthy: Instance) -> bool:
+        """Return whether an instance belongs to a pod or a sidecar. The others are listed as in Nacos."""
+        if unhealthy.owner or not unhealthy.ready:
+            return True
+        if not unhealthy.ephemeral or not is_native(unhealthy):
+            return False
+        group = self._registry.catalog.groups.get(instance_ref(key, unhealthy))
+        return group is not None and any(e.kind is LeaseKind.SESSION for e in group.entries)
 
     def _measure_query(self, query: ServiceInfoQuery) -> int:
         return sys.getsizeof(query.clusters)

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, bad_value
 from rollbook.phrases import Phrase, gettext_noop
+from rollbook_common.kubernetes.nacos_pods import get_reported_pod, is_pod_report
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.reports.record_creators import (
@@ -289,6 +290,12 @@ def check_can_register_entries(
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
 ) -> None:
     for n, entry in enumerate(entries):
+        if is_pod_report(entry):
+            # A report is not an instance, so the namespace rules do not apply to it.
+            check_can_act_for_owner(identity, get_reported_pod(entry))
+            if entry.owner:
+                raise bad_value(f"entries[{n}].owner", entry.owner, "unset in a pod report")
+            continue
         if identity.role is Role.BRIDGE:
             _check_has_no_owner(identity, entry.owner)
         else:

@@ -63,7 +63,9 @@ def build_instance_view(
         key=instance.key if instance is not None else ref.key,
         explanation=explanation.response,
         entry_reasons=[translate(reason) for reason in explanation.entry_reasons],
-        publisher=describe_publisher(instance, group.entries) if instance is not None and group else None,
+        publisher=describe_publisher(registry.catalog, instance, group.entries)
+        if instance is not None and group
+        else None,
         overridden_by=overridden_by,
         verdict=_summarize(explanation, overridden_by),
         tone="bad" if instance is None or not instance.healthy else "good" if instance.enabled else "warn",

@@ -101,7 +101,7 @@ class NodeScan:
         for service, instance in self._found[pages.slice()]:
             group = catalog.groups.get(instance.owner)
             entries = group.entries if group is not None else ()
-            instances.append(NodeInstance(service, instance, describe_publisher(instance, entries)))
+            instances.append(NodeInstance(service, instance, describe_publisher(catalog, instance, entries)))
         places = [place for place in self._places.values() if place.node == self._node]
         return NodeView(_make_row(self._node, places), instances, pages)
 

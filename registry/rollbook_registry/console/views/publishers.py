@@ -55,13 +55,17 @@ def _find_kubernetes_entry(entries: Collection[LeaseEntry]) -> Entry | None:
     return None
 
 
-def describe_publisher(instance: Instance, entries: Collection[LeaseEntry]) -> Publisher:
+def describe_publisher(catalog: Catalog, instance: Instance, entries: Collection[LeaseEntry]) -> Publisher:
     """Describe an instance's publishers, given all the entries for its pod or endpoint."""
     kinds = dict.fromkeys(e.kind for e in entries if not e.kind.is_checker)
     if not instance.owner:
         if origin := get_origin(instance):
             return Publisher(gettext("a bridge"), origin=origin)
-        return Publisher(gettext(" and ").join(gettext(_PUBLISHER_TEXTS[kind]) for kind in kinds))
+        text = gettext(" and ").join(gettext(_PUBLISHER_TEXTS[kind]) for kind in kinds)
+        pod = catalog.groups.nacos_pods.find_pod_at(instance.ip) if instance.ephemeral else None
+        if pod is None:
+            return Publisher(text)
+        return Publisher(text, pod.report.entry.instance_id, pod.report.entry.kubernetes_namespace)
     by = {
         gettext("the operator") if kind.is_operator else gettext("its sidecar or SDK"): None for kind in kinds
     }

@@ -265,7 +265,7 @@ def _make_instance_row(
         why=format_reasons(explanation),
         taken_offline=taken_offline,
         offline_reason=override.reason if override and taken_offline else "",
-        publisher=describe_publisher(instance, group.entries if group is not None else ()),
+        publisher=describe_publisher(catalog, instance, group.entries if group is not None else ()),
         since=registered_at.get(ref.key),
         share=shares.of.get(instance.key, 0.0),
     )

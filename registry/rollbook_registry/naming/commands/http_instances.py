@@ -74,7 +74,8 @@ class HttpInstanceCommands:
         if not interned:
             entry = self._entries.interner.intern_entry(entry)
         ref = entry.ref
-        if id_ not in self._leases.by_id and group_key(ref) not in self._groups:
+        follows_pod = ref.ip in self._groups.nacos_pods.by_address
+        if id_ not in self._leases.by_id and group_key(ref) not in self._groups and not follows_pod:
             return self._single_entries.register_single_entry(id_, entry, ref, term, now)
         lease = self._leases.acquire_lease(id_, kind=LeaseKind.HTTP, term=term, epoch=0, now=now)
         lease_entry = self._entries.register_entry(lease, entry, now)

@@ -72,6 +72,9 @@ class PodRemovalCommands:
     def _fence_address(self, ip: str, now: float) -> None:
         groups = self._groups.groups_at_address(ip)
         # Leave the address alone if another pod is already using it.
+        nacos_pod = self._groups.nacos_pods.find_pod_at(ip)
+        if nacos_pod is not None and nacos_pod.uid not in self._pods:
+            return
         if not any(is_pod_group(key) for key in groups):
             for key in groups:
                 self._remove_group_entries(key, EventReason.ADDRESS_FENCED, now, any_replica=False)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook_common.kubernetes.nacos_pods import REPORT_SERVICE
 from rollbook_registry.naming.model.events import (
     EntryEvent,
     Event,
@@ -112,7 +113,7 @@ class SingleEntryCommands:
         if len(write.put) != 1 or write.ended or write.synced or not write.kind.is_publisher:
             return None
         entry = write.put[0].entry
-        if entry.owner:
+        if entry.owner or entry.service == REPORT_SERVICE or entry.ip in self._groups.nacos_pods.by_address:
             return None
         ref = entry.ref
         return ref if ref not in self._groups else None

@@ -129,4 +129,19 @@ class PodsEnded(msgspec.Struct, frozen=True, gc=False):
     pods: tuple[PodRecord, ...]
 
 
-Event = ServiceChanged | ServiceRemoved | LeaseChanged | EntryEvent | LeaseDeadline | LeaseWritten | PodsEnded
+class PodReported(msgspec.Struct, frozen=True, gc=False):
+    """Replaces the :class:`EntryEvent` of a pod report, which belongs in no service's history."""
+
+    reason: EventReason
+
+
+Event = (
+    PodReported
+    | ServiceChanged
+    | ServiceRemoved
+    | LeaseChanged
+    | EntryEvent
+    | LeaseDeadline
+    | LeaseWritten
+    | PodsEnded
+)

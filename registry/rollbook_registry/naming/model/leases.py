@@ -19,6 +19,7 @@ import msgspec
 
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import LeaseId, format_url_host
+from rollbook_common.kubernetes.nacos_pods import is_pod_report
 from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
@@ -128,6 +129,11 @@ class LeaseEntry(msgspec.Struct, gc=False, kw_only=True, eq=False):
     @property
     def alive(self) -> bool:
         return not (self.silent or self.down)
+
+    @property
+    def is_pod_report(self) -> bool:
+        """Whether the entry describes a pod instead of an instance. Only sessions can publish reports."""
+        return is_pod_report(self.ref) and self.kind in {LeaseKind.OPERATOR, LeaseKind.SESSION}
 
     @property
     def silence_limit(self) -> float:

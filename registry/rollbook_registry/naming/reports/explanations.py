@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
 import xxhash
 
 from rollbook.model.digest import format_digest
@@ -24,8 +25,10 @@ from rollbook_registry.naming.model.merge import (
     is_pod_exclusion,
     newest_check_result,
 )
+from rollbook_registry.naming.model.nacos_pods import PodRule
 from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.reports.record_creators import describe_override_creator
+from rollbook_registry.naming.state.pod_instances import find_pod_rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -65,16 +68,23 @@ def explain_with_reasons(
     listed = find_listed_instance(catalog, ref)
     pod = catalog.pods.pod_state(ref.owner) if ref.owner else ""
     overridden_by = "" if override is None else describe_override_creator(override, with_name=with_authors)
+    nacos_pod, pod_rule = find_pod_rule(catalog.groups, ref) or (None, PodRule.UNKNOWN)
+    pod_reason = nacos_pod.describe_rule(pod_rule) if nacos_pod is not None else None
+    if pod_rule is PodRule.DUPLICATE and listed is None:
+        decisions = [MergeDecision(d.lease_entry, MergeRule.EQUAL) for d in decisions]
     listed_first = sorted(decisions, key=lambda d: d.instance is None)
     if listed is None:
         state, reasons = "not listed", _list_reasons_for_absence(ref, decisions, pod, events)
+        if pod_reason is not None:
+            reasons = [pod_reason]
     else:
         state = "healthy" if listed.healthy else "unhealthy"
-        reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by)
+        reasons = _list_reasons_for_state(ref, listed, decisions, overridden_by, pod_reason)
     response = InstanceExplanation(
         instance=listed,
         because=f"it is {state}: {'; '.join(map(str, reasons))}",
         pod=pod,
+        pod_name=nacos_pod.full_name if nacos_pod is not None else msgspec.UNSET,
         entries=[_explain_entry(catalog, d, now) for d in listed_first],
         override=None
         if override is None
@@ -170,10 +180,16 @@ def _list_reasons_for_absence(
 
 
 def _list_reasons_for_state(
-    ref: EntryRef, listed: Instance, decisions: list[MergeDecision], overridden_by: str | Phrase
+    ref: EntryRef,
+    listed: Instance,
+    decisions: list[MergeDecision],
+    overridden_by: str | Phrase,
+    pod_reason: Phrase | None,
 ) -> list[str | Phrase]:
     reasons = [_describe_rule(ref, listed, decisions)]
-    if not listed.ready:
+    if pod_reason is not None:
+        reasons.append(pod_reason)
+    elif not listed.ready:
         reasons.append(Phrase("its pod is not ready"))
     if not listed.enabled:
         reasons.append(Phrase("it is disabled"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from rollbook_common.kubernetes.nacos_pods import REPORT_SERVICE, get_reported_pod
 from rollbook_registry.naming.containers.staggered_index import make_staggered_index
 from rollbook_registry.naming.model.leases import LeaseEntry
 from rollbook_registry.naming.model.merge import (
@@ -16,6 +17,7 @@ from rollbook_registry.naming.model.merge import (
     merge_entries,
 )
 from rollbook_registry.naming.model.metadata_size import metadata_size
+from rollbook_registry.naming.model.nacos_pods import NacosPodIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -68,6 +70,9 @@ class EntryGroups:
 
     Changing an entry only marks its group as pending. :meth:`merge_pending` then merges each affected group
     once, at the end of the command.
+
+    Pod reports are kept in ``nacos_pods`` instead of a group. They produce no instances, but they affect all
+    the groups at their pod's addresses.
     """
 
     def __init__(self, totals: ServiceTotals) -> None:
@@ -78,6 +83,7 @@ class EntryGroups:
         # Most addresses have a single group, so store its key directly and avoid the overhead of a set.
         self._at_address: dict[str, GroupKey | set[GroupKey]] = make_staggered_index(2)
         self.pending_merges: dict[GroupKey, None] = {}
+        self.nacos_pods = NacosPodIndex()
         self.silent_pods: dict[str, float] = {}
         self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)
 
@@ -104,6 +110,9 @@ class EntryGroups:
         self._groups[key] = EntryGroup(entries, listed)
 
     def add_entry(self, lease_entry: LeaseEntry, old: LeaseEntry | None) -> None:
+        if lease_entry.ref.service == REPORT_SERVICE and lease_entry.is_pod_report:
+            self._replace_pod_report(lease_entry.ref, old, lease_entry)
+            return
         key = group_key(lease_entry.ref)
         self.pending_merges[key] = None
         group = self.get(key)
@@ -136,6 +145,9 @@ class EntryGroups:
             self._store_group(key, group.entries, ())
 
     def remove_entry(self, lease_entry: LeaseEntry) -> None:
+        if lease_entry.ref.service == REPORT_SERVICE and lease_entry.is_pod_report:
+            self._replace_pod_report(lease_entry.ref, lease_entry, None)
+            return
         key, ip = group_key(lease_entry.ref), lease_entry.ref.ip
         group = self.get(key)
         assert group is not None  # noqa: S101  # the group contains this entry
@@ -172,11 +184,13 @@ class EntryGroups:
 
     def schedule_merge(self, ref: EntryRef) -> None:
         self.pending_merges[group_key(ref)] = None
+        if ref.service == REPORT_SERVICE:
+            self._schedule_pod_merges(get_reported_pod(ref))
 
     def schedule_shared_merge(self, lease_entry: LeaseEntry) -> None:
         """Schedule a merge if the group has other entries, since only then does orphan status matter."""
         key = group_key(lease_entry.ref)
-        if isinstance(self._groups[key], EntryGroup):
+        if isinstance(self._groups.get(key), EntryGroup):
             self.pending_merges[key] = None
 
     def groups_at_address(self, ip: str) -> list[GroupKey]:
@@ -197,16 +211,18 @@ class EntryGroups:
             self.departures.popleft()
 
     def merge_pending(
-        self, now: float, apply_overrides: Callable[[ListedInstances], ListedInstances]
+        self, now: float, adjust: Callable[[GroupKey, ListedInstances], ListedInstances]
     ) -> Iterator[tuple[ListedInstances, ListedInstances]]:
         """Merge the pending groups, and yield the old and new instances of each group that changed."""
+        if self.nacos_pods.by_address:
+            self._schedule_duplicate_merges()
         pending, self.pending_merges = self.pending_merges, {}
         for key in pending:
             group = self.get(key)
             if group is None:
                 continue
             merged = merge_entries(group.entries)
-            before, after = group.listed, apply_overrides(merged.listed)
+            before, after = group.listed, adjust(key, merged.listed)
             if isinstance(key, str):
                 if merged.silent:
                     self.silent_pods.setdefault(key, now)
@@ -220,3 +236,28 @@ class EntryGroups:
                 if group.entries:
                     self._store_group(key, group.entries, after)
                 yield before, after
+
+    def list_pod_endpoints(self, uid: str) -> list[EntryRef]:
+        addresses = self.nacos_pods.list_addresses(uid)
+        return [key for ip in addresses for key in self.groups_at_address(ip) if not isinstance(key, str)]
+
+    def _replace_pod_report(self, ref: EntryRef, old: LeaseEntry | None, new: LeaseEntry | None) -> None:
+        previous_pod = self.nacos_pods.find_pod_at(ref.ip)
+        if previous_pod is not None:
+            self._schedule_pod_merges(previous_pod.uid)  # that pod may lose the address
+        if new is not None:
+            self.nacos_pods.add_report(new)
+        if old is not None:
+            self.nacos_pods.remove_report(old)
+        self._schedule_pod_merges(get_reported_pod(ref))
+
+    def _schedule_pod_merges(self, uid: str) -> None:
+        self.pending_merges.update(dict.fromkeys([uid, *self.list_pod_endpoints(uid)]))
+
+    def _schedule_duplicate_merges(self) -> None:
+        """Merge a pod's own group together with the groups at its addresses, which may duplicate it."""
+        for key in list(self.pending_merges):
+            if isinstance(key, str):
+                self._schedule_pod_merges(key)
+            elif pod := self.nacos_pods.find_pod_at(key.ip):
+                self.pending_merges[pod.uid] = None

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason
+from rollbook_common.kubernetes.nacos_pods import REPORT_SERVICE
+from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason, PodReported
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, silence_limits
 from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Lease, LeaseEntry
 
@@ -189,4 +190,7 @@ class EntryTable:
 
     def emit_entry_event(self, lease_entry: LeaseEntry, reason: EventReason) -> None:
         ref = lease_entry.ref
+        if ref.service == REPORT_SERVICE and lease_entry.is_pod_report:
+            self._events.append(PodReported(reason))
+            return
         self._events.append(EntryEvent(ref.service_key, ref, lease_entry.lease, reason))

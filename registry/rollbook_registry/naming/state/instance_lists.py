@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.state.pod_instances import follow_pod
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -75,7 +76,13 @@ class InstanceLists:
             self._groups.clear_listed(key)
         for listed in new_groups.values():
             yield (), listed
-        yield from self._groups.merge_pending(now, self._durable_records.apply_overrides)
+        yield from self._groups.merge_pending(now, self._adjust_merged)
+
+    def _adjust_merged(self, key: GroupKey, merged: ListedInstances) -> ListedInstances:
+        records = self._durable_records
+        if self._groups.nacos_pods.by_address:
+            return follow_pod(self._groups, key, merged, records.apply_overrides)
+        return records.apply_overrides(merged) if records.overrides else merged
 
     def update_service(
         self, service_key: ServiceKey, put: Sequence[Instance], drop: Sequence[InstanceKey], now: float

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import Rejection, RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.configs.core.pod_health import PodHealthReport
@@ -25,6 +26,8 @@ from rollbook_registry.replication.core.messages import (
     ConfigClientsRequest,
     DeliveriesAnswer,
     DeliveriesRequest,
+    NacosClientsAnswer,
+    NacosClientsRequest,
     PodHealthAnswer,
     PodHealthRequest,
     RejectionsAnswer,
@@ -46,6 +49,7 @@ Question = (
     | DeliveriesRequest
     | PodHealthRequest
     | RejectionsRequest
+    | NacosClientsRequest
 )
 Answer = (
     ConfigClientsAnswer
@@ -54,8 +58,17 @@ Answer = (
     | DeliveriesAnswer
     | PodHealthAnswer
     | RejectionsAnswer
+    | NacosClientsAnswer
 )
-Report = ListeningReport | SubscriberReport | ClientReport | PodDeliveries | PodHealthReport | RejectionReport
+Report = (
+    ListeningReport
+    | SubscriberReport
+    | ClientReport
+    | PodDeliveries
+    | PodHealthReport
+    | RejectionReport
+    | NacosClientReport
+)
 
 
 @dataclasses.dataclass(eq=False)
@@ -92,6 +105,7 @@ class ClientQueries:
         self.describe_client: Callable[[str, int], ClientReport] = lambda *_: ClientReport()
         self.describe_deliveries: Callable[[], PodDeliveries] = PodDeliveries
         self.describe_pod_health: Callable[[list[str]], PodHealthReport] = lambda _: PodHealthReport()
+        self.describe_nacos_clients: Callable[[], NacosClientReport] = NacosClientReport
         self.list_rejections: Callable[[], list[Rejection]] = list
 
     def start_query(
@@ -133,6 +147,8 @@ class ClientQueries:
                 answer = DeliveriesAnswer(n=n, report=self.describe_deliveries())
             case PodHealthRequest(n=n, uids=uids):
                 answer = PodHealthAnswer(n=n, report=self.describe_pod_health(uids))
+            case NacosClientsRequest(n=n):
+                answer = NacosClientsAnswer(n=n, report=self.describe_nacos_clients())
             case RejectionsRequest(n=n):
                 answer = RejectionsAnswer(n=n, report=RejectionReport(rejections=self.list_rejections()))
         self._outbox.route_to(peer.ordinal, answer, now)

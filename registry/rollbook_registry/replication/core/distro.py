@@ -34,6 +34,8 @@ from rollbook_registry.replication.core.messages import (
     Hello,
     LeaseChanges,
     Leaving,
+    NacosClientsAnswer,
+    NacosClientsRequest,
     PeerPing,
     PodHealthAnswer,
     PodHealthRequest,
@@ -233,6 +235,7 @@ class DistroProtocol:
                 | DeliveriesRequest()
                 | PodHealthRequest()
                 | RejectionsRequest()
+                | NacosClientsRequest()
             ):
                 self.client_queries.handle_request(peer, message, now)
             case (
@@ -242,6 +245,7 @@ class DistroProtocol:
                 | DeliveriesAnswer()
                 | PodHealthAnswer()
                 | RejectionsAnswer()
+                | NacosClientsAnswer()
             ):
                 self.client_queries.handle_answer(peer, message)
             case RemovalRequest(registration=registration):

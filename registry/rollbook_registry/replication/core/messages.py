@@ -18,6 +18,7 @@ from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.unknown_fields import TolerantDecoder
 from rollbook_common.api.encryption import NO_KEY
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_registry.configs.core.listener_reports import ListeningReport
 from rollbook_registry.configs.core.pod_health import PodHealthReport
@@ -30,7 +31,7 @@ from rollbook_registry.replication.client_reports import ClientReport
 PROTOCOL_VERSION: Final = 1
 """Peers may be one version ahead or behind, which allows rolling upgrades and rollbacks."""
 
-MERGE_RULES_VERSION: Final = 3
+MERGE_RULES_VERSION: Final = 4
 """Version of the rules that merge entries into instance lists.
 
 Increment it whenever the same entries would produce different lists. Replicas with different versions do not
@@ -330,6 +331,17 @@ class PodHealthAnswer(PeerMessage, frozen=True, kw_only=True, tag="podhealthrepo
     report: PodHealthReport
 
 
+class NacosClientsRequest(PeerMessage, frozen=True, kw_only=True, tag="nacosclients"):
+    """Asks which Nacos clients are set up in a way that can fail calls during a rolling update."""
+
+    n: int
+
+
+class NacosClientsAnswer(PeerMessage, frozen=True, kw_only=True, tag="nacosclientreport"):
+    n: int
+    report: NacosClientReport
+
+
 class RejectionsRequest(PeerMessage, frozen=True, kw_only=True, tag="rejections"):
     """Asks which settings have recently caused clients to be rejected."""
 
@@ -402,6 +414,8 @@ AnyPeerMessage = (
     | DeliveriesAnswer
     | PodHealthRequest
     | PodHealthAnswer
+    | NacosClientsRequest
+    | NacosClientsAnswer
     | RejectionsRequest
     | RejectionsAnswer
     | OutageUpdate

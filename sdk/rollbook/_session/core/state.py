@@ -117,10 +117,16 @@ class SessionState:
         self._pods.mark_synced()
         self._send_pending_changes()
 
-    def request_barrier(self, services: Iterable[ServiceKey], timeout: float) -> int:
+    def request_barrier(
+        self, services: Iterable[ServiceKey], timeout: float, *, pod: str = "", pod_state: str = ""
+    ) -> int:
         """Request a barrier, and return the ID of the resulting :class:`rollbook.events.Answered` event."""
         names = [(s.namespace, s.group, s.name) for s in services]
-        return self._send_or_fail(lambda id_: protocol.Barrier(id=id_, services=names, timeout=timeout))
+        return self._send_or_fail(
+            lambda id_: protocol.Barrier(
+                id=id_, services=names, timeout=timeout, pod=pod, pod_state=pod_state
+            )
+        )
 
     def request_release(self) -> int:
         """Release the lease, and return the ID of the resulting :class:`rollbook.events.Answered` event."""

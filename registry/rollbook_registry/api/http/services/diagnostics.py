@@ -9,6 +9,7 @@ import msgspec
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.cluster_view import ClusterView
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import (
     DriftReport,
@@ -35,6 +36,7 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collec
 from rollbook_registry.storage.encrypted_store import find_leftover_files
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from aiohttp import web
@@ -78,7 +80,12 @@ async def collect_rejections(
 
 class DiagnosticsApi:
     def __init__(
-        self, context: ApiContext, replication: Replication | None, store: EncryptedStore, data_dir: Path
+        self,
+        context: ApiContext,
+        replication: Replication | None,
+        store: EncryptedStore,
+        data_dir: Path,
+        describe_nacos_clients: Callable[[], NacosClientReport],
     ) -> None:
         self._context = context
         self._registry = context.registry
@@ -86,6 +93,7 @@ class DiagnosticsApi:
         self._store = store.inner
         self._encrypted_store = store
         self._data_dir = data_dir
+        self._describe_nacos_clients = describe_nacos_clients
 
     def routes(self) -> list[Route]:
         return [
@@ -137,6 +145,14 @@ class DiagnosticsApi:
                         "have been terminating for too long.",
                         type=DriftReport,
                     ),
+                ),
+            ),
+            Route(
+                "GET",
+                "/nacos-clients",
+                handler=self.list_nacos_client_problems,
+                responses=(
+                    ResponseSpec(200, "The matching clients on all replicas.", type=NacosClientReport),
                 ),
             ),
             Route(
@@ -251,6 +267,25 @@ class DiagnosticsApi:
         )
         report = {"disagreements": found, "operator_connected": registry.catalog.operators.has_operator}
         return await make_large_response(encode_in_parts(report))
+
+    async def list_nacos_client_problems(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """List the Nacos clients whose setup can fail calls during a rolling update."""
+        can_read = await find_service_filter(request)
+        reports = await collect_reports(
+            self._replication,
+            lambda others: others.ask_nacos_clients(timeout=REPLICA_TIMEOUT),
+            self._describe_nacos_clients,
+        )
+        answered = [report for report in reports.values() if report is not None]
+        foreign = [found for report in answered for found in report.foreign_addresses]
+        callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
+        return make_json_response(
+            NacosClientReport(
+                foreign_addresses=[found for found in foreign if can_read(found.instance.service_key)],
+                spring_callers=[callers[key] for key in sorted(callers) if can_read(key)],
+                missing_replicas=sorted(ordinal for ordinal in reports if reports[ordinal] is None),
+            )
+        )
 
     async def list_rejections(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the settings that have caused clients to be rejected in the last 10 minutes.

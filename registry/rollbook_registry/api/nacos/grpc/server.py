@@ -376,6 +376,7 @@ class NacosGrpcServer:
                 app=peer.app,
                 version=peer.user_agent,
                 last_active_at=wall - (now - connection.last_active_at),
+                iter_subscriptions=connection.iter_subscriptions,
             )
 
     # --- starting and stopping -------------------------------------------------------------------------

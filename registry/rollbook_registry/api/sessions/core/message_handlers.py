@@ -48,6 +48,7 @@ from rollbook_registry.discovery.bulk_writes import (
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import LeaseKind, is_client_lease_id
+from rollbook_registry.naming.state.pod_instances import summarize_pod_instances
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -744,6 +745,15 @@ class RegistrySession:
             make_service_key(name, namespace=namespace, group=group)
             for namespace, group, name in frame.services
         }
+        if frame.pod:
+            permissions.check_can_act_for_owner(self._identity, check_id(frame.pod, "pod"))
+            state, services = summarize_pod_instances(self._registry.catalog.groups, frame.pod)
+            if state != frame.pod_state:
+                self._transport.send_response(
+                    protocol.Done(id=frame.id, complete=False, pod_state=state.value)
+                )
+                return
+            keys |= services
         if pod := self._find_own_pod():
             # A sidecar does not know about the services that were added to its pod after it started.
             keys |= self._registry.catalog.groups.find_pod_services(pod)

@@ -1,0 +1,33 @@
+"""The checks of ``rollbook doctor`` for Nacos clients that can fail calls during a rolling update."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook_common.api.nacos_clients import FOREIGN_ADDRESS_ADVICE, NacosClientReport
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+
+
+def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
+    """Yield only warnings, because the registry cannot recognize every affected client."""
+    for found in report.foreign_addresses:
+        yield "warning", f"pod {found.pod}", found.describe(), FOREIGN_ADDRESS_ADVICE
+    if report.spring_callers:
+        names = ", ".join(f"{ref.service_key} (at {ref.ip})" for ref in report.spring_callers)
+        yield (
+            "warning",
+            "Spring callers",
+            f"these applications may keep calling a drained instance for 35 seconds: {names}",
+            (
+                "Annotate their pods with `rollbook.io/nacos-client: spring`, or set "
+                "spring.cloud.loadbalancer.cache.ttl=1s in their configuration, which this check cannot see. "
+                "Alternatively, give their providers `rollbook.io/linger: 36s` and a longer grace period."
+            ),
+        )
+    if report.missing_replicas:
+        missing = ", ".join(map(str, report.missing_replicas))
+        yield "warning", "Nacos clients", f"could not be checked on these replicas: {missing}", ""

@@ -1,0 +1,70 @@
+"""The entries that report the state of a pod whose application registers itself through a Nacos client.
+
+The operator publishes a *pod report* for each address of such a pod, and the registry applies it to the
+instances that are registered there. A draining sidecar can publish a report too, but only the operator's
+reports determine which addresses belong to the pod.
+
+A report is an entry in a reserved service, so leases replicate, save, and expire it like any other entry. An
+older registry lists it as a disabled instance in a namespace that it hides. The pod's UID is stored as the
+instance cluster instead of the owner, because the registry removes the entries that a terminating pod owns.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+from rollbook.model import Entry, EntryRef
+from rollbook.model.cluster_claim import CLAIM_NAMESPACE
+
+REPORT_NAMESPACE: Final = CLAIM_NAMESPACE
+REPORT_SERVICE: Final = "nacos-pods"
+
+OPERATOR_RECONNECT_TIME: Final = 7.0
+"""Seconds for which the readiness that an operator reported still applies after it has disconnected."""
+
+STATE_KEY: Final = "state"
+CREATED_KEY: Final = "created"
+"""Metadata key for the pod's creation time, in whole Unix seconds."""
+SHORT_CACHE_KEY: Final = "short-cache"
+"""Metadata key that is present if the pod's environment shortens the cache of Spring Cloud LoadBalancer."""
+
+
+class ReportedState(StrEnum):
+    READY = "ready"
+    UNREADY = "unready"
+    DEBUG_COPY = "debug_copy"
+    DRAINING = "draining"
+    STOPPED = "stopped"
+    """The application is stopping or has stopped, so any later registration comes from a new process."""
+
+
+class InstancesState(StrEnum):
+    """The combined state of a pod's instances, which a barrier can require."""
+
+    UNKNOWN = "unknown"  # the operator has not reported the pod
+    NONE = "none"  # the application has not registered a port
+    UNREADY = "unready"
+    SERVING = "serving"
+    DRAINED = "drained"
+
+
+def make_pod_report(uid: str, ip: str, state: ReportedState) -> Entry:
+    return Entry(
+        service=REPORT_SERVICE,
+        namespace=REPORT_NAMESPACE,
+        ip=ip,
+        port=1,
+        cluster=uid,
+        enabled=False,
+        metadata={STATE_KEY: state.value},
+    )
+
+
+def is_pod_report(entry: Entry | EntryRef) -> bool:
+    return entry.service == REPORT_SERVICE and entry.namespace == REPORT_NAMESPACE
+
+
+def get_reported_pod(report: Entry | EntryRef) -> str:
+    """Return the UID of the pod that a report describes."""
+    return report.cluster

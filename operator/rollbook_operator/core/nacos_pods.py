@@ -1,0 +1,72 @@
+"""Builds the reports for a pod whose application registers itself through a Nacos client."""
+
+from __future__ import annotations
+
+import datetime as dt
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.debug_pods import is_debug_copy
+from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, SHORT_CACHE_KEY, ReportedState, make_pod_report
+from rollbook_common.kubernetes.pods import is_pod_ready, pod_addresses
+from rollbook_operator.core.pod_annotations import NACOS_CLIENT, parse_nacos_clients
+from rollbook_operator.core.pod_entries import read_sidecar_environment
+from rollbook_operator.core.spring_cache import has_short_cache
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from rollbook.model import Entry
+
+
+def is_nacos_pod(pod: Mapping[str, Any]) -> bool:
+    """Check the sidecar as well as the annotation, because its drain relies on the operator's reports."""
+    if "ROLLBOOK_NACOS_CLIENT" in (read_sidecar_environment(pod) or {}):
+        return True
+    try:
+        return bool(parse_nacos_clients((pod["metadata"].get("annotations") or {})[NACOS_CLIENT]))
+    except (KeyError, ValueError):
+        return False
+
+
+def read_timestamp(pod: Mapping[str, Any], field: str) -> float:
+    """Return a timestamp from the pod's metadata in Unix seconds, or 0 if it is not set."""
+    text = pod["metadata"].get(field)
+    return dt.datetime.fromisoformat(text).timestamp() if text else 0.0
+
+
+def read_pod_state(pod: Mapping[str, Any]) -> ReportedState:
+    if pod["metadata"].get("deletionTimestamp"):
+        return ReportedState.DRAINING
+    if is_debug_copy(pod):
+        return ReportedState.DEBUG_COPY
+    return ReportedState.READY if is_pod_ready(pod) or _is_application_ready(pod) else ReportedState.UNREADY
+
+
+def _is_application_ready(pod: Mapping[str, Any]) -> bool:
+    """Check all containers except Rollbook's sidecar, whose restart must not hide a working application."""
+    spec, status = pod["spec"], pod.get("status") or {}
+    sidecars = [c for c in spec.get("initContainers") or [] if c.get("restartPolicy") == "Always"]
+    required = {container["name"] for container in (*spec["containers"], *sidecars)} - {SIDECAR_CONTAINER}
+    statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
+    return required <= {each["name"] for each in statuses if each.get("ready")}
+
+
+def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Entry]:
+    metadata = pod["metadata"]
+    details = {CREATED_KEY: str(int(read_timestamp(pod, "creationTimestamp")))}
+    if has_short_cache(pod["spec"]):
+        details[SHORT_CACHE_KEY] = "true"
+    reports = (make_pod_report(metadata["uid"], ip, state) for ip in pod_addresses(pod.get("status") or {}))
+    return [
+        msgspec.structs.replace(
+            report,
+            instance_id=metadata["name"],
+            kubernetes=metadata["namespace"],
+            metadata=report.metadata | details,
+            beats_required=True,  # otherwise, the registry would probe the port while the operator is away
+        )
+        for report in reports
+    ]

@@ -1,0 +1,47 @@
+"""Shortens the cache of Spring Cloud LoadBalancer, which keeps each instance list for 35 seconds by default.
+
+The Nacos client acknowledges a change before this cache expires, so only the linger time covers it.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+CACHE_VARIABLE: Final = {"name": "SPRING_CLOUD_LOADBALANCER_CACHE_TTL", "value": "1s"}
+
+_SETTING_NAME: Final = re.compile(r"spring[._]cloud[._]loadbalancer[._]cache[._](ttl|enabled)")
+_SHORT_TTL: Final = re.compile(r"(pt)?[01]s|(1000|\d{1,3})(ms)?")
+
+
+def _read_cache_settings(container: Mapping[str, Any]) -> dict[str, str]:
+    return {
+        match[1]: (variable.get("value") or "").strip().lower()
+        for variable in container.get("env") or []
+        if (match := _SETTING_NAME.fullmatch(str(variable.get("name")).lower()))
+    }
+
+
+def create_cache_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the patch that sets the variable in each container that has no TTL in its ``env``."""
+    patch: list[dict[str, Any]] = []
+    for index, container in enumerate(spec.get("containers") or []):
+        if "ttl" in _read_cache_settings(container):
+            continue
+        path = f"/spec/containers/{index}/env"
+        if container.get("env"):
+            patch.append({"op": "add", "path": f"{path}/-", "value": CACHE_VARIABLE})
+        else:
+            patch.append({"op": "add", "path": path, "value": [CACHE_VARIABLE]})
+    return patch
+
+
+def has_short_cache(spec: Mapping[str, Any]) -> bool:
+    """Return whether a container configures the cache, and none lets it last longer than a second."""
+    configured = list(filter(None, map(_read_cache_settings, spec.get("containers") or [])))
+    return bool(configured) and all(
+        each.get("enabled") == "false" or _SHORT_TTL.fullmatch(each.get("ttl", "")) for each in configured
+    )

@@ -1,0 +1,214 @@
+"""Reports the state of pods whose applications register themselves, and opens their readiness gates."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import structlog
+
+from rollbook import events
+from rollbook.errors import Problem
+from rollbook.model import Entry, EntryRef, check_local_entry
+from rollbook_common.api.nacos_clients import FOREIGN_ADDRESS_ADVICE
+from rollbook_common.kubernetes.nacos_pods import (
+    STATE_KEY,
+    InstancesState,
+    ReportedState,
+    get_reported_pod,
+    is_pod_report,
+)
+from rollbook_operator.core.desired_state import diff_entries
+from rollbook_operator.core.nacos_pods import create_pod_reports, is_nacos_pod, read_pod_state, read_timestamp
+from rollbook_operator.core.pod_annotations import NACOS_CLIENT, READINESS_GATE
+from rollbook_operator.kube_clients.event_recorder import REGISTRATION_REFUSED, EventRecorder
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from rollbook.client import Client
+    from rollbook_operator.pods.readiness_gates import ReadinessGates
+    from rollbook_operator.registry_client import RegistryClient
+
+log = structlog.get_logger("rollbook.operator")
+
+POLL_INTERVAL: Final = 1.0
+MAX_CONCURRENT_BARRIERS: Final = 8
+BARRIER_TIMEOUT: Final = 15.0
+
+REGISTRATION_TIME: Final = 2.0
+"""Seconds between an application's first instance and the opening of its gate, because Dubbo adds more."""
+
+UNREGISTERED_WARNING_DELAY: Final = 30.0
+
+STOPPED_RETENTION: Final = 5.0
+"""Seconds to keep reporting a pod that is gone, so that all replicas remove its instances first."""
+
+TERMINATION_LEEWAY: Final = 30.0
+"""Seconds after its grace period at which a pod counts as gone, because its address may then be reused."""
+
+HOST_NETWORK_NOTE: Final = (
+    f"despite {NACOS_CLIENT}, the application's instances do not follow the pod's readiness and are not "
+    "drained, because a pod on the host network shares its address with other processes"
+)
+UNREGISTERED_NOTE: Final = (
+    "the readiness gate stays closed, because the application has not registered an instance at the pod's "
+    f"address. Check its Nacos settings, or remove {READINESS_GATE} if it only calls other services"
+)
+
+
+@dataclasses.dataclass
+class _ReportedPod:
+    """A pod and its published reports. All times are Unix timestamps.
+
+    Attributes:
+        gate_since: When the pod's containers became ready, or ``None`` if it is not waiting for its gate.
+        serving_since: When the registry first confirmed that subscribers had received its instances.
+    """
+
+    namespace: str
+    name: str
+    reports: dict[EntryRef, Entry] = dataclasses.field(default_factory=dict)
+    expires_at: float = math.inf
+    gate_since: float | None = None
+    serving_since: float = math.inf
+
+
+class NacosPodReporter:
+    """Owns the pod reports in the operator's lease, which outlive a pod's other entries.
+
+    The pod controller passes in each pod that it evaluates, and then calls :meth:`send_reports` once for the
+    batch. A pod that becomes ready and the pod that it replaces can thus change in the same update.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        event_recorder: EventRecorder,
+        gates: ReadinessGates,
+        *,
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        self._client = client
+        self._event_recorder = event_recorder
+        self._gates = gates
+        self._wall = wall
+        self._pods: dict[str, _ReportedPod] = {}
+        self._unsent: list[Entry] = []
+        self._barrier_slots = asyncio.Semaphore(MAX_CONCURRENT_BARRIERS)
+
+    def update_pod(self, pod: Mapping[str, Any], *, awaits_gate: bool) -> bool:
+        """Update a pod's reports. Return whether its instances follow it, which includes opening its gate."""
+        metadata = pod["metadata"]
+        uid, namespace, name = metadata["uid"], metadata["namespace"], metadata["name"]
+        expires_at = (read_timestamp(pod, "deletionTimestamp") or math.inf) + TERMINATION_LEEWAY
+        if not is_nacos_pod(pod) or expires_at <= self._wall():
+            self._forget_pod(uid)
+            return False
+        if pod["spec"].get("hostNetwork"):
+            self._event_recorder.record_pod_warning(
+                namespace=namespace, name=name, uid=uid, reason="HostNetwork", note=HOST_NETWORK_NOTE
+            )
+            return False
+        known = self._pods.setdefault(uid, _ReportedPod(namespace, name))
+        known.expires_at = expires_at
+        state = read_pod_state(pod)
+        self._set_reports(known, [check_local_entry(report) for report in create_pod_reports(pod, state)])
+        if not awaits_gate or state is not ReportedState.READY:
+            known.gate_since = None
+        elif known.gate_since is None:
+            known.gate_since, known.serving_since = self._wall(), math.inf
+        return True
+
+    def mark_pod_gone(self, uid: str) -> None:
+        if (known := self._pods.get(uid)) is not None:
+            known.gate_since, known.expires_at = None, self._wall() + STOPPED_RETENTION
+            stopped = {STATE_KEY: ReportedState.STOPPED.value}
+            reports = known.reports.values()
+            self._set_reports(
+                known, [msgspec.structs.replace(e, metadata=e.metadata | stopped) for e in reports]
+            )
+
+    def send_reports(self) -> None:
+        unsent, self._unsent = self._unsent, []
+        if unsent:
+            self._client.put(*unsent)
+
+    def handle_session_event(self, event: events.Event) -> None:
+        match event:
+            case events.Rejected(ref, problem) if is_pod_report(ref):
+                note = f"the registry rejected the report of the pod's state: {problem.detail}"
+                self._warn(get_reported_pod(ref), REGISTRATION_REFUSED, note)
+            case _:
+                pass
+
+    async def expire_reports(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            now = self._wall()
+            for uid in [uid for uid, known in self._pods.items() if known.expires_at <= now]:
+                self._forget_pod(uid)
+
+    async def open_gates(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            async with asyncio.TaskGroup() as checks:
+                for uid, known in self._pods.items():
+                    if known.gate_since is not None and self._client.connected:
+                        checks.create_task(self._check_gate(uid, known))
+
+    async def report_foreign_addresses(self, registry: RegistryClient, *, interval: float) -> None:
+        while True:
+            await asyncio.sleep(interval)
+            if not self._pods:
+                continue
+            try:
+                report = await registry.read_nacos_clients()
+            except Problem as problem:
+                log.info("nacos_clients_unknown", detail=problem.detail)
+                continue
+            for found in report.foreign_addresses:
+                self._warn(found.uid, "ForeignAddress", f"{found.describe()}. {FOREIGN_ADDRESS_ADVICE}")
+
+    async def _check_gate(self, uid: str, known: _ReportedPod) -> None:
+        try:
+            # An older registry never responds to this request.
+            async with self._barrier_slots, asyncio.timeout(BARRIER_TIMEOUT + 1):
+                done = await self._client.pod_barrier(
+                    uid, InstancesState.SERVING.value, timeout=BARRIER_TIMEOUT
+                )
+        except (Problem, TimeoutError) as error:
+            log.warning(
+                "gate_not_opened", pod=f"{known.namespace}/{known.name}", error=str(error) or repr(error)
+            )
+            return
+        if known.gate_since is None:
+            return  # the pod has changed in the meantime
+        now = self._wall()
+        known.serving_since = min(known.serving_since, now) if done.complete else math.inf
+        if now - known.serving_since >= REGISTRATION_TIME:
+            known.gate_since = None
+            self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
+        elif done.pod_state == InstancesState.NONE and now - known.gate_since >= UNREGISTERED_WARNING_DELAY:
+            self._warn(uid, "NotRegistered", UNREGISTERED_NOTE)
+
+    def _set_reports(self, known: _ReportedPod, reports: list[Entry]) -> None:
+        diff = diff_entries(reports, known.reports)
+        known.reports = {report.ref: report for report in reports}
+        self._unsent += diff.upserts
+        if diff.surplus:
+            self._client.remove(*diff.surplus)
+
+    def _forget_pod(self, uid: str) -> None:
+        if (known := self._pods.pop(uid, None)) is not None:
+            self._set_reports(known, [])
+
+    def _warn(self, uid: str, reason: str, note: str) -> None:
+        if (known := self._pods.get(uid)) is not None:
+            self._event_recorder.record_pod_warning(
+                namespace=known.namespace, name=known.name, uid=uid, reason=reason, note=note
+            )

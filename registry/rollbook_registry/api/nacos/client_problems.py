@@ -1,0 +1,69 @@
+"""Finds the Nacos clients of this replica whose setup can fail calls during a rolling update.
+
+A client is attributed to a pod by the source address of its connection, so a foreign address goes unnoticed
+behind a proxy. A Spring caller is recognized only if it uses gRPC and registers itself.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook.model.identifiers import NO_PORT, LeaseId, ServiceKey, unmap_ipv4
+from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport
+from rollbook_common.kubernetes.nacos_pods import SHORT_CACHE_KEY
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model import Entry, EntryRef
+    from rollbook_registry.api.nacos.context import ConnectedClient
+    from rollbook_registry.naming.catalog import Catalog
+
+MAX_REPORTED_CLIENTS: Final = 1000
+
+
+def find_client_problems(catalog: Catalog, clients: Iterable[ConnectedClient]) -> NacosClientReport:
+    sources = list(catalog.groups.nacos_pods.http_leases.items())
+    callers: dict[ServiceKey, EntryRef] = {}
+    for client in clients:
+        if client.lease_id is not None:
+            sources.append((unmap_ipv4(client.ip), client.lease_id))
+            if (caller := _find_caching_caller(catalog, client, client.lease_id)) is not None:
+                callers[caller.service_key] = caller.ref
+    foreign = {found.uid: found for source in sources if (found := _find_foreign_address(catalog, *source))}
+    return NacosClientReport(
+        foreign_addresses=list(foreign.values())[:MAX_REPORTED_CLIENTS],
+        spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],
+    )
+
+
+def _iterate_entries(catalog: Catalog, lease_id: LeaseId) -> Iterable[Entry]:
+    lease = catalog.get_lease(lease_id)
+    return (e.entry for e in lease.entries.values()) if lease is not None else ()
+
+
+def _find_foreign_address(catalog: Catalog, client_ip: str, lease_id: LeaseId) -> ForeignAddress | None:
+    pods = catalog.groups.nacos_pods
+    pod = pods.find_pod_at(client_ip)
+    if pod is None:
+        return None
+    addresses = pods.list_addresses(pod.uid)
+    for entry in _iterate_entries(catalog, lease_id):
+        if entry.ip not in addresses and entry.port != NO_PORT:
+            return ForeignAddress(uid=pod.uid, pod=pod.full_name, instance=entry.ref)
+    return None
+
+
+def _find_caching_caller(catalog: Catalog, client: ConnectedClient, lease_id: LeaseId) -> Entry | None:
+    # Spring Cloud Alibaba registers a single instance on its connection.
+    entry = next(iter(_iterate_entries(catalog, lease_id)), None)
+    if entry is None or ORIGIN_KEY in entry.metadata:
+        return None
+    if entry.metadata.get("preserved.register.source") != "SPRING_CLOUD":
+        return None
+    pod = catalog.groups.nacos_pods.find_pod_at(entry.ip)
+    if pod is not None and SHORT_CACHE_KEY in pod.report.entry.metadata:
+        return None
+    # Some versions subscribe to their own service, which does not make them callers.
+    return entry if any(s.service != entry.service_key for s in client.iter_subscriptions()) else None

@@ -1,0 +1,150 @@
+"""Rules that make the instances that an application registers itself follow the state of its pod.
+
+The state comes from pod reports, which ``rollbook_common.kubernetes.nacos_pods`` describes. The rules use
+only replicated fields, so all replicas reach the same result.
+
+A failure of Rollbook must not hide a working application. Readiness is therefore ignored while the operator
+is silent. A drain stays in effect even then, but only for the registrations that preceded its report, because
+a later registration may come from a new pod at the same address.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook.phrases import Phrase, gettext_noop
+from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, STATE_KEY, ReportedState, get_reported_pod
+from rollbook_registry.naming.model.leases import LeaseEntry
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import LeaseId
+
+
+class PodRule(StrEnum):
+    """How a pod affects an instance at its address. Each value is an explanation for users."""
+
+    READY = gettext_noop("its pod %(pod)s is ready")
+    UNREADY = gettext_noop("its pod %(pod)s is not ready")
+    DRAINED = gettext_noop("its pod %(pod)s was drained because the application is stopping")
+    DEBUG_COPY = gettext_noop("its pod %(pod)s is a copy made by kubectl debug")
+    UNKNOWN = gettext_noop("the operator no longer reports the state of pod %(pod)s, which had this address")
+    DUPLICATE = gettext_noop("the operator has already registered this port of pod %(pod)s")
+
+    def apply_to(self, instance: Instance) -> Instance:
+        if self is PodRule.UNREADY:
+            return msgspec.structs.replace(instance, ready=False, healthy=False)
+        if self in {PodRule.DRAINED, PodRule.DEBUG_COPY}:
+            # Also disable the instance, because callers use unhealthy instances at the protection threshold.
+            return msgspec.structs.replace(instance, ready=False, healthy=False, enabled=False)
+        return instance
+
+
+def _get_state(report: LeaseEntry) -> str:
+    return report.entry.metadata.get(STATE_KEY, "")
+
+
+def _is_stopping(report: LeaseEntry) -> bool:
+    return _get_state(report) in {ReportedState.DRAINING, ReportedState.STOPPED}
+
+
+def _get_creation_time(report: LeaseEntry) -> int:
+    try:
+        return int(report.entry.metadata.get(CREATED_KEY, ""))
+    except ValueError:
+        return 0
+
+
+def _rank_report(report: LeaseEntry) -> tuple[object, ...]:
+    """Rank the reports for an address, which a new pod can receive before the old pod object is deleted."""
+    return (report.epoch, not _is_stopping(report), _get_creation_time(report), report.order, report.lease)
+
+
+class NacosPod(msgspec.Struct, frozen=True):
+    """The operator's current report for an address, and the reports of that pod's sidecar."""
+
+    report: LeaseEntry
+    sidecar_reports: list[LeaseEntry]
+
+    @property
+    def uid(self) -> str:
+        return get_reported_pod(self.report.ref)
+
+    @property
+    def full_name(self) -> str:
+        return f"{self.report.entry.kubernetes_namespace}/{self.report.entry.instance_id}"
+
+    @property
+    def created_at(self) -> int:
+        return _get_creation_time(self.report)
+
+    def describe_rule(self, rule: PodRule) -> Phrase:
+        return Phrase(rule.value, pod=self.full_name)
+
+    def choose_rule(self, registrations: Iterable[LeaseEntry]) -> PodRule:
+        """Return the rule for the instance that results from these entries."""
+        latest_registration = max((e.order for e in registrations), default=0)
+        for report in filter(_is_stopping, (self.report, *self.sidecar_reports)):
+            is_draining_now = _get_state(report) == ReportedState.DRAINING and not report.silent
+            if is_draining_now or latest_registration < report.order:
+                return PodRule.DRAINED
+        if self.report.silent:
+            return PodRule.UNKNOWN
+        match _get_state(self.report):
+            case ReportedState.READY:
+                return PodRule.READY
+            case ReportedState.UNREADY:
+                return PodRule.UNREADY
+            case ReportedState.DEBUG_COPY:
+                return PodRule.DEBUG_COPY
+            case _:
+                return PodRule.UNKNOWN
+
+
+class NacosPodIndex:
+    """Indexes all pod reports by pod, and the operator's reports by address as well."""
+
+    def __init__(self) -> None:
+        self.by_address: dict[str, list[LeaseEntry]] = {}
+        self._by_pod: dict[str, list[LeaseEntry]] = {}
+        self.http_leases: dict[str, LeaseId] = {}
+        """The latest lease that a plain HTTP client at each address has registered through this replica."""
+
+    def note_http_lease(self, client_ip: str, lease: LeaseId) -> None:
+        if client_ip in self.by_address:
+            self.http_leases[client_ip] = lease
+
+    def add_report(self, report: LeaseEntry) -> None:
+        self._by_pod.setdefault(get_reported_pod(report.ref), []).append(report)
+        if report.kind.is_operator:
+            self.by_address.setdefault(report.ref.ip, []).append(report)
+
+    def remove_report(self, report: LeaseEntry) -> None:
+        _remove_from(self._by_pod, get_reported_pod(report.ref), report)
+        if report.kind.is_operator:
+            _remove_from(self.by_address, report.ref.ip, report)
+        if report.ref.ip not in self.by_address:
+            self.http_leases.pop(report.ref.ip, None)
+
+    def find_pod_at(self, ip: str) -> NacosPod | None:
+        if ip not in self.by_address:
+            return None
+        report = max(self.by_address[ip], key=_rank_report)
+        of_pod = self._by_pod[get_reported_pod(report.ref)]
+        return NacosPod(report, [each for each in of_pod if not each.kind.is_operator])
+
+    def list_addresses(self, uid: str) -> list[str]:
+        """Return the addresses that a pod has, omitting any that have been reassigned to a newer pod."""
+        reported = {report.ref.ip for report in self._by_pod.get(uid, ())}
+        return [ip for ip in sorted(reported) if (pod := self.find_pod_at(ip)) and pod.uid == uid]
+
+
+def _remove_from(index: dict[str, list[LeaseEntry]], key: str, report: LeaseEntry) -> None:
+    index[key].remove(report)
+    if not index[key]:
+        del index[key]

@@ -1,0 +1,115 @@
+"""Applies a pod's state to the instances that its application has registered itself.
+
+If the operator registers the same service and port, the pod's own instance takes precedence, so that the pod
+does not receive a double share of the traffic.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from rollbook.model.identifiers import NO_PORT, ServiceKey
+from rollbook_common.api.bridge_report import ORIGIN_KEY
+from rollbook_common.kubernetes.nacos_pods import InstancesState
+from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances, is_pod_exclusion
+from rollbook_registry.naming.model.nacos_pods import NacosPod, PodRule
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook.model import EntryRef
+    from rollbook_registry.naming.state.entry_groups import EntryGroups
+
+
+def follow_pod(
+    groups: EntryGroups,
+    key: GroupKey,
+    merged: ListedInstances,
+    apply_overrides: Callable[[ListedInstances], ListedInstances],
+) -> ListedInstances:
+    """Return a group's instances after both the overrides and the state of its pod have been applied."""
+    if isinstance(key, str):
+        return apply_overrides(_adopt_duplicates(groups, key, merged))
+    # The pod's state is applied last, so that an override cannot undo a drain.
+    return _apply_pod_rule(groups, key, apply_overrides(merged))
+
+
+def find_pod_rule(groups: EntryGroups, ref: EntryRef) -> tuple[NacosPod, PodRule] | None:
+    """Return the pod that governs an endpoint without an owner, and the rule that applies."""
+    pod, group = groups.nacos_pods.find_pod_at(ref.ip), groups.get(ref)
+    if pod is None or group is None:
+        return None
+    registrations = [e for e in group.entries if e.kind.is_publisher]
+    if not registrations:
+        return None
+    return pod, PodRule.DUPLICATE if _is_duplicate(groups, pod.uid, ref) else pod.choose_rule(registrations)
+
+
+def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesState, set[ServiceKey]]:
+    """Return the combined state of the instances that follow a pod, and their services."""
+    if not groups.nacos_pods.list_addresses(uid):
+        return InstancesState.UNKNOWN, set()
+    rules, services = set(), set()
+    for ref in groups.list_pod_endpoints(uid):
+        found = find_pod_rule(groups, ref)
+        if found is not None and found[1] is not PodRule.DUPLICATE and ref.port != NO_PORT:
+            rules.add(found[1])
+            services.add(ref.service_key)
+    if not rules:
+        return InstancesState.NONE, services
+    if rules == {PodRule.DRAINED}:
+        return InstancesState.DRAINED, services
+    return InstancesState.SERVING if PodRule.READY in rules else InstancesState.UNREADY, services
+
+
+def _is_duplicate(groups: EntryGroups, uid: str, ref: EntryRef) -> bool:
+    """Return whether a pod is also registered under its own UID, with the same service and port."""
+    group = groups.get(uid)
+    if group is None:
+        return False
+    # As in the merge rules, the sidecar's entries count only if the operator has none.
+    declared = [e for e in group.entries if e.kind.is_operator] or group.entries
+    return any(
+        (e.ref.service_key, e.ref.port) == (ref.service_key, ref.port) and not is_pod_exclusion(e)
+        for e in declared
+    )
+
+
+def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances) -> ListedInstances:
+    found = find_pod_rule(groups, ref)
+    if found is None:
+        return listed
+    _, rule = found
+    result = []
+    for one in listed:
+        if not one.instance.ephemeral:
+            result.append(one)
+        elif rule is not PodRule.DUPLICATE:
+            result.append(ListedInstance(one.service, rule.apply_to(one.instance)))
+    return tuple(result)
+
+
+def _adopt_duplicates(groups: EntryGroups, uid: str, listed: ListedInstances) -> ListedInstances:
+    """Give a pod's instances the metadata of the duplicates that they hide, because Dubbo needs it.
+
+    An application that disables its registration also disables the pod's instance.
+    """
+    endpoints = filter(None, map(groups.get, groups.list_pod_endpoints(uid)))
+    registrations = [
+        e for g in endpoints for e in g.entries if e.kind.is_publisher and ORIGIN_KEY not in e.entry.metadata
+    ]
+    registrations.sort(key=lambda e: (e.order, e.lease))
+    newest = {(e.ref.service_key, e.ref.port): e.entry for e in registrations}
+    result = []
+    for one in listed:
+        instance = one.instance
+        if (duplicate := newest.get((one.service, instance.port))) is not None:
+            instance = msgspec.structs.replace(
+                instance,
+                metadata=duplicate.metadata | instance.metadata,
+                enabled=instance.enabled and duplicate.enabled,
+            )
+        result.append(ListedInstance(one.service, instance))
+    return tuple(result)

@@ -1,0 +1,77 @@
+"""Drains the instances that the application has registered itself through a Nacos client."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from rollbook_common.kubernetes.nacos_pods import (
+    OPERATOR_RECONNECT_TIME,
+    InstancesState,
+    ReportedState,
+    make_pod_report,
+)
+
+if TYPE_CHECKING:
+    from rollbook.client import Client
+    from rollbook.protocol import Done
+
+OWN_HOOK_DELAY: Final = 1.0
+"""Seconds within which the sidecar's own hook follows a container's hook if the whole pod is terminating."""
+
+
+class NacosInstances:
+    """Makes sure that the registry knows about a drain, by publishing a pod report if the operator does not.
+
+    When the pod terminates, the operator should report it first. It sees the replacement pod become ready
+    before that, so the service always has an instance. If the operator is away, the sidecar waits until the
+    registry ignores the readiness that the operator last reported, which has the same effect.
+
+    The operator cannot see that the kubelet is about to restart a single container, so in that case the
+    sidecar's report is the only one.
+    """
+
+    def __init__(
+        self, client: Client, *, pod: str, ip: str, drain_timeout: float, grace_period: float
+    ) -> None:
+        self._client = client
+        self._pod = pod
+        self._draining = make_pod_report(pod, ip, ReportedState.DRAINING)
+        self._stopped = make_pod_report(pod, ip, ReportedState.STOPPED)
+        # Leave a fifth of the drain timeout for subscribers to acknowledge the change.
+        self._operator_delay = min(OPERATOR_RECONNECT_TIME + 1, 0.8 * drain_timeout)
+        self._grace_period = grace_period
+        self._removal: asyncio.TimerHandle | None = None
+
+    async def request_barrier(self, timeout: float) -> Done:
+        return await self._client.pod_barrier(self._pod, InstancesState.DRAINED.value, timeout=timeout)
+
+    def report_drain_if_due(self, waited: float, *, is_pod_terminating: bool) -> None:
+        delay = self._operator_delay if is_pod_terminating else min(OWN_HOOK_DELAY, self._operator_delay)
+        if waited >= delay:
+            self.report_drain()
+
+    def report_drain(self) -> None:
+        if not self._is_reporting_drain:
+            self._cancel_removal()
+            self._client.put(self._draining)
+
+    def expect_restart(self) -> None:
+        """Keep the old process out of service until it exits, but let the next process serve."""
+        if self._is_reporting_drain:
+            self._client.put(self._stopped)
+            self._removal = asyncio.get_running_loop().call_later(self._grace_period, self.forget_restart)
+
+    def forget_restart(self) -> None:
+        if self._removal is not None:
+            self._cancel_removal()
+            self._client.remove(self._stopped.ref)
+
+    @property
+    def _is_reporting_drain(self) -> bool:
+        return self._client.session.entries.get(self._draining.ref) == self._draining
+
+    def _cancel_removal(self) -> None:
+        if self._removal is not None:
+            self._removal.cancel()
+            self._removal = None

@@ -1,0 +1,45 @@
+"""Nacos lookups omit the unhealthy instances of pods and sidecars, because some callers ignore health."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.registry.catalog import a_ref, an_entry
+
+from rollbook import protocol
+
+
+async def register(registry, *entries):
+    session = await registry.open_raw_session()
+    await session.attach()
+    await session.register(*entries)
+    return session
+
+
+async def look_up(registry):
+    _, info, _ = await registry.request("GET", "/nacos/v1/ns/instance/list?serviceName=orders")
+    return {host["port"]: host["healthy"] for host in info["hosts"]}
+
+
+@pytest.mark.parametrize("owner", ["", "pod"])
+@pytest.mark.parametrize("healthy", [1, pytest.param(1200, marks=pytest.mark.slow)])
+async def test_unhealthy_instance_is_omitted_while_a_healthy_one_exists(registry, owner, healthy):
+    others = range(100, 100 + healthy)
+    session = await register(registry, an_entry(1, owner=owner, alive=False), *map(an_entry, others))
+    assert await look_up(registry) == dict.fromkeys(others, True)
+    assert "10.0.0.1:1_false" in await registry.text("/nacos/v1/ns/instance/statuses?key=orders")
+    await session.ask(protocol.Deregister(id=9, entries=list(map(a_ref, others))))
+    assert await look_up(registry) == {1: False}
+
+
+async def test_omitted_instances_count_toward_the_protection_threshold(registry):
+    await register(registry, an_entry(1, alive=False), an_entry(2))
+    await registry.request("PUT", "/services/orders/settings", json={"protect_threshold": 0.5})
+    assert await look_up(registry) == {1: True, 2: True}
+
+
+async def test_unhealthy_instance_of_a_nacos_client_outside_a_pod_stays_listed(registry):
+    await register(registry, an_entry(2))
+    await registry.exchange(
+        "POST", "/nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port=1&healthy=false"
+    )
+    assert await look_up(registry) == {1: False, 2: True}
