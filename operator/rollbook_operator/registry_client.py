@@ -169,7 +169,7 @@ class RegistryClient(HttpClient):
         return {pod.owner: pod.seconds for pod in found.disagreements if pod.kind == "silent"}
 
     async def read_nacos_clients(self) -> NacosClientReport:
-        return await self.get("/nacos-clients", NacosClientReport)
+        return await self.get("/client-problems", NacosClientReport)
 
     async def read_deliveries(self) -> PodDeliveries:
         return await self.get("/config-deliveries", PodDeliveries)

@@ -76,7 +76,7 @@ async def test_java_sdk_follows_the_weights_in_every_instance_cluster(start_regi
     assert [await pick() for _ in range(2000)].count(4) / 2000 == pytest.approx(0.05, abs=0.025)
 
     await set_split(registry, "stock", 0)
-    await wait_for_weights(1, 1, 1, 0)
+    await wait_for_weights(1, 1, 1)
     assert {await pick() for _ in range(200)} == {1, 2, 3}
     assert [host["weight"] for host in await java.list("stock", "B")] == [0]
     assert await java.select("stock", "B") == []

@@ -190,7 +190,7 @@ async def test_pod_on_the_host_network_is_reported_and_hides_nothing(scene):
 
 async def test_doctor_names_spring_callers_until_their_pod_is_annotated(scene):
     async def callers():
-        return (await scene.first.request("GET", "/nacos-clients"))[1]["spring_callers"]
+        return (await scene.first.request("GET", "/client-problems"))[1]["spring_callers"]
 
     application = await scene.start_application(service="gateway", metadata=SPRING)
     await application.subscribe("gateway")

@@ -505,7 +505,7 @@ class _Server:
 
     async def _check_nacos_clients(self) -> AsyncIterator[Finding]:
         try:
-            report = await self._api.fetch_json("/nacos-clients", NacosClientReport, scoped=False)
+            report = await self._api.fetch_json("/client-problems", NacosClientReport, scoped=False)
         except click.ClickException as error:
             if not (isinstance(error, RefusedError) and error.code == "not_found"):  # an older registry
                 yield Finding("warning", "Nacos clients", f"could not be checked: {error.message}")

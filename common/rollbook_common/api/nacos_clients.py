@@ -1,4 +1,4 @@
-"""Response types for ``GET /nacos-clients``."""
+"""Response types for ``GET /client-problems``."""
 
 from __future__ import annotations
 

@@ -153,10 +153,10 @@ class SplitWeights:
             self._is_counting = False
             self._nacos.finish_counting()
             self._dubbo.finish_counting()
-        return [i if i.port == NO_PORT else self._derive(i) for i in instances if not self._is_omitted(i)]
+        return [i if i.port == NO_PORT else self._derive(i) for i in instances]
 
-    def _is_omitted(self, instance: Instance) -> bool:
-        """Omit the subsets at 0%, because some callers, such as Higress, turn a weight of 0 into 1.
+    def should_omit(self, instance: Instance) -> bool:
+        """Return whether to omit a subset at 0%, because callers such as Higress turn a weight of 0 into 1.
 
         Dubbo providers stay listed, so that tagged calls still reach them. Nothing is omitted if no other
         instance can serve, because some clients ignore an empty list.

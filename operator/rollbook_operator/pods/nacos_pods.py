@@ -61,6 +61,10 @@ UNREGISTERED_NOTE: Final = (
 )
 
 
+def _compute_expiry(pod: Mapping[str, Any]) -> float:
+    return (read_timestamp(pod, "deletionTimestamp") or math.inf) + TERMINATION_LEEWAY
+
+
 @dataclasses.dataclass
 class _ReportedPod:
     """A pod and its published reports. All times are Unix timestamps.
@@ -105,8 +109,7 @@ class NacosPodReporter:
         """Update a pod's reports. Return whether its instances follow it, which includes opening its gate."""
         metadata = pod["metadata"]
         uid, namespace, name = metadata["uid"], metadata["namespace"], metadata["name"]
-        expires_at = (read_timestamp(pod, "deletionTimestamp") or math.inf) + TERMINATION_LEEWAY
-        if not is_nacos_pod(pod) or expires_at <= self._wall():
+        if not is_nacos_pod(pod) or _compute_expiry(pod) <= self._wall():
             self._forget_pod(uid)
             return False
         if pod["spec"].get("hostNetwork"):
@@ -115,7 +118,7 @@ class NacosPodReporter:
             )
             return False
         known = self._pods.setdefault(uid, _ReportedPod(namespace, name))
-        known.expires_at = expires_at
+        known.expires_at = _compute_expiry(pod)
         state = read_pod_state(pod)
         self._set_reports(known, [check_local_entry(report) for report in create_pod_reports(pod, state)])
         if not awaits_gate or state is not ReportedState.READY:

@@ -157,7 +157,7 @@ def form(names, label, make_fields, expected=HANDLED, **options):
 http(
     [
         "GET /{healthz,readyz,cluster,drift,disagreements,rejections,metrics,namespaces,users,permissions}",
-        "GET /nacos-clients",
+        "GET /client-problems",
     ],
     quick=True,
 )

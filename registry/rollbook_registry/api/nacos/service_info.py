@@ -101,6 +101,7 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     transport: NacosTransport
     clusters: str = ""
     healthy_only: bool = False
+    is_for_bridge: bool = False  # a bridge would mistake an omitted copy for one that was lost
 
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
         clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
@@ -128,7 +129,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         instances = service.instances.values() if service else ()
         shown = query.select_instances(instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
-        if service and service.healthy < len(instances) and not protected:
+        if service and service.healthy < len(instances) and not (protected or query.is_for_bridge):
             finish_steps(self._omit_unready(key, shown))
         if settings.balancing.split:
             finish_steps(_apply_split(shown, list(instances), query, settings, protected=protected))
@@ -155,7 +156,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         has_unhealthy = service.healthy < len(instances)
         shown = yield from select_in_parts(instances, query.select_instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
-        if has_unhealthy and not protected:
+        if has_unhealthy and not (protected or query.is_for_bridge):
             yield from (b"" for _ in self._omit_unready(key, shown))
         if settings.balancing.split:
             yield from (b"" for _ in _apply_split(shown, instances, query, settings, protected=protected))
@@ -268,7 +269,7 @@ def _apply_split(
         yield
     shown.clear()
     for part in parts:
-        shown.extend(weights.apply(part))
+        shown.extend([i for i in weights.apply(part) if query.is_for_bridge or not weights.should_omit(i)])
         yield
 
 

@@ -175,9 +175,9 @@ async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbo
 
 
 async def test_bridge_imports_the_registered_weights(rollbook, registry):
-    await rollbook("split", "orders", "version=v2", "0%")
+    await rollbook("split", "orders", "version=v2", "20%")
     hosts = msgspec.convert(await nacos_hosts(registry), list[GrpcInstance])
-    assert [host.weight for host in hosts] == [1, 1, 0]
+    assert [host.weight for host in hosts] == [2, 2, 1]
     imported = [(i.weight, i.metadata) for i in map(decode_instance, hosts)]
     assert imported == [(2, {"version": version}) for version in ("v1", "v1", "v2")]
 

@@ -149,7 +149,7 @@ class DiagnosticsApi:
             ),
             Route(
                 "GET",
-                "/nacos-clients",
+                "/client-problems",
                 handler=self.list_nacos_client_problems,
                 responses=(
                     ResponseSpec(200, "The matching clients on all replicas.", type=NacosClientReport),

@@ -94,6 +94,10 @@ class GrpcPeer(NamedTuple):
     config_client: ConfigClient = ANY_CLIENT
     reported_ip: str = ""
 
+    @property
+    def is_bridge(self) -> bool:
+        return self.user_agent.startswith(BRIDGE_USER_AGENT)
+
 
 class PushId(NamedTuple):
     """The ``requestId`` of a push. The client echoes it, so it identifies the list being acknowledged."""
@@ -117,10 +121,12 @@ class PushId(NamedTuple):
 class GrpcPushEncoder:
     """Encodes pushes for subscribers that share a cluster filter. Every push contains the full list."""
 
-    def __init__(self, service_info_cache: ServiceInfoCache, clusters: str) -> None:
-        self.subprotocol = f"nacos.grpc/{clusters}"
+    def __init__(
+        self, service_info_cache: ServiceInfoCache, clusters: str, *, is_for_bridge: bool = False
+    ) -> None:
+        self.subprotocol = f"nacos.{'bridge' if is_for_bridge else 'grpc'}/{clusters}"
         self._service_info_cache = service_info_cache
-        self._query = ServiceInfoQuery(NacosTransport.GRPC, clusters)
+        self._query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=is_for_bridge)
 
     @property
     def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
@@ -180,7 +186,7 @@ class GrpcSubscriber(Subscriber):
 
     def describe_split_support(self) -> str:
         # Nacos clients receive a split as weights, but a bridge restores the registered weights.
-        return NO_SUPPORT if self._connection.peer.user_agent.startswith(BRIDGE_USER_AGENT) else FULL_SUPPORT
+        return NO_SUPPORT if self._connection.peer.is_bridge else FULL_SUPPORT
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         return self._connection.published_entries
@@ -258,7 +264,7 @@ class NacosConnection:
             peer.config_client,
             send=stream.send_payload,
             clock=clock,
-            is_application=not peer.user_agent.startswith(BRIDGE_USER_AGENT),
+            is_application=not peer.is_bridge,
         )
 
     @property
@@ -524,7 +530,9 @@ class NacosConnection:
                     f"cannot subscribe to {key}: a connection can have at most {MAX_CLUSTER_FILTERS} "
                     "cluster filters",
                 )
-            encoding = GrpcPushEncoder(self._context.service_info_cache, clusters)
+            encoding = GrpcPushEncoder(
+                self._context.service_info_cache, clusters, is_for_bridge=self.peer.is_bridge
+            )
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
         subscriber.can_read = can_read

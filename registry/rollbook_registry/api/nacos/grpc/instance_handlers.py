@@ -128,7 +128,9 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest
     ) -> messages.NacosResponse:
         healthy_only = bool(request.healthy_only or request.health_only)
-        query = ServiceInfoQuery(NacosTransport.GRPC, request.cluster or "", healthy_only)
+        query = ServiceInfoQuery(
+            NacosTransport.GRPC, request.cluster or "", healthy_only, connection.peer.is_bridge
+        )
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
         return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
@@ -166,7 +168,8 @@ class NamingRequestHandlers:
         if not request.subscribe:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
-        data = await self._encode_list(connection, key, ServiceInfoQuery(NacosTransport.GRPC, clusters))
+        query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
+        data = await self._encode_list(connection, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:

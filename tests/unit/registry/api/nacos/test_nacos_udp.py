@@ -110,7 +110,7 @@ async def test_changing_only_the_traffic_split_causes_a_push(registry, listen):
     for n in (1, 2):
         await Nacos(registry).ok("POST", "/ns/instance", **INSTANCE, port=n, metadata=f"version=v{n}")
     await subscribe(registry, client)
-    for percent, weights in [(20, [4, 1]), (0, [1, 0]), (None, [1, 1])]:
+    for percent, weights in [(20, [4, 1]), (0, [1]), (None, [1, 1])]:
         split = [] if percent is None else [{"selector": "version=v2", "percent": percent}]
         await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
         await until(lambda weights=weights: pushed_weights() == weights)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook import protocol
+from rollbook_common.nacos.messages import BRIDGE_USER_AGENT
 
 
 async def register(registry, *entries):
@@ -43,3 +45,16 @@ async def test_unhealthy_instance_of_a_nacos_client_outside_a_pod_stays_listed(r
         "POST", "/nacos/v1/ns/instance?serviceName=orders&ip=10.0.0.1&port=1&healthy=false"
     )
     assert await look_up(registry) == {1: False, 2: True}
+
+
+async def test_subset_at_zero_percent_is_omitted_except_for_dubbo_providers_and_for_a_bridge(start):
+    registry = await start(nacos_grpc=True, grpc_port=0)
+    canary = {"track": "canary"}
+    dubbo = canary | {"dubbo.metadata.revision": "1", "dubbo.tag": "gray"}
+    await register(registry, an_entry(1), an_entry(2, metadata=canary), an_entry(3, metadata=dubbo))
+    split = [{"selector": "track=canary", "percent": 0}]
+    await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
+    port = registry.server.grpc_port
+    async with connected(port) as caller, connected(port, clientVersion=BRIDGE_USER_AGENT) as bridge:
+        assert ports((await caller.subscribe())[1]["serviceInfo"]) == [1, 3]
+        assert ports((await bridge.subscribe())[1]["serviceInfo"]) == [1, 2, 3]
