@@ -84,6 +84,7 @@ nav:
   - Nacos applications:
       - guides/spring-boot.md
       - guides/dubbo.md
+      - guides/nacos-rolling-updates.md
       - guides/migrate-from-nacos.md
       - guides/import-from-nacos.md
   - Tools:
