@@ -40,7 +40,9 @@ _SECTIONS: Final = {
     "Configurations": r"/config(?!.*/gray).*",
     "Gray releases": r".*/gray.*",
     "Users and roles": r"/(users|roles|permissions).*",
-    "Diagnostics": r".*/(events|explain|split-callers|drift|rejections|cluster)|/outages.*",
+    "Diagnostics": (
+        r".*/(events|explain|split-callers|pods|client-problems|drift|rejections|cluster)|/outages.*"
+    ),
     "Other routes": r".*",
 }
 

@@ -306,8 +306,7 @@ class OperatorApp:
             },
             "events": event_recorder.post_queued_events,
             "readiness gates": gates.patch_queued_pods,
-            "pod reports": nacos_pods.expire_reports,
-            "gates of Nacos clients": nacos_pods.open_gates,
+            "pod reports": nacos_pods.expire_reports_and_open_gates,
             "foreign addresses": lambda: nacos_pods.report_foreign_addresses(
                 registry_client, interval=interval
             ),

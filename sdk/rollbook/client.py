@@ -748,7 +748,7 @@ class Client:
         return done.complete
 
     async def pod_barrier(self, uid: str, state: str, *, timeout: float) -> protocol.Done:
-        """Send a barrier for the instances of a pod's Nacos clients. Only the operator and sidecars do so."""
+        """Send a barrier for a pod's Nacos instances. Only the operator and sidecars call this method."""
         self._require_running()
         return await self._wait_for_answer(
             self.session.request_barrier((), timeout, pod=uid, pod_state=state)

@@ -14,9 +14,10 @@ from tests.support.nacos.bridged_registries import Sides, run_to_completion
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.network.ports import free_port
 from tests.support.registry import servers
-from tests.support.registry.catalog import an_entry
+from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.replicas import replicas
 
+from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, ReportedState, make_pod_report
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
 pytestmark = pytest.mark.slow
@@ -157,6 +158,32 @@ async def test_sidecar_drains_without_the_operator_and_lets_a_restarted_containe
     assert await scene.offered() == [OTHER_PORT]
 
 
+async def test_readiness_applies_for_as_long_as_the_operator_sends_heartbeats(scene):
+    await scene.create_pod(ready=False)
+    await scene.start_application()
+    service = scene.second.catalog.get_service(ORDERS)
+    version = service.version
+    await asyncio.sleep(READINESS_TTL + 1)
+    assert (service.healthy, service.version) == (1, version)
+    await scene.operator.end()
+    await servers.until(lambda: service.healthy == 2, 40)
+
+
+async def test_pod_is_served_after_the_operator_is_lost_together_with_its_replica(tmp_path):
+    async with replicas(tmp_path, 3, orphan_ttl=600, unhealthy_after=60, remove_after=120) as group:
+        first, *others = await group.ready()
+        operator = await first.client(kind="operator", epoch=1)
+        operator.put(make_pod_report("pod", "10.0.0.1", ReportedState.UNREADY))
+        (await others[0].client()).put(an_entry())
+
+        def count_healthy():
+            return [(service := r.catalog.get_service(ORDERS)) and service.healthy for r in others]
+
+        await servers.until(lambda: count_healthy() == [0, 0])
+        first.halt_replication()
+        await servers.until(lambda: count_healthy() == [1, 1], 40)
+
+
 async def test_drain_of_a_pod_that_the_operator_has_not_reported_does_not_succeed(scene):
     await scene.create_pod()
     await scene.start_sidecar(OWNER="unreported", DRAIN_TIMEOUT="1s")
@@ -172,13 +199,15 @@ async def test_gate_waits_for_an_instance_at_the_address_of_the_pod(scene):
     # The other instance was registered from the pod's address, but under a different one.
     await scene.wait_for_event("ForeignAddress")
     assert "pod shop/orders-1: the application registered" in await scene.run_cli("doctor")
+    disabled = await scene.start_application(enabled=False)
     await asyncio.sleep(4)
     assert not is_gate_open()
+    await disabled.close()
     await scene.start_application()
     await servers.until(is_gate_open, 60)
 
 
-async def test_pod_on_the_host_network_is_reported_and_hides_nothing(scene):
+async def test_host_network_pod_gets_a_warning_and_stays_in_service(scene):
     pod = pod_at("orders-1", POD_PORT)
     pod["metadata"]["annotations"] = {"rollbook.io/nacos-client": "spring"}
     pod["spec"]["hostNetwork"], pod["status"]["conditions"] = True, []
@@ -211,10 +240,9 @@ async def test_linger_that_exceeds_the_grace_period_keeps_the_instance_out_of_se
     await caller.subscribe()
     drain = asyncio.create_task(scene.call_hook("wait"))
     assert ports(await caller.pushed()) == [OTHER_PORT]
-    comeback = asyncio.create_task(caller.call.read())
-    await asyncio.wait([drain, comeback], return_when=asyncio.FIRST_COMPLETED)
+    # The application is never stopped, so it returns to service, but only after the drain has ended.
+    await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
     assert drain.result() == "acknowledged"
-    await comeback  # the application was not stopped after all
 
 
 async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with_the_pod(launcher, tmp_path):
@@ -252,7 +280,9 @@ async def test_bridge_exports_only_while_the_pod_is_ready_and_overrides_end_with
         launcher.kube.put(pod)
         await wait_for_exports(1)
 
-        await take_offline()
+        at = f"--at=127.0.0.1:{sides.local.http_port}"
+        await run_to_completion(sys.executable, "-m", "rollbook_cli", at, "offline", "orders", "orders-1")
+        assert (await get(sides.local, "/overrides"))["overrides"]
         launcher.kube.delete("shop", "orders-1")
         await wait_for_no_overrides()
         await take_offline()

@@ -24,7 +24,8 @@ def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
             f"these applications may keep calling a drained instance for 35 seconds: {names}",
             (
                 "Annotate their pods with `rollbook.io/nacos-client: spring`, or set "
-                "spring.cloud.loadbalancer.cache.ttl=1s in their configuration, which this check cannot see. "
+                "spring.cloud.loadbalancer.cache.ttl=1s in their configuration. This check cannot detect "
+                "that setting, so the warning will remain. "
                 "Alternatively, give their providers `rollbook.io/linger: 36s` and a longer grace period."
             ),
         )

@@ -19,7 +19,7 @@ from rollbook_cli.connection.namespace_titles import (
     warn_of_unknown_namespace,
 )
 from rollbook_cli.output.formats import TABLE, WIDE, output_option, print_result, select_fields
-from rollbook_cli.services.instance_selection import is_named_instance
+from rollbook_cli.services.instance_selection import find_pod_keys, is_named_instance
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.responses import ExplainedInstance, RecentEvents, ServiceEvent, ServiceEvents
@@ -45,13 +45,8 @@ async def explain_instances(api: ApiClient, service: str, which: str, output: st
     instances = (await api.fetch_json(service_url_path(service), ServiceList)).instances
     if not instances:
         await print_hints(api, service)
-    keys = [str(each.key) for each in instances if is_named_instance(which, each)]
-    if which and not keys and ":" not in which:
-        # If an application registered itself, only the explanation names its pod.
-        for each in (i for i in instances if i.ephemeral and not i.owner):
-            found = await api.fetch_json(f"{instance_url_path(service, each.key)}/explain", ExplainedInstance)
-            if (found.explanation.pod_name or "").partition("/")[2] == which:
-                keys.append(each.key)
+    of_pod = await find_pod_keys(api, service, which)
+    keys = [str(each.key) for each in instances if is_named_instance(which, each) or each.key in of_pod]
     if which and not keys:
         # The registry can still explain a removed instance, but only by its key, which contains a colon.
         if ":" not in which:

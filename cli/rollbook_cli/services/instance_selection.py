@@ -16,7 +16,9 @@ from rollbook.model import Instance, ServiceList
 from rollbook.model.identifiers import InstanceKey, format_instance_key, parse_instance_key
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import INSTANCE_NAME
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.missing_service_hints import add_hints
+from rollbook_common.api.nacos_clients import InstancePods
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
@@ -55,7 +57,19 @@ async def find_present_keys(api: ApiClient, service: str, which: str) -> list[st
         key = format_instance_key(**parse_instance_key(which)._asdict())
     except Problem:
         key = InstanceKey("")
-    return [str(each.key) for each in found if is_named_instance(which, each) or each.key == key]
+    of_pod = await find_pod_keys(api, service, which)
+    return [str(i.key) for i in found if is_named_instance(which, i) or i.key == key or i.key in of_pod]
+
+
+async def find_pod_keys(api: ApiClient, service: str, name: str) -> set[str]:
+    """Return the keys of the instances that a pod's application has registered itself."""
+    if not name or ":" in name:
+        return set()
+    try:
+        found = await api.fetch_json(f"{service_url_path(service)}/pods", InstancePods)
+    except RefusedError:
+        return set()  # sidecars and older registries do not have the route
+    return {key for key, pod in found.pods.items() if pod == name}
 
 
 async def describe_missing_instance(api: ApiClient, service: str, which: str) -> str:

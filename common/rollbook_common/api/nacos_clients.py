@@ -1,4 +1,4 @@
-"""Response types for ``GET /client-problems``."""
+"""Response types for ``GET /client-problems`` and ``GET /services/{service}/pods``."""
 
 from __future__ import annotations
 
@@ -12,6 +12,12 @@ FOREIGN_ADDRESS_ADVICE: Final = (
     "Remove the setting that overrides the address, such as spring.cloud.nacos.discovery.ip or "
     "DUBBO_IP_TO_REGISTRY."
 )
+
+
+class InstancePods(msgspec.Struct, frozen=True, kw_only=True):
+    """The pod name for each instance key, for the instances that follow a pod without being owned by it."""
+
+    pods: dict[str, str]
 
 
 class ForeignAddress(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,7 +38,8 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     """The Nacos clients whose setup can fail calls during a rolling update.
 
     Attributes:
-        foreign_addresses: Up to 1,000 pods with the annotation `rollbook.io/nacos-client` for each replica.
+        foreign_addresses: One instance for each annotated pod that registered an address other than its own.
+            Each replica reports up to 1,000.
         spring_callers: One instance of each Spring Cloud application that subscribes to another service and
             is not known to have a short load balancer cache, up to 1,000 for each replica.
         missing_replicas: The replicas that did not respond or are too old to report their clients.

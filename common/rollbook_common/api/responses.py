@@ -146,7 +146,6 @@ class InstanceExplanation(msgspec.Struct, kw_only=True, frozen=True):
     """The reasons for an instance's current state, or for its absence from the instance list.
 
     `pod` is `closed` for a terminating pod, `fenced` for a pod that is confirmed gone, and otherwise empty.
-    `pod_name` is `namespace/name` if the application in a known pod registered the instance itself.
     """
 
     instance: Instance | None
@@ -154,7 +153,6 @@ class InstanceExplanation(msgspec.Struct, kw_only=True, frozen=True):
     pod: str
     entries: list[EntryExplanation]
     override: OverrideExplanation | None = None
-    pod_name: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class DriftingPod(msgspec.Struct, kw_only=True, frozen=True):

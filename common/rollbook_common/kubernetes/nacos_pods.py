@@ -20,8 +20,12 @@ from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 REPORT_NAMESPACE: Final = CLAIM_NAMESPACE
 REPORT_SERVICE: Final = "nacos-pods"
 
-OPERATOR_RECONNECT_TIME: Final = 7.0
-"""Seconds for which the readiness that an operator reported still applies after it has disconnected."""
+READINESS_TTL: Final = 7.0
+"""Seconds after the operator's last heartbeat for which the readiness that it reported still applies.
+
+Until then, a pod that has become ready stays hidden, so the drain of the pod that it replaces has to wait.
+The value must therefore be less than the default drain timeout.
+"""
 
 STATE_KEY: Final = "state"
 CREATED_KEY: Final = "created"

@@ -33,8 +33,13 @@ def is_pod_ready(pod: Mapping[str, Any]) -> bool:
     conditions = _condition_statuses(pod)
     if not awaits_readiness_gate(pod):
         return conditions.get("Ready") == "True"
-    gates = {gate["conditionType"] for gate in pod["spec"]["readinessGates"]} - {REGISTERED_CONDITION}
-    return all(conditions.get(kind) == "True" for kind in {"ContainersReady", *gates})
+    return conditions.get("ContainersReady") == "True" and are_other_gates_open(pod)
+
+
+def are_other_gates_open(pod: Mapping[str, Any]) -> bool:
+    conditions = _condition_statuses(pod)
+    gates = {gate["conditionType"] for gate in pod["spec"].get("readinessGates") or []}
+    return all(conditions.get(kind) == "True" for kind in gates - {REGISTERED_CONDITION})
 
 
 def count_restarts(pod: Mapping[str, Any]) -> int:

@@ -16,6 +16,7 @@ from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
 )
 from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.nacos_pods import is_nacos_pod
 from rollbook_operator.core.pod_entries import (
     cluster_from_zone,
     read_sidecar_environment,
@@ -52,7 +53,9 @@ def create_exclusion_entries(
     if variables is None:
         given, labels = metadata.get("annotations") or {}, metadata.get("labels") or {}
         switched_off = (
-            pod_annotations.REGISTER in given and labels.get(pod_annotations.MANAGED_LABEL) == "true"
+            pod_annotations.REGISTER in given
+            and labels.get(pod_annotations.MANAGED_LABEL) == "true"
+            and not is_nacos_pod(pod)  # such a pod has the label even if it was never registered
         )
         if message != REASON_DEBUG_COPY and not switched_off:
             return ()

@@ -10,7 +10,7 @@ import msgspec
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, SHORT_CACHE_KEY, ReportedState, make_pod_report
-from rollbook_common.kubernetes.pods import is_pod_ready, pod_addresses
+from rollbook_common.kubernetes.pods import are_other_gates_open, is_pod_ready, pod_addresses
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, parse_nacos_clients
 from rollbook_operator.core.pod_entries import read_sidecar_environment
 from rollbook_operator.core.spring_cache import has_short_cache
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def is_nacos_pod(pod: Mapping[str, Any]) -> bool:
-    """Check the sidecar as well as the annotation, because its drain relies on the operator's reports."""
+    """Return whether the pod needs reports. Its sidecar needs them even if the annotation was removed."""
     if "ROLLBOOK_NACOS_CLIENT" in (read_sidecar_environment(pod) or {}):
         return True
     try:
@@ -51,7 +51,7 @@ def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     sidecars = [c for c in spec.get("initContainers") or [] if c.get("restartPolicy") == "Always"]
     required = {container["name"] for container in (*spec["containers"], *sidecars)} - {SIDECAR_CONTAINER}
     statuses = [*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ())]
-    return required <= {each["name"] for each in statuses if each.get("ready")}
+    return are_other_gates_open(pod) and required <= {each["name"] for each in statuses if each.get("ready")}
 
 
 def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Entry]:

@@ -1,6 +1,6 @@
 """Shortens the cache of Spring Cloud LoadBalancer, which keeps each instance list for 35 seconds by default.
 
-The Nacos client acknowledges a change before this cache expires, so only the linger time covers it.
+The Nacos client acknowledges a change immediately, so this cache must expire within the linger time.
 """
 
 from __future__ import annotations

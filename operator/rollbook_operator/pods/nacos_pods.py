@@ -16,6 +16,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, check_local_entry
 from rollbook_common.api.nacos_clients import FOREIGN_ADDRESS_ADVICE
 from rollbook_common.kubernetes.nacos_pods import (
+    READINESS_TTL,
     STATE_KEY,
     InstancesState,
     ReportedState,
@@ -36,14 +37,15 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.operator")
 
+HEARTBEAT_INTERVAL: Final = READINESS_TTL / 7
 POLL_INTERVAL: Final = 1.0
 MAX_CONCURRENT_BARRIERS: Final = 8
 BARRIER_TIMEOUT: Final = 15.0
 
 REGISTRATION_TIME: Final = 2.0
-"""Seconds between an application's first instance and the opening of its gate, because Dubbo adds more."""
+"""Seconds to keep a gate closed after the first registration, because Dubbo registers several services."""
 
-UNREGISTERED_WARNING_DELAY: Final = 30.0
+GATE_WARNING_DELAY: Final = 30.0
 
 STOPPED_RETENTION: Final = 5.0
 """Seconds to keep reporting a pod that is gone, so that all replicas remove its instances first."""
@@ -55,10 +57,14 @@ HOST_NETWORK_NOTE: Final = (
     f"despite {NACOS_CLIENT}, the application's instances do not follow the pod's readiness and are not "
     "drained, because a pod on the host network shares its address with other processes"
 )
-UNREGISTERED_NOTE: Final = (
-    "the readiness gate stays closed, because the application has not registered an instance at the pod's "
-    f"address. Check its Nacos settings, or remove {READINESS_GATE} if it only calls other services"
-)
+_GATE_OBSTACLES: Final[dict[str, str]] = {
+    InstancesState.NONE: (
+        "the application has not registered an instance at the pod's address. Check its Nacos settings, or "
+        f"remove {READINESS_GATE} if it only calls other services"
+    ),
+    InstancesState.UNREADY: "the application's instances are disabled, are unhealthy, or have a weight of 0",
+    "": "a subscriber or a registry replica has not acknowledged the application's instances",
+}
 
 
 def _compute_expiry(pod: Mapping[str, Any]) -> float:
@@ -70,7 +76,7 @@ class _ReportedPod:
     """A pod and its published reports. All times are Unix timestamps.
 
     Attributes:
-        gate_since: When the pod's containers became ready, or ``None`` if it is not waiting for its gate.
+        gate_since: When the pod was first seen to be ready, or ``None`` if it is not waiting for its gate.
         serving_since: When the registry first confirmed that subscribers had received its instances.
     """
 
@@ -80,6 +86,7 @@ class _ReportedPod:
     expires_at: float = math.inf
     gate_since: float | None = None
     serving_since: float = math.inf
+    gate_check: asyncio.Task[None] | None = None
 
 
 class NacosPodReporter:
@@ -106,7 +113,7 @@ class NacosPodReporter:
         self._barrier_slots = asyncio.Semaphore(MAX_CONCURRENT_BARRIERS)
 
     def update_pod(self, pod: Mapping[str, Any], *, awaits_gate: bool) -> bool:
-        """Update a pod's reports. Return whether its instances follow it, which includes opening its gate."""
+        """Update a pod's reports. Return whether this reporter tracks the pod and will open its gate."""
         metadata = pod["metadata"]
         uid, namespace, name = metadata["uid"], metadata["namespace"], metadata["name"]
         if not is_nacos_pod(pod) or _compute_expiry(pod) <= self._wall():
@@ -143,26 +150,27 @@ class NacosPodReporter:
 
     def handle_session_event(self, event: events.Event) -> None:
         match event:
+            case events.Confirmed() if self._pods:
+                # Reapply the interval, because attaching to a lease resets it to the registry's default.
+                session = self._client.session
+                session.heartbeat_interval = min(session.heartbeat_interval, HEARTBEAT_INTERVAL)
             case events.Rejected(ref, problem) if is_pod_report(ref):
                 note = f"the registry rejected the report of the pod's state: {problem.detail}"
                 self._warn(get_reported_pod(ref), REGISTRATION_REFUSED, note)
             case _:
                 pass
 
-    async def expire_reports(self) -> None:
-        while True:
-            await asyncio.sleep(POLL_INTERVAL)
-            now = self._wall()
-            for uid in [uid for uid, known in self._pods.items() if known.expires_at <= now]:
-                self._forget_pod(uid)
-
-    async def open_gates(self) -> None:
-        while True:
-            await asyncio.sleep(POLL_INTERVAL)
-            async with asyncio.TaskGroup() as checks:
-                for uid, known in self._pods.items():
-                    if known.gate_since is not None and self._client.connected:
-                        checks.create_task(self._check_gate(uid, known))
+    async def expire_reports_and_open_gates(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await asyncio.sleep(POLL_INTERVAL)
+                now = self._wall()
+                for uid, known in list(self._pods.items()):
+                    is_checking = known.gate_check is not None and not known.gate_check.done()
+                    if known.expires_at <= now:
+                        self._forget_pod(uid)
+                    elif known.gate_since is not None and self._client.connected and not is_checking:
+                        known.gate_check = tasks.create_task(self._check_gate(uid, known))
 
     async def report_foreign_addresses(self, registry: RegistryClient, *, interval: float) -> None:
         while True:
@@ -179,7 +187,7 @@ class NacosPodReporter:
 
     async def _check_gate(self, uid: str, known: _ReportedPod) -> None:
         try:
-            # An older registry never responds to this request.
+            # An older registry rejects this request without naming its ID, so no response would arrive.
             async with self._barrier_slots, asyncio.timeout(BARRIER_TIMEOUT + 1):
                 done = await self._client.pod_barrier(
                     uid, InstancesState.SERVING.value, timeout=BARRIER_TIMEOUT
@@ -196,8 +204,9 @@ class NacosPodReporter:
         if now - known.serving_since >= REGISTRATION_TIME:
             known.gate_since = None
             self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
-        elif done.pod_state == InstancesState.NONE and now - known.gate_since >= UNREGISTERED_WARNING_DELAY:
-            self._warn(uid, "NotRegistered", UNREGISTERED_NOTE)
+        elif not done.complete and now - known.gate_since >= GATE_WARNING_DELAY:
+            obstacle = _GATE_OBSTACLES.get(done.pod_state, f"the pod's instances are {done.pod_state}")
+            self._warn(uid, "NotRegistered", f"the readiness gate stays closed, because {obstacle}")
 
     def _set_reports(self, known: _ReportedPod, reports: list[Entry]) -> None:
         diff = diff_entries(reports, known.reports)

@@ -76,7 +76,7 @@ class ApiSettings(
         "Maximum number of instances that one session or Nacos gRPC connection can register.",
         minimum=1,
         maximum=1_000_000,
-        formula="Allow for all registered pods in the Kubernetes cluster, because the operator registers "
+        formula="Allow for all annotated pods in the Kubernetes cluster, because the operator registers "
         "them over a single session.",
     )
     idle_timeout: float = setting(

@@ -113,9 +113,7 @@ class ExpiryCommands:
                 self._entries.remove_lease_entry(lease, lease_entry, EventReason.EXPIRED, now)
                 continue
             if not lease_entry.silent and silence >= lease_entry.silence_limit:
-                lease_entry.silent = True
-                lease.silent_count += 1
-                self._entries.record_entry_change(lease, lease_entry, EventReason.SILENT)
+                self._entries.mark_entry_silent(lease, lease_entry)
             if not overdue:
                 rest.append(lease_entry)
             elif not lease.protected:

@@ -107,7 +107,7 @@ class Drain:
             case Disconnected():
                 self._disconnected = True
                 if self._nacos_instances is not None:
-                    # The client would send the report again, and it would then cover the new process too.
+                    # After reconnecting, the client would resend the report and drain the new process too.
                     self._nacos_instances.forget_restart()
             case Connected() if self._disconnected:
                 self._disconnected = False
@@ -167,7 +167,7 @@ class Drain:
         log.info("drained", outcome=outcome, waited=result.waited, lingered=result.lingered)
         self._completed_at_pod_end = self._pod_terminating
         if not self._pod_terminating:
-            # The application is stopped only now, so its grace period must not include the linger time.
+            # The application receives SIGTERM after the linger time, so its grace period starts now.
             self.on_drain_end()
             if self._nacos_instances is not None:
                 self._nacos_instances.expect_restart()

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from rollbook_common.kubernetes.nacos_pods import (
-    OPERATOR_RECONNECT_TIME,
+    READINESS_TTL,
     InstancesState,
     ReportedState,
     make_pod_report,
@@ -23,9 +23,9 @@ OWN_HOOK_DELAY: Final = 1.0
 class NacosInstances:
     """Makes sure that the registry knows about a drain, by publishing a pod report if the operator does not.
 
-    When the pod terminates, the operator should report it first. It sees the replacement pod become ready
-    before that, so the service always has an instance. If the operator is away, the sidecar waits until the
-    registry ignores the readiness that the operator last reported, which has the same effect.
+    When the pod terminates, the operator should report it first. The operator reports that the replacement is
+    ready before it reports the termination, so the service always has an instance. If the operator is away,
+    the sidecar waits until the registry ignores the last reported readiness, which has the same effect.
 
     The operator cannot see that the kubelet is about to restart a single container, so in that case the
     sidecar's report is the only one.
@@ -39,7 +39,7 @@ class NacosInstances:
         self._draining = make_pod_report(pod, ip, ReportedState.DRAINING)
         self._stopped = make_pod_report(pod, ip, ReportedState.STOPPED)
         # Leave a fifth of the drain timeout for subscribers to acknowledge the change.
-        self._operator_delay = min(OPERATOR_RECONNECT_TIME + 1, 0.8 * drain_timeout)
+        self._operator_delay = min(READINESS_TTL + 1, 0.8 * drain_timeout)
         self._grace_period = grace_period
         self._removal: asyncio.TimerHandle | None = None
 

@@ -168,7 +168,12 @@ http(["GET /outages", "DELETE /outages/{service}"])
 http("GET /config-deliveries")
 http("GET /events", query={"limit": 200})
 http("GET /services", query={"size": 500, "page": 50})
-http(["GET /services/{service}{,/events,/split-callers}", "GET /services/{service}/instances/{key}/explain"])
+http(
+    [
+        "GET /services/{service}{,/events,/split-callers,/pods}",
+        "GET /services/{service}/instances/{key}/explain",
+    ]
+)
 http("GET /services/{service}", "longest selector", {"selector": ",".join(f"!k{n}" for n in range(32))})
 http(
     ["GET /services/{service}/settings", "GET /services/{service}/instances/{key}/override"], expected=HANDLED

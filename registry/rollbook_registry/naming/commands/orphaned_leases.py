@@ -50,6 +50,18 @@ class OrphanCommands:
                 self._leases.acquire_lease(lease.id, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
         self._leases.commit_command(now)
 
+    def silence_pod_reports(self, origin: int, now: float) -> None:
+        """Take over a lost replica's pod reports, so that their frozen state does not hide ready pods."""
+        for lease in self._leases.list_operator_leases():
+            if lease.origin != origin or not lease.orphan:
+                continue
+            reports = [e for e in lease.entries.values() if e.is_pod_report and not e.silent]
+            if reports:
+                self._leases.acquire_lease(lease.id, kind=lease.kind, term=0, epoch=lease.epoch, now=now)
+            for report in reports:
+                self._entries.mark_entry_silent(lease, report)
+        self._leases.commit_command(now)
+
     def suspend_session_expiry(self, now: float) -> None:
         """Suspend the expiry of session leases after an isolated replica has redirected its clients.
 

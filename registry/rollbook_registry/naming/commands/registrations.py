@@ -9,7 +9,6 @@ import contextlib
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from rollbook.errors import Problem
-from rollbook_common.kubernetes.nacos_pods import OPERATOR_RECONNECT_TIME
 from rollbook_registry.naming.model.events import Event, EventReason, LeaseChanged
 from rollbook_registry.naming.model.leases import NO_REFS, Lease, LeaseEntry, LeaseKind, Registration
 from rollbook_registry.naming.model.merge import group_key
@@ -126,8 +125,6 @@ class RegistrationCommands:
         lease.holder = None
         if redirected and lease.kind is LeaseKind.CONNECTION:
             lease.last_heartbeat += self._timings.reconnection_grace
-        if lease.kind.is_operator:
-            self._shorten_pod_reports(lease, now)
         self._pending_writes.schedule_write(lease)
         self._events.append(LeaseChanged(id_, lease.term, EventReason.DETACHED))
         # Each gRPC connection has its own lease, so the client may already have registered the same instances
@@ -140,18 +137,6 @@ class RegistrationCommands:
                 lease, EventReason.SUPERSEDED if superseded else EventReason.DETACHED, now
             )
         self._leases.commit_command(now)
-
-    def _shorten_pod_reports(self, lease: Lease, now: float) -> None:
-        """Let a disconnected operator's pod reports fall silent early, unless it registers them again.
-
-        Until then, a pod that has become ready stays hidden. The delay leaves time to reconnect, but it is
-        shorter than the time for which the sidecar of the pod's predecessor waits for the operator.
-        """
-        reports = [e for e in lease.entries.values() if e.is_pod_report]
-        for report in reports:
-            silence = now - lease.last_heartbeat_of(report)
-            report.unhealthy_after = min(report.unhealthy_after, silence + OPERATOR_RECONNECT_TIME)
-        self._leases.schedule_expiry(lease, reports)
 
     def release_lease(self, id_: LeaseId, now: float, reason: EventReason = EventReason.RELEASED) -> None:
         lease = self._leases.by_id.get(id_)

@@ -8,7 +8,7 @@ from typing import Final
 
 from rollbook.clock import StallAwareClock
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry
-from rollbook_common.kubernetes.nacos_pods import is_pod_report
+from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, is_pod_report
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.model.fencing import FENCE_TTL
 from rollbook_registry.naming.model.leases import Lease, LeaseKind
@@ -47,9 +47,11 @@ def silence_limits(timings: ExpiryTimings, lease: Lease, entry: Entry) -> tuple[
     """Return the entry's ``unhealthy_after`` and ``remove_after`` timeouts, in seconds."""
     metadata = entry.metadata
     if lease.kind.is_operator:
+        if is_pod_report(entry):
+            # Keep the report during an outage, because a sidecar can drain only the addresses that it names.
+            return READINESS_TTL, FENCE_TTL
         # Keep exclusions for longer, so that an operator outage does not bring an excluded pod back.
-        # Keep pod reports too, because a sidecar can drain only the addresses that they name.
-        minimum = FENCE_TTL if NOT_LISTED_KEY in metadata or is_pod_report(entry) else 0.0
+        minimum = FENCE_TTL if NOT_LISTED_KEY in metadata else 0.0
         return timings.unhealthy_after, max(minimum, timings.operator_remove_after)
     unhealthy, remove = metadata.get(UNHEALTHY_AFTER_KEY), metadata.get(REMOVE_AFTER_KEY)
     if (unhealthy is None and remove is None) or lease.kind is LeaseKind.CONNECTION:

@@ -61,7 +61,7 @@ def _get_creation_time(report: LeaseEntry) -> int:
 
 
 def _rank_report(report: LeaseEntry) -> tuple[object, ...]:
-    """Rank the reports for an address, which a new pod can receive before the old pod object is deleted."""
+    """Rank the reports for an address. A new pod can reuse it before the old pod object is deleted."""
     return (report.epoch, not _is_stopping(report), _get_creation_time(report), report.order, report.lease)
 
 
@@ -93,14 +93,16 @@ class NacosPod(msgspec.Struct, frozen=True):
             is_draining_now = _get_state(report) == ReportedState.DRAINING and not report.silent
             if is_draining_now or latest_registration < report.order:
                 return PodRule.DRAINED
-        if self.report.silent:
+        if self.report.silent and _get_state(self.report) != ReportedState.DEBUG_COPY:
             return PodRule.UNKNOWN
         match _get_state(self.report):
             case ReportedState.READY:
                 return PodRule.READY
             case ReportedState.UNREADY:
                 return PodRule.UNREADY
-            case ReportedState.DEBUG_COPY:
+            case ReportedState.DEBUG_COPY if (
+                not self.report.silent or latest_registration < self.report.order
+            ):
                 return PodRule.DEBUG_COPY
             case _:
                 return PodRule.UNKNOWN

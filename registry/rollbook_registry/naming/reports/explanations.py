@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import msgspec
 import xxhash
 
 from rollbook.model.digest import format_digest
@@ -84,7 +83,6 @@ def explain_with_reasons(
         instance=listed,
         because=f"it is {state}: {'; '.join(map(str, reasons))}",
         pod=pod,
-        pod_name=nacos_pod.full_name if nacos_pod is not None else msgspec.UNSET,
         entries=[_explain_entry(catalog, d, now) for d in listed_first],
         override=None
         if override is None

@@ -160,6 +160,11 @@ class EntryTable:
             self.record_entry_event(lease_entry, reason)
         self._pending_writes.mark_entry_dropped(lease, ref, reason)
 
+    def mark_entry_silent(self, lease: Lease, lease_entry: LeaseEntry) -> None:
+        lease_entry.silent = True
+        lease.silent_count += 1
+        self.record_entry_change(lease, lease_entry, EventReason.SILENT)
+
     def mark_entry_recovered(self, lease: Lease, lease_entry: LeaseEntry) -> None:
         lease_entry.silent = False
         lease.silent_count -= 1

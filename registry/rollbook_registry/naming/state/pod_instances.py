@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from rollbook.model.identifiers import NO_PORT, ServiceKey
+from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.kubernetes.nacos_pods import InstancesState
-from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances, is_pod_exclusion
+from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances
 from rollbook_registry.naming.model.nacos_pods import NacosPod, PodRule
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ def find_pod_rule(groups: EntryGroups, ref: EntryRef) -> tuple[NacosPod, PodRule
     registrations = [e for e in group.entries if e.kind.is_publisher]
     if not registrations:
         return None
-    return pod, PodRule.DUPLICATE if _is_duplicate(groups, pod.uid, ref) else pod.choose_rule(registrations)
+    return pod, PodRule.DUPLICATE if _is_duplicate(groups, pod, ref) else pod.choose_rule(registrations)
 
 
 def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesState, set[ServiceKey]]:
@@ -52,29 +53,34 @@ def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesSta
     if not groups.nacos_pods.list_addresses(uid):
         return InstancesState.UNKNOWN, set()
     rules, services = set(), set()
+    is_serving = False
     for ref in groups.list_pod_endpoints(uid):
         found = find_pod_rule(groups, ref)
         if found is not None and found[1] is not PodRule.DUPLICATE and ref.port != NO_PORT:
             rules.add(found[1])
             services.add(ref.service_key)
+            group = groups.get(ref)
+            is_serving |= group is not None and bool(eligible(group.listed_at(ref)))
     if not rules:
         return InstancesState.NONE, services
     if rules == {PodRule.DRAINED}:
         return InstancesState.DRAINED, services
-    return InstancesState.SERVING if PodRule.READY in rules else InstancesState.UNREADY, services
+    return InstancesState.SERVING if is_serving else InstancesState.UNREADY, services
 
 
-def _is_duplicate(groups: EntryGroups, uid: str, ref: EntryRef) -> bool:
-    """Return whether a pod is also registered under its own UID, with the same service and port."""
-    group = groups.get(uid)
+def _is_duplicate(groups: EntryGroups, pod: NacosPod, ref: EntryRef) -> bool:
+    """Return whether a pod has entries of its own for the same service and port.
+
+    An exclusion counts too, so that ``rollbook.io/register: "false"`` takes the port out of service.
+    """
+    group = groups.get(pod.uid)
     if group is None:
         return False
+    if pod.report.silent and all(e.entry.beats_required for e in group.entries):
+        return False  # both the operator and the sidecar are gone, so the address may belong to a new pod
     # As in the merge rules, the sidecar's entries count only if the operator has none.
     declared = [e for e in group.entries if e.kind.is_operator] or group.entries
-    return any(
-        (e.ref.service_key, e.ref.port) == (ref.service_key, ref.port) and not is_pod_exclusion(e)
-        for e in declared
-    )
+    return any((e.ref.service_key, e.ref.port) == (ref.service_key, ref.port) for e in declared)
 
 
 def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances) -> ListedInstances:

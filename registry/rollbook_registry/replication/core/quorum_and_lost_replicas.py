@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from rollbook_common.kubernetes.nacos_pods import READINESS_TTL
 from rollbook_registry.replication.core.outbox import ClusterEvent
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class OrphanedLeases:
         self.update_peer_presence(now)
         self._extend_heartbeat_timeouts(now)
         self._update_majority(now)
+        self._silence_pod_reports(now)
         self._hide_expired_orphans(now)
 
     def update_peer_presence(self, now: float) -> None:
@@ -137,6 +139,16 @@ class OrphanedLeases:
                 self._outbox.record_cluster_event(ClusterEvent.ISOLATED, self._membership.ordinal)
                 if self._membership.count_unheard_replicas(now):
                     self._catalog.orphans.suspend_session_expiry(now)
+
+    def _silence_pod_reports(self, now: float) -> None:
+        """Handle an operator that was lost together with its replica, for example on the same node."""
+        if self._majority_since is None or not self._catalog.groups.nacos_pods.by_address:
+            return
+        for stream in self._anti_entropy.streams.values():
+            if stream.orphaned_at is not None:
+                last_heard = max(self._majority_since, stream.orphaned_at - self._config.peer_timeout)
+                if now - last_heard >= READINESS_TTL:
+                    self._catalog.orphans.silence_pod_reports(stream.origin, now)
 
     def _hide_expired_orphans(self, now: float) -> None:
         """Hide orphans whose time has run out. Operator leases are taken over instead of being hidden.

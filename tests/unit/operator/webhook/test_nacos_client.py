@@ -24,7 +24,7 @@ def variables(pod):
 @pytest.mark.parametrize(
     ("kinds", "is_spring"), [("spring", True), ("dubbo", False), ("other", False), ("Dubbo, Spring", True)]
 )
-def test_annotation_adds_the_drain_hook_and_shortens_the_cache_of_spring(kinds, is_spring):
+def test_annotation_adds_the_drain_hook_and_shortens_the_spring_cache(kinds, is_spring):
     pod, _ = admit(kinds)
     assert pod["spec"]["containers"][0]["lifecycle"]["preStop"]["httpGet"]["path"] == "/drain/wait"
     assert env_of(pod)["ROLLBOOK_NACOS_CLIENT"] == "true"

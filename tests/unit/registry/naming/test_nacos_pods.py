@@ -15,7 +15,8 @@ from rollbook.model.protect_threshold import eligible
 from rollbook.model.records import Override, PersistentInstance
 from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
-from rollbook_operator.core.nacos_pods import create_pod_reports
+from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
+from rollbook_operator.core.nacos_pods import create_pod_reports, read_pod_state
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.permissions import check_can_register_entries
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
@@ -78,12 +79,13 @@ def test_neither_an_override_nor_the_protection_threshold_undoes_a_drain(state):
     assert "its pod shop/old was drained" in reason(state)
 
 
-@pytest.mark.parametrize(("disconnects", "seconds"), [(True, 7), (False, 15)])
-def test_readiness_is_ignored_while_the_operator_is_away(state, disconnects, seconds):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_readiness_is_ignored_while_the_operator_is_away(state, restarts):
     report(state, "unready")
-    if disconnects:
-        state.detach("operator-1")
-    state.wait(seconds - 1, "app")
+    if restarts:
+        disk, state = state.disk, SimulatedCatalog()
+        state.restore(disk)
+    state.wait(6, "app")
     assert not state.only().healthy
     state.wait(1.5, "app")
     assert state.only().healthy
@@ -100,8 +102,25 @@ def test_sidecar_drains_long_after_the_operator_has_left(state):
     assert not state.only().healthy
 
 
-def test_drain_outlasts_the_operator_but_the_next_pod_does_not_inherit_it(state):
-    report(state, "draining")
+def test_other_readiness_gates_keep_a_pod_unready():
+    pod = make_pod(status__conditions=[], status__containerStatuses=[{"name": "app", "ready": True}])
+    assert read_pod_state(pod) == "ready"
+    pod["spec"]["readinessGates"] = [{"conditionType": "example.com/warm"}]
+    assert read_pod_state(pod) == "unready"
+
+
+def test_exclusion_hides_the_duplicate_until_both_the_operator_and_the_sidecar_are_gone(state):
+    state.register("operator-1", an_entry(owner="old", beats_required=True, metadata={NOT_LISTED_KEY: "off"}))
+    state.enter("sidecar", an_entry(owner="old"))
+    state.wait(60, "app", "sidecar")
+    assert state.shown() == {}
+    state.release("sidecar")
+    assert state.only().healthy
+
+
+@pytest.mark.parametrize("reported", ["draining", "debug_copy"])
+def test_drain_outlasts_the_operator_but_the_next_pod_does_not_inherit_it(state, reported):
+    report(state, reported)
     state.wait(60, "app")
     assert not state.only().healthy
     state.release("app")

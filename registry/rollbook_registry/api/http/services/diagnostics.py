@@ -9,7 +9,7 @@ import msgspec
 
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.api.cluster_view import ClusterView
-from rollbook_common.api.nacos_clients import NacosClientReport
+from rollbook_common.api.nacos_clients import InstancePods, NacosClientReport
 from rollbook_common.api.rejections import RejectionReport
 from rollbook_common.api.responses import (
     DriftReport,
@@ -135,6 +135,13 @@ class DiagnosticsApi:
             ),
             Route(
                 "GET",
+                "/services/{service}/pods",
+                handler=self.list_instance_pods,
+                parameters=parameters.SERVICE_PARAMETERS,
+                responses=(ResponseSpec(200, "The names of the pods.", type=InstancePods),),
+            ),
+            Route(
+                "GET",
                 "/drift",
                 operation_id="drift",
                 handler=self.report_drift,
@@ -255,6 +262,20 @@ class DiagnosticsApi:
                 settled=subscriptions.initial_sync_complete,
             )
         )
+
+    async def list_instance_pods(self, _: ApiRequest, values: ParameterValues) -> web.Response:
+        """Name the pods whose applications have registered themselves in a service.
+
+        The registry knows only the pods that have the annotation `rollbook.io/nacos-client`.
+        """
+        catalog = self._registry.catalog
+        service = catalog.get_service(parameters.build_service_key(values))
+        pods: dict[str, str] = {}
+        async for instance in paced(list(service.instances.values()) if service is not None else []):
+            pod = catalog.groups.nacos_pods.find_pod_at(instance.ip)
+            if pod is not None and instance.ephemeral and not instance.owner:
+                pods[instance.key] = pod.report.entry.instance_id
+        return make_json_response(InstancePods(pods=pods))
 
     async def report_drift(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List pods whose state in the registry disagrees with Kubernetes.
