@@ -32,7 +32,6 @@ from rollbook_sidecar.discovery.own_zone import ZoneDetector
 from rollbook_sidecar.discovery.picker import InstancePicker
 from rollbook_sidecar.lifecycle import health_checks, own_address, registration
 from rollbook_sidecar.lifecycle.drain import Drain
-from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
 from rollbook_sidecar.lifecycle.registration import Registrar
 from rollbook_sidecar.metrics import SidecarMetrics
 from rollbook_sidecar.proxy import Proxy
@@ -46,6 +45,7 @@ if TYPE_CHECKING:
     from rollbook_sidecar.api.config_lookups import ConfigLookupApi
     from rollbook_sidecar.configs.assembly import ConfigService
     from rollbook_sidecar.configs.mounted_files import ConfigFiles
+    from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances
     from rollbook_sidecar.settings import SidecarSettings
 
 log = structlog.get_logger("rollbook.sidecar")
@@ -108,15 +108,7 @@ class Sidecar:
             services=registration.list_registered_services(settings),
             timeout=settings.drain_timeout,
             linger=settings.linger,
-            nacos_instances=NacosInstances(
-                self.client,
-                pod=settings.owner,
-                ip=settings.ip,
-                drain_timeout=settings.drain_timeout,
-                grace_period=settings.grace_period,
-            )
-            if settings.nacos_client
-            else None,
+            nacos_instances=self._create_nacos_instances() if settings.nacos_client else None,
             metrics=self.metrics,
         )
         self.cache_file = (
@@ -298,6 +290,18 @@ class Sidecar:
     async def _close_configs(self) -> None:
         if self.configs is not None:
             await self.configs.aclose()
+
+    def _create_nacos_instances(self) -> NacosInstances:
+        from rollbook_sidecar.lifecycle.nacos_instances import NacosInstances  # noqa: PLC0415  # saves memory
+
+        settings = self.settings
+        return NacosInstances(
+            self.client,
+            pod=settings.owner,
+            ip=settings.ip,
+            drain_timeout=settings.drain_timeout,
+            grace_period=settings.grace_period,
+        )
 
     def _create_picker(self) -> InstancePicker:
         settings = self.settings

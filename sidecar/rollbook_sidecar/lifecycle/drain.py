@@ -27,7 +27,6 @@ import structlog
 from rollbook.errors import Problem
 from rollbook.events import Connected, Disconnected
 from rollbook.timeouts import MAX_BACKOFF
-from rollbook_common.kubernetes.nacos_pods import InstancesState
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -226,7 +225,7 @@ class Drain:
             done = await instances.request_barrier(self._limit_request(deadline))
             if not done.pod_state:
                 return "acknowledged" if done.complete else "timeout"
-            if done.pod_state == InstancesState.NONE:
+            if instances.are_absent(done):
                 return "nothing"
             waited = self._timeout - (deadline - self._clock())
             instances.report_drain_if_due(waited, is_pod_terminating=self._pod_terminating)

@@ -46,6 +46,10 @@ class NacosInstances:
     async def request_barrier(self, timeout: float) -> Done:
         return await self._client.pod_barrier(self._pod, InstancesState.DRAINED.value, timeout=timeout)
 
+    @staticmethod
+    def are_absent(response: Done) -> bool:
+        return response.pod_state == InstancesState.NONE
+
     def report_drain_if_due(self, waited: float, *, is_pod_terminating: bool) -> None:
         delay = self._operator_delay if is_pod_terminating else min(OWN_HOOK_DELAY, self._operator_delay)
         if waited >= delay:

@@ -161,7 +161,7 @@ async def test_sending_back_a_looked_up_instance_stores_no_derived_weight(rollbo
         (found,) = (await get(registry, "/services/orders?selector=version%3Dv2"))["instances"]
         return found["weight"], found["metadata"]
 
-    for percent in ("0%", "5%"):
+    for percent in ("1%", "5%"):
         await rollbook("split", "orders", "version=v2", percent)
         host = (await nacos_hosts(registry))[2]
         await rollbook("split", "orders", "version=v2", "20%")

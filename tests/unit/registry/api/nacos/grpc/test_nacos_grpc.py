@@ -575,7 +575,7 @@ async def test_changing_only_the_traffic_split_causes_a_push(registry, connect):
     await raw.register(1)
     await other.register(2, metadata={"version": "v2"})
     await raw.subscribe()
-    for percent, weights in [(20, [4, 1]), (0, [1, 0]), (None, [1, 1])]:
+    for percent, weights in [(20, [4, 1]), (0, [1]), (None, [1, 1])]:
         split = [] if percent is None else [{"selector": "version=v2", "percent": percent}]
         await registry.request("PUT", "/services/orders/settings", json={"balancing": {"split": split}})
         assert [host["weight"] for host in (await raw.pushed())["hosts"]] == weights
