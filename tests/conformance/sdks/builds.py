@@ -146,7 +146,8 @@ def _make_java(source: str, *properties: str) -> Callable[[Path, Path], None]:
             home,
         )  # fmt: skip
         classes = home / "classes"
-        paths = ["-d", str(classes), "-cp", f"{home / 'lib'}/*", "-sourcepath", str(sources / "src")]
+        source_path = f"{sources / 'src'}{os.pathsep}{CLIENTS / 'shared/src'}"
+        paths = ["-d", str(classes), "-cp", f"{home / 'lib'}/*", "-sourcepath", source_path]
         _make(["javac", "-parameters", *paths, str(sources / source)], home)
 
     return make
@@ -216,6 +217,18 @@ def _application(name: str, *inputs: str) -> Build:
     )
 
 
+def _pod_application(name: str, sources: str, *inputs: str) -> Build:
+    return Build(
+        name=name,
+        sources=sources,
+        inputs=("pom.xml", "src/shop/PodApplication.java", "../shared/src/shop/Lifecycle.java", *inputs),
+        programs=("mvn", "java", "javac"),
+        make=_make_java("src/shop/PodApplication.java"),
+        command=_start_java("shop.PodApplication"),
+        options=lambda _: {},
+    )
+
+
 def _python(name: str, *inputs: str) -> Build:
     return Build(
         name=name,
@@ -260,6 +273,8 @@ BUILDS = {
         _spring("spring1", "2023.0.1.0"),
         _application("dubbo", "src/shop/Greeter.java"),
         _application("gateway"),
+        _pod_application("spring-pod", "spring-pod"),
+        _pod_application("dubbo-pod", "dubbo", "src/shop/Greeter.java"),
     )
 }
 """The Nacos clients and applications by name. See ``tests/conformance/README.md`` for descriptions."""

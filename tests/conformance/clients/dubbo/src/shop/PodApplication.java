@@ -1,0 +1,62 @@
+// A Dubbo 3 application that runs in a pod. It takes the standard Dubbo properties, and its role as an argument.
+//
+// A provider starts slowly. A consumer makes one call for each HTTP request that it receives at :8080/who.
+package shop;
+
+import com.sun.net.httpserver.HttpServer;
+import java.net.InetSocketAddress;
+import java.nio.charset.StandardCharsets;
+import java.util.concurrent.Executors;
+import org.apache.dubbo.config.ReferenceConfig;
+import org.apache.dubbo.config.ServiceConfig;
+import org.apache.dubbo.config.bootstrap.DubboBootstrap;
+
+public class PodApplication {
+    public record Provider(Lifecycle lifecycle) implements Greeter {
+        @Override
+        public String who() {
+            return lifecycle.who();
+        }
+    }
+
+    private static void provide() throws Exception {
+        Lifecycle lifecycle = new Lifecycle();
+        ServiceConfig<Greeter> service = new ServiceConfig<>();
+        service.setInterface(Greeter.class);
+        service.setRef(new Provider(lifecycle));
+        DubboBootstrap.getInstance().service(service).start();
+        lifecycle.warmUp();
+    }
+
+    private static void consume() throws Exception {
+        ReferenceConfig<Greeter> reference = new ReferenceConfig<>();
+        reference.setInterface(Greeter.class);
+        DubboBootstrap.getInstance().reference(reference).start();
+        Greeter greeter = reference.get();
+        HttpServer server = HttpServer.create(new InetSocketAddress(8080), 0);
+        server.setExecutor(Executors.newCachedThreadPool());
+        server.createContext("/who", exchange -> {
+            int status = 200;
+            String response;
+            try {
+                response = greeter.who();
+            } catch (RuntimeException error) {
+                status = 502;
+                response = error.toString();
+            }
+            byte[] body = response.getBytes(StandardCharsets.UTF_8);
+            exchange.sendResponseHeaders(status, body.length);
+            exchange.getResponseBody().write(body);
+            exchange.close();
+        });
+        server.start();
+    }
+
+    public static void main(String[] arguments) throws Exception {
+        if (arguments[0].equals("provider")) {
+            provide();
+        } else {
+            consume();
+        }
+    }
+}
