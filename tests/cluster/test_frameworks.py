@@ -9,16 +9,15 @@ import asyncio
 import contextlib
 import functools
 import json
-import shutil
 import urllib.error
 import urllib.request
-from pathlib import Path
 
 import pytest
 
 from clusters import UnsupportedError
 from scenes import etcd
 from scenes.config_center import PASSWORD, InstalledRegistry
+from scenes.java_pods import java_command, java_files
 from scenes.release import CHART, RELEASE_NAMESPACE, installed
 from scenes.stage import IMAGE, Stage
 from scenes.volumes import volumes
@@ -120,11 +119,10 @@ def dubbo_pod(name, protocol, service, metadata, *, server, files):
         "id": name,
         "properties": properties,
     }
-    _, *arguments = BUILDS["dubbo"].command(Path("/files/dubbo"), Path("/tmp"))
     container = {
         "name": "app",
         "image": IMAGE,
-        "command": ["/files/jdk/bin/java", *arguments, json.dumps(options)],
+        "command": java_command("dubbo", {}, json.dumps(options)),
         "stdin": True,  # The application exits when its input ends.
         "ports": [{"containerPort": 20880}],
         "readinessProbe": {"tcpSocket": {"port": 20880}, "periodSeconds": 1},
@@ -139,23 +137,14 @@ def dubbo_pod(name, protocol, service, metadata, *, server, files):
 
 
 @pytest.fixture
-def java_files(cluster, install, tmp_path):
-    """A directory with this machine's JDK and the Dubbo application, because the node has no Java image."""
-    if cluster.name != "testbed":
-        raise UnsupportedError("only the testbed's pods can mount this machine's JDK")
-    files = tmp_path / "files"
-    jdk = Path(shutil.which("java")).resolve().parents[1]
-    shutil.copytree(
-        jdk, files / "jdk", ignore=shutil.ignore_patterns("jmods", "src.zip", "docs", "man", "legal")
-    )
-    shutil.copytree(BUILDS["dubbo"].ready(), files / "dubbo")
-    yield files
-    shutil.rmtree(files)
+def files(cluster, tmp_path):
+    with java_files(cluster, tmp_path, "dubbo") as files:
+        yield files
 
 
-async def test_annotated_pods_are_dubbo_providers(install, java_files, kubectl, namespace, tmp_path):
+async def test_annotated_pods_are_dubbo_providers(install, files, kubectl, namespace, tmp_path):
     server = install("values-nacos.yaml")
-    pod = functools.partial(dubbo_pod, server=server, files=java_files)
+    pod = functools.partial(dubbo_pod, server=server, files=files)
     interface = {"path": INTERFACE, "interface": INTERFACE}
     # A provider that does not register itself publishes no metadata, so application-level discovery needs a
     # description of its interfaces in the configuration APPLICATION, with the revision as the group.

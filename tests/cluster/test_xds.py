@@ -13,6 +13,7 @@ import pytest
 
 from clusters import UnsupportedError
 from scenes.grpc_pods import GRPC_PORT, caller, grpc_files, servers
+from scenes.java_pods import JAVA, copy_jdk
 from scenes.release import RELEASE_NAMESPACE
 from scenes.stage import wait_until
 from sdks import GRPC_BUILDS, MissingError
@@ -39,10 +40,8 @@ def install_client(library, files):
         raise UnsupportedError(str(error)) from None
     program, *arguments = GRPC_BUILDS[library].command(Path("/files", library), Path("/tmp"))
     if program == "java":
-        jdk = Path(shutil.which("java")).resolve().parents[1]
-        unused = shutil.ignore_patterns("jmods", "src.zip", "docs", "man", "legal")
-        shutil.copytree(jdk, files / "jdk", ignore=unused)
-        program = "/files/jdk/bin/java"
+        copy_jdk(files)
+        program = JAVA
     return [program, *arguments]
 
 

@@ -1,0 +1,303 @@
+"""Spring Cloud Alibaba and Dubbo applications that run in pods and register themselves, and load for them.
+
+The node has no Java image, so the pods mount this machine's JDK. Every caller turns an HTTP request into one
+call to a provider, which responds with the name of its pod.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import http.client
+import json
+import shutil
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from clusters import UnsupportedError
+from scenes.release import RELEASE_NAMESPACE
+from scenes.stage import IMAGE, POD_SECURITY, wait_until
+from sdks import BUILDS, MissingError
+from sdks.frameworks import APPLICATION_LEVEL, INTERFACE_LEVEL
+
+JAVA = "/files/jdk/bin/java"
+SERVER = f"rollbook.{RELEASE_NAMESPACE}:8848"
+PROVIDER = "greeter"
+CALLER_PORT = 8080
+READINESS_PORT = 8081
+
+CONCURRENT_CALLS = 2
+ENOUGH_CALLS = 50
+"""The number of calls from each caller that shows that a pod is in service, or that it is not."""
+
+EJECTION_SECONDS = 10
+"""How long an unready pod may still receive calls. Spring's default cache would take up to 35 seconds."""
+
+
+def copy_jdk(files):
+    """Copy this machine's JDK into a directory that pods mount at /files."""
+    jdk = Path(shutil.which("java")).resolve().parents[1]
+    unused = shutil.ignore_patterns("jmods", "src.zip", "docs", "man", "legal")
+    shutil.copytree(jdk, files / "jdk", ignore=unused)
+
+
+@contextlib.contextmanager
+def java_files(cluster, directory, *builds):
+    """Yield a directory for the pods to mount at /files, with the JDK and the given applications."""
+    if cluster.name != "testbed":
+        raise UnsupportedError("only the testbed's pods can mount this machine's JDK")
+    files = directory / "files"
+    try:
+        for build in builds:
+            shutil.copytree(BUILDS[build].ready(), files / build)
+    except MissingError as error:
+        raise UnsupportedError(str(error)) from None
+    copy_jdk(files)
+    yield files
+    shutil.rmtree(files)
+
+
+def java_command(build, properties, *arguments):
+    """Return the command that runs an application from `java_files` with the given system properties."""
+    _, *options = BUILDS[build].command(Path("/files", build), Path("/tmp"))
+    return [JAVA, *(f"-D{key}={value}" for key, value in properties.items()), *options, *arguments]
+
+
+def deployment(name, files, annotations, *, replicas=1, cpu, **fields):
+    """Return a Deployment of one container, which mounts `files` and has the given additional fields."""
+    container = {
+        "name": "app",
+        "image": IMAGE,
+        # Without a request, a JVM that is starting could starve the JVMs that are handling calls.
+        "resources": {"requests": {"cpu": cpu}},
+        "volumeMounts": [{"name": "files", "mountPath": "/files", "readOnly": True}],
+        **fields,
+    }
+    template = {
+        "metadata": {"labels": {"app": name}, "annotations": annotations},
+        "spec": {
+            "securityContext": POD_SECURITY,
+            "containers": [container],
+            "volumes": [{"name": "files", "hostPath": {"path": str(files)}}],
+        },
+    }
+    spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
+    return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}
+
+
+def _provider(files, annotations, command, *, replicas, probed=True):
+    fields = {"command": command}
+    if probed:
+        ready = {"path": "/ready", "port": READINESS_PORT}
+        fields["readinessProbe"] = {"httpGet": ready, "periodSeconds": 1, "timeoutSeconds": 10}
+    return deployment(PROVIDER, files, annotations, replicas=replicas, cpu="150m", **fields)
+
+
+def _caller(name, files, annotations, command, **fields):
+    probe = {"tcpSocket": {"port": CALLER_PORT}, "periodSeconds": 1, "timeoutSeconds": 10}
+    return deployment(name, files, annotations, cpu="250m", command=command, readinessProbe=probe, **fields)
+
+
+def spring_provider(files, annotations, service, *, replicas, slow_start=True):
+    """Return a Deployment of providers that become ready 10 seconds after they have registered.
+
+    Without `slow_start`, they have no readiness probe, so their containers are ready before they register.
+    """
+    properties = {"spring.application.name": service, "spring.cloud.nacos.server-addr": SERVER}
+    if not slow_start:
+        properties["warm-up-seconds"] = 0
+    command = java_command("spring-pod", properties)
+    return _provider(files, annotations, command, replicas=replicas, probed=slow_start)
+
+
+def spring_gateway(files, annotations, service):
+    """Return a Deployment of a Spring Cloud Gateway that routes to a service."""
+    properties = {
+        "spring.cloud.gateway.routes[0].uri": f"lb://{service}",
+        "spring.cloud.gateway.routes[0].predicates[0]": "Path=/who",
+        # The chart's default values do not enable the configuration center.
+        "spring.config.import": "",
+        "spring.cloud.nacos.config.enabled": "false",
+        # These restore Spring's defaults, which the application replaces with the loopback address.
+        "spring.cloud.nacos.discovery.ip": "",
+        "server.address": "0.0.0.0",
+    }
+    options = {"server": SERVER, "name": "gateway", "port": CALLER_PORT, "username": "", "password": ""}
+    command = java_command("gateway", {}, json.dumps(options | {"properties": properties}))
+    # The application exits when its input ends.
+    return _caller("gateway", files, annotations, command, stdin=True)
+
+
+def _dubbo_command(name, role, properties):
+    common = {"dubbo.application.name": name, "dubbo.registry.address": f"nacos://{SERVER}"}
+    return java_command("dubbo-pod", common | properties, role)
+
+
+def dubbo_provider(files, annotations, *, replicas):
+    """Return a Deployment of providers that become ready 10 seconds after they have registered."""
+    command = _dubbo_command(PROVIDER, "provider", {"dubbo.protocol.name": "dubbo"})
+    return _provider(files, annotations, command, replicas=replicas)
+
+
+def dubbo_consumers(files, annotations):
+    """Return a Deployment of a consumer for each kind of discovery."""
+    # Retries would hide failed calls, and a busy machine can exceed the default timeout of one second.
+    calls = {"dubbo.consumer.retries": 0, "dubbo.consumer.timeout": 10000}
+    return [
+        _caller(name, files, annotations, _dubbo_command(name, "consumer", calls | level))
+        for name, level in (("by-application", APPLICATION_LEVEL), ("by-interface", INTERFACE_LEVEL))
+    ]
+
+
+def _post(ip, port, path):
+    """Return the status and the body of a response, or 0 and the error. No framework retries a POST."""
+    try:
+        with contextlib.closing(http.client.HTTPConnection(ip, port, timeout=20)) as connection:
+            connection.request("POST", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+    except (OSError, http.client.HTTPException) as error:
+        return 0, repr(error)
+
+
+def _clock(timestamp):
+    return time.strftime("%H:%M:%S", time.gmtime(timestamp)) + f".{int(timestamp % 1 * 1000):03}"
+
+
+@dataclasses.dataclass(frozen=True)
+class Call:
+    caller: str
+    sent: float
+    status: int
+    response: str
+
+    @property
+    def problem(self):
+        """What was wrong with the call: ``before ready``, ``failed``, ``after SIGTERM``, or nothing."""
+        if "is still starting" in self.response:
+            return "before ready"
+        if self.status != 200:
+            return "failed"
+        # Such a call succeeds only because the framework delays its shutdown, which not all versions do.
+        if self.response.endswith("after SIGTERM"):
+            return "after SIGTERM"
+        return ""
+
+
+class Load:
+    """Records continuous calls while it changes the providers. Use `under_load` to create one.
+
+    Each change returns only after every caller has reached every provider that should then be in service.
+    """
+
+    def __init__(self, stage, callers):
+        self.stage = stage
+        self.callers = callers
+        self.calls = []
+        self._kubectl = stage.kubectl.within(stage.namespace)
+
+    def providers(self):
+        """Return the addresses of the providers that are not terminating, by pod name."""
+        return {pod["metadata"]["name"]: pod["status"]["podIP"] for pod in self.stage.pods(PROVIDER)}
+
+    def problems(self):
+        """Return the number of calls with a problem, by caller and problem."""
+        return Counter((call.caller, call.problem) for call in self.calls if call.problem)
+
+    def wait_for_calls(self, *pods):
+        """Wait until every caller has made enough new calls to each pod, or by default to each provider."""
+        pods = pods or list(self.providers())
+        start = len(self.calls)
+
+        def reached():
+            counts = Counter((call.caller, call.response) for call in self.calls[start:])
+            return all(counts[caller, pod] >= ENOUGH_CALLS for caller in self.callers for pod in pods)
+
+        wait_until(reached, what=f"every caller reaches {', '.join(pods)}", seconds=120)
+
+    def roll(self):
+        """Replace every provider in a rolling update."""
+        old = self.providers()
+        self._change_deployment("rollout", "restart")
+        assert old.keys().isdisjoint(self.providers())
+
+    def scale(self, replicas):
+        self._change_deployment("scale", f"--replicas={replicas}")
+        assert len(self.providers()) == replicas
+
+    def _change_deployment(self, *command):
+        print(_clock(time.time()), *command)
+        self._kubectl(*command, f"deployment/{PROVIDER}")
+        self.stage.wait_for_rollout(PROVIDER, seconds=280)
+
+        def terminated():
+            pods = self._kubectl.json("get", "pods", f"--selector=app={PROVIDER}")["items"]
+            return not any("deletionTimestamp" in pod["metadata"] for pod in pods)
+
+        wait_until(terminated, what="the old providers terminate", seconds=120, every=1)
+        self.wait_for_calls()
+
+    def fail_readiness(self):
+        """Make one of several providers unready for a while, and return the callers that kept calling it."""
+        pod, *others = self.providers()
+        self._switch_readiness(pod, ready=False)
+        deadline = time.time() + EJECTION_SECONDS
+        wait_until(lambda: self.calls[-1].sent > deadline, what="calls continue", seconds=60)
+        self.wait_for_calls(*others)
+        callers = {call.caller for call in self.calls if call.response == pod and call.sent > deadline}
+        latest = max(call.sent for call in self.calls if call.response == pod)
+        print(_clock(latest), "latest call to", pod)
+        self._switch_readiness(pod, ready=True)
+        self.wait_for_calls()
+        return callers
+
+    def _switch_readiness(self, pod, *, ready):
+        path = "/ready/on" if ready else "/ready/off"
+        assert _post(self.providers()[pod], READINESS_PORT, path) == (200, "")
+        self._kubectl("wait", f"--for=condition=Ready={ready}", f"pod/{pod}", "--timeout=60s")
+        print(_clock(time.time()), pod, f"Ready={ready}")
+
+    def print_summary(self):
+        """Print when and how often each outcome occurred, for comparison with the cluster's logs."""
+        outcomes = {}
+        for call in self.calls:
+            outcomes.setdefault((call.caller, call.problem or call.response), []).append(call)
+        for (caller, outcome), calls in outcomes.items():
+            first, last = calls[0], calls[-1]
+            example = f", such as {first.status} {first.response[:500]}" if first.problem else ""
+            print(f"{_clock(first.sent)} to {_clock(last.sent)} {caller}: {len(calls)} x {outcome}{example}")
+
+
+@contextlib.contextmanager
+def under_load(stage, provider, *callers):
+    """Deploy providers and their callers, and yield a `Load` that runs until the end of the block."""
+    stage.wait_for_webhook()
+    # A Dubbo consumer fails to start unless it finds a provider.
+    stage.apply(provider)
+    stage.wait_for_rollout(PROVIDER)
+    stage.apply(*callers)
+    load = Load(stage, [caller["metadata"]["name"] for caller in callers])
+    addresses = {}
+    for name in load.callers:
+        stage.wait_for_rollout(name)
+        (addresses[name],) = stage.ips(name)
+    stopped = threading.Event()
+
+    def keep_calling(name):
+        while not stopped.wait(0.02):
+            sent = time.time()
+            load.calls.append(Call(name, sent, *_post(addresses[name], CALLER_PORT, "/who")))
+
+    with ThreadPoolExecutor(len(callers) * CONCURRENT_CALLS) as threads:
+        workers = [threads.submit(keep_calling, name) for name in load.callers * CONCURRENT_CALLS]
+        try:
+            load.wait_for_calls()
+            yield load
+        finally:
+            stopped.set()
+            for worker in workers:
+                worker.result()
+            load.print_summary()

@@ -1,0 +1,85 @@
+"""With `rollbook.io/nacos-client`, a Spring Cloud application receives calls only while its pod is ready.
+
+A Spring Cloud Gateway calls the providers continuously, with the default load balancer and without retries.
+The chart has its default values. Dubbo needs other values, so its tests are in `test_nacos_clients_dubbo.py`.
+"""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from scenes.java_pods import java_files, spring_gateway, spring_provider, under_load
+from scenes.stage import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+ANNOTATED = {"rollbook.io/nacos-client": "spring"}
+
+
+@pytest.fixture(scope="module")
+def files(cluster, tmp_path_factory):
+    with java_files(cluster, tmp_path_factory.mktemp("spring"), "spring-pod", "gateway") as files:
+        yield files
+
+
+@pytest.fixture
+def spring(files, stage):
+    """Return a function that puts providers and a gateway with the given annotations under load."""
+
+    def spring(annotations, **options):
+        provider = spring_provider(files, annotations, stage.namespace, **options)
+        return under_load(stage, provider, spring_gateway(files, annotations, stage.namespace))
+
+    return spring
+
+
+def test_a_rolling_update_of_one_replica_fails_no_call(spring):
+    with spring(ANNOTATED, replicas=1) as load:
+        load.roll()
+    assert not load.problems()
+
+
+@pytest.mark.thorough
+def test_calls_follow_a_readiness_failure_a_rolling_update_and_a_scale_down(spring):
+    with spring(ANNOTATED, replicas=2) as load:
+        assert load.fail_readiness() == set()
+        load.roll()
+        load.scale(1)
+    assert not load.problems()
+
+
+@pytest.mark.thorough
+def test_calls_fail_without_the_annotation(spring):
+    with spring({}, replicas=2) as load:
+        assert load.fail_readiness() == {"gateway"}
+        assert not load.problems()
+        load.roll()
+        load.scale(1)
+    # Which calls fail depends on when the gateway's cache expires.
+    problems = load.problems()
+    assert problems["gateway", "failed"] + problems["gateway", "before ready"] > 0
+
+
+@pytest.mark.thorough
+def test_the_readiness_gate_keeps_the_old_pod_until_the_new_pod_has_registered(spring):
+    with spring(ANNOTATED | {"rollbook.io/readiness-gate": "true"}, replicas=1, slow_start=False) as load:
+        load.roll()
+    assert not load.problems()
+
+
+@pytest.mark.thorough
+def test_no_call_fails_when_the_sidecar_of_the_only_provider_is_killed(spring, cluster, kubectl, namespace):
+    def restarted():
+        statuses = kubectl.json("get", "pod", pod, namespace=namespace)["status"]["initContainerStatuses"]
+        return any(status["restartCount"] and status["ready"] for status in statuses)
+
+    with spring(ANNOTATED, replicas=1) as load:
+        (pod,) = load.providers()
+        cluster.host_signal(cluster.node_pid(pod, "rollbook-sidecar", namespace), signal.SIGKILL)
+        wait_until(restarted, what="the sidecar restarts", seconds=120, every=1)
+        load.wait_for_calls()
+        # The new sidecar must still drain the pod.
+        load.roll()
+    assert not load.problems()
