@@ -144,8 +144,8 @@ def dubbo_provider(files, annotations, *, replicas):
 
 def dubbo_consumers(files, annotations):
     """Return a Deployment of a consumer for each kind of discovery."""
-    # Retries would hide failed calls, and a busy machine can exceed the default timeout of one second.
-    calls = {"dubbo.consumer.retries": 0, "dubbo.consumer.timeout": 10000}
+    # Retries would hide failed calls.
+    calls = {"dubbo.consumer.retries": 0}
     return [
         _caller(name, files, annotations, _dubbo_command(name, "consumer", calls | level))
         for name, level in (("by-application", APPLICATION_LEVEL), ("by-interface", INTERFACE_LEVEL))
