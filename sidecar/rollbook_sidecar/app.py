@@ -102,13 +102,14 @@ class Sidecar:
             clock=time.monotonic,
             create_picker=self._create_picker,
         )
+        self._nacos_instances = self._create_nacos_instances() if settings.nacos_client else None
         self.drain = Drain(
             self.client,
             self.registrar,
             services=registration.list_registered_services(settings),
             timeout=settings.drain_timeout,
             linger=settings.linger,
-            nacos_instances=self._create_nacos_instances() if settings.nacos_client else None,
+            nacos_instances=self._nacos_instances,
             metrics=self.metrics,
         )
         self.cache_file = (
@@ -151,6 +152,8 @@ class Sidecar:
                 self.hooks_port = await self._open_hooks_port(stack)
             stack.push_async_callback(self.drain.aclose)
             stack.push_async_callback(self.client.aclose)
+            if self._nacos_instances is not None:
+                stack.push_async_callback(self._nacos_instances.leave_report_behind)
             self.client.start()
             log.info(
                 "serving",

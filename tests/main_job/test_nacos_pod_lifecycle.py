@@ -17,8 +17,10 @@ from tests.support.registry import servers
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.replicas import replicas
 
+from rollbook.model.records import ServiceSettings
 from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, ReportedState, make_pod_report
 from rollbook_operator.webhook.core.injection import inject_sidecar
+from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
 
 pytestmark = pytest.mark.slow
 
@@ -76,6 +78,7 @@ class Scene:
         }
         sidecar = await self.launcher.sidecar(self.first, **sidecar_variables(self.pod) | variables)
         await until(lambda: sidecar.instances("orders"), bool, "the sidecar is connected")
+        return sidecar
 
     async def call_hook(self, name):
         url = f"http://127.0.0.1:{self.hooks_port}/drain/{name}"
@@ -140,9 +143,11 @@ async def test_instance_is_offered_only_between_readiness_and_termination(scene)
 
 async def test_sidecar_drains_without_the_operator_and_lets_a_restarted_container_serve(scene):
     await scene.create_pod()
-    await scene.start_sidecar()
+    sidecar = await scene.start_sidecar()
     assert await scene.call_hook("wait") == "nothing"
     application = await scene.start_application()
+    assert await scene.call_hook("wait?auxiliary") == "nothing"
+    assert await scene.offered() == [POD_PORT, OTHER_PORT]
     await scene.operator.end()
     assert await scene.call_hook("wait") == "acknowledged"
     assert await scene.offered() == [OTHER_PORT]
@@ -154,7 +159,8 @@ async def test_sidecar_drains_without_the_operator_and_lets_a_restarted_containe
     await scene.start_application()
     await scene.wait_until_offered(POD_PORT, OTHER_PORT)
     await scene.call_hook("self")
-    assert await scene.call_hook("wait") == "acknowledged"
+    assert await scene.call_hook("wait?auxiliary") == "acknowledged"
+    await sidecar.end()
     assert await scene.offered() == [OTHER_PORT]
 
 
@@ -182,6 +188,22 @@ async def test_pod_is_served_after_the_operator_is_lost_together_with_its_replic
         await servers.until(lambda: count_healthy() == [0, 0])
         first.halt_replication()
         await servers.until(lambda: count_healthy() == [1, 1], 40)
+
+
+async def test_only_a_pod_that_has_been_ready_counts_toward_the_protection_threshold(scene):
+    settings = ServiceSettingsChange(ORDERS, ServiceSettings(protect_threshold=0.5))
+    scene.second.core.apply(
+        lambda catalog, now: catalog.record_changes.apply_durable_records([settings], now)
+    )
+    await scene.create_pod(ready=False)
+    await scene.start_application()
+    assert await scene.offered() == [OTHER_PORT]
+    await scene.wait_for_event("NoReadinessProbe")
+    scene.set_ready(True)
+    await scene.wait_until_offered(POD_PORT, OTHER_PORT)
+    scene.set_ready(False)
+    await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 1, 60)
+    assert await scene.offered() == [POD_PORT, OTHER_PORT]
 
 
 async def test_drain_of_a_pod_that_the_operator_has_not_reported_does_not_succeed(scene):

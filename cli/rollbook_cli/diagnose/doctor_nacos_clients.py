@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rollbook_common.api.nacos_clients import FOREIGN_ADDRESS_ADVICE, NacosClientReport
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rollbook_cli.diagnose.doctor_findings import ClusterFinding
+    from rollbook_common.api.nacos_clients import NacosClientReport
 
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
     """Yield only warnings, because the registry cannot recognize every affected client."""
     for found in report.foreign_addresses:
-        yield "warning", f"pod {found.pod}", found.describe(), FOREIGN_ADDRESS_ADVICE
+        yield "warning", f"pod {found.pod}", found.describe(), found.advice
     if report.spring_callers:
         names = ", ".join(f"{ref.service_key} (at {ref.ip})" for ref in report.spring_callers)
         yield (

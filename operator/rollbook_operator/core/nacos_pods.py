@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import math
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -10,13 +11,18 @@ import msgspec
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, SHORT_CACHE_KEY, ReportedState, make_pod_report
-from rollbook_common.kubernetes.pods import are_other_gates_open, is_pod_ready, pod_addresses
-from rollbook_operator.core.pod_annotations import NACOS_CLIENT, parse_nacos_clients
+from rollbook_common.kubernetes.pods import are_other_gates_open, count_restarts, is_pod_ready, pod_addresses
+from rollbook_operator.core.pod_annotations import (
+    LINGER,
+    NACOS_CLIENT,
+    parse_annotations,
+    parse_nacos_clients,
+)
 from rollbook_operator.core.pod_entries import read_sidecar_environment
 from rollbook_operator.core.spring_cache import has_short_cache
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from rollbook.model import Entry
 
@@ -54,9 +60,31 @@ def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     return are_other_gates_open(pod) and required <= {each["name"] for each in statuses if each.get("ready")}
 
 
+def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the reason and the note of an Event for each setting that can fail calls during a rollout."""
+    spec = pod["spec"]
+    if not spec.get("readinessGates") and not any(c.get("readinessProbe") for c in spec["containers"]):
+        yield (
+            "NoReadinessProbe",
+            "without a readiness probe, the application can receive calls while it starts",
+        )
+    config = parse_annotations(pod)
+    if isinstance(config, list) or read_sidecar_environment(pod) is None:
+        return
+    for container in spec["containers"]:
+        hook = (container.get("lifecycle") or {}).get("preStop")
+        if hook and not (hook.get("httpGet") or {}).get("path", "").startswith("/drain/wait"):
+            note = f"container {container['name']} does not wait for the drain, because it has a preStop hook"
+            yield "IncompleteDrain", note
+    if config.linger and config.linger >= spec.get("terminationGracePeriodSeconds", math.inf):
+        yield "IncompleteDrain", f"{LINGER} leaves no time to shut down; raise terminationGracePeriodSeconds"
+
+
 def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Entry]:
     metadata = pod["metadata"]
     details = {CREATED_KEY: str(int(read_timestamp(pod, "creationTimestamp")))}
+    # Any newer report ends the drain that preceded a restart, so each restart must change the report.
+    details["restarts"] = str(count_restarts(pod))
     if has_short_cache(pod["spec"]):
         details[SHORT_CACHE_KEY] = "true"
     reports = (make_pod_report(metadata["uid"], ip, state) for ip in pod_addresses(pod.get("status") or {}))

@@ -14,7 +14,6 @@ import structlog
 from rollbook import events
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, check_local_entry
-from rollbook_common.api.nacos_clients import FOREIGN_ADDRESS_ADVICE
 from rollbook_common.kubernetes.nacos_pods import (
     READINESS_TTL,
     STATE_KEY,
@@ -24,7 +23,13 @@ from rollbook_common.kubernetes.nacos_pods import (
     is_pod_report,
 )
 from rollbook_operator.core.desired_state import diff_entries
-from rollbook_operator.core.nacos_pods import create_pod_reports, is_nacos_pod, read_pod_state, read_timestamp
+from rollbook_operator.core.nacos_pods import (
+    create_pod_reports,
+    find_setup_problems,
+    is_nacos_pod,
+    read_pod_state,
+    read_timestamp,
+)
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, READINESS_GATE
 from rollbook_operator.kube_clients.event_recorder import REGISTRATION_REFUSED, EventRecorder
 
@@ -83,6 +88,7 @@ class _ReportedPod:
     namespace: str
     name: str
     reports: dict[EntryRef, Entry] = dataclasses.field(default_factory=dict)
+    was_ready: bool = False
     expires_at: float = math.inf
     gate_since: float | None = None
     serving_since: float = math.inf
@@ -126,7 +132,12 @@ class NacosPodReporter:
             return False
         known = self._pods.setdefault(uid, _ReportedPod(namespace, name))
         known.expires_at = _compute_expiry(pod)
+        for reason, note in find_setup_problems(pod):
+            self._warn(uid, reason, note)
         state = read_pod_state(pod)
+        known.was_ready |= state is ReportedState.READY
+        if state is ReportedState.UNREADY and not known.was_ready:
+            state = ReportedState.STARTING
         self._set_reports(known, [check_local_entry(report) for report in create_pod_reports(pod, state)])
         if not awaits_gate or state is not ReportedState.READY:
             known.gate_since = None
@@ -183,7 +194,8 @@ class NacosPodReporter:
                 log.info("nacos_clients_unknown", detail=problem.detail)
                 continue
             for found in report.foreign_addresses:
-                self._warn(found.uid, "ForeignAddress", f"{found.describe()}. {FOREIGN_ADDRESS_ADVICE}")
+                reason = "PersistentInstance" if found.persistent else "ForeignAddress"
+                self._warn(found.uid, reason, f"{found.describe()}. {found.advice}")
 
     async def _check_gate(self, uid: str, known: _ReportedPod) -> None:
         try:

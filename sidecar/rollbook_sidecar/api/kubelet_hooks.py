@@ -65,7 +65,7 @@ class HookApi:
                 )
             )
         if path == "/drain/wait":
-            return await_response(self._respond_when_drained(), path)
+            return await_response(self._respond_when_drained(target), path)
         self._drain.deregister_application()
         return respond_with_json({"deregistered": True})
 
@@ -76,7 +76,9 @@ class HookApi:
             return respond_with_problem(Problem("not_ready", reason))
         return respond_with_json({"status": "ok"})
 
-    async def _respond_when_drained(self) -> SidecarResponse:
+    async def _respond_when_drained(self, target: str) -> SidecarResponse:
+        if target.endswith("?auxiliary"):
+            return respond_with_json(await self._drain.wait_if_pod_terminates())
         return respond_with_json(await self._drain.wait_until_drained())
 
 

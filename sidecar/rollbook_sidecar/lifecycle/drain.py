@@ -45,6 +45,9 @@ DrainOutcome = Literal["acknowledged", "timeout", "unreachable", "refused", "not
 
 _COMPLETE_OUTCOMES: Final = ("acknowledged", "nothing")
 
+OWN_HOOK_DELAY: Final = 1.0
+"""Seconds within which the sidecar's own hook follows a container's hook if the whole pod is terminating."""
+
 ATTACH_TIMEOUT: Final = 1.0
 """Seconds to wait for a new session to attach to the lease.
 
@@ -130,6 +133,14 @@ class Drain:
     async def wait_until_drained(self) -> DrainResult:
         # Shield the drain so that it continues if the caller disconnects.
         return await asyncio.shield(self._start_drain())
+
+    async def wait_if_pod_terminates(self) -> DrainResult:
+        """Handle the hook of an auxiliary container, whose restart is no reason to drain the application."""
+        if not self._pod_terminating:
+            await self._sleep(OWN_HOOK_DELAY)
+        if self._pod_terminating:
+            return await self.wait_until_drained()
+        return DrainResult(outcome="nothing", waited=OWN_HOOK_DELAY, lingered=0)
 
     async def aclose(self) -> None:
         if self._task is not None:
@@ -228,7 +239,9 @@ class Drain:
             if instances.are_absent(done):
                 return "nothing"
             waited = self._timeout - (deadline - self._clock())
-            instances.report_drain_if_due(waited, is_pod_terminating=self._pod_terminating)
+            instances.report_drain_if_due(
+                waited, is_restart=waited >= OWN_HOOK_DELAY and not self._pod_terminating
+            )
             await asyncio.sleep(_POD_POLL_INTERVAL)
 
     async def _wait_until_attached(self) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+import contextlib
+from typing import TYPE_CHECKING
 
+from rollbook.errors import Problem
 from rollbook_common.kubernetes.nacos_pods import (
     READINESS_TTL,
     InstancesState,
@@ -15,9 +17,6 @@ from rollbook_common.kubernetes.nacos_pods import (
 if TYPE_CHECKING:
     from rollbook.client import Client
     from rollbook.protocol import Done
-
-OWN_HOOK_DELAY: Final = 1.0
-"""Seconds within which the sidecar's own hook follows a container's hook if the whole pod is terminating."""
 
 
 class NacosInstances:
@@ -50,9 +49,8 @@ class NacosInstances:
     def are_absent(response: Done) -> bool:
         return response.pod_state == InstancesState.NONE
 
-    def report_drain_if_due(self, waited: float, *, is_pod_terminating: bool) -> None:
-        delay = self._operator_delay if is_pod_terminating else min(OWN_HOOK_DELAY, self._operator_delay)
-        if waited >= delay:
+    def report_drain_if_due(self, waited: float, *, is_restart: bool) -> None:
+        if is_restart or waited >= self._operator_delay:
             self.report_drain()
 
     def report_drain(self) -> None:
@@ -65,6 +63,17 @@ class NacosInstances:
         if self._is_reporting_drain:
             self._client.put(self._stopped)
             self._removal = asyncio.get_running_loop().call_later(self._grace_period, self.forget_restart)
+
+    async def leave_report_behind(self) -> None:
+        """Close the client without releasing its lease if the drain depends on the sidecar's report.
+
+        An HTTP client that exits without deregistering would otherwise return to service until it expires.
+        """
+        if self._is_reporting_drain:
+            self._client.put(self._stopped)
+            with contextlib.suppress(Problem, TimeoutError):
+                await asyncio.wait_for(self.request_barrier(0), 1)  # the response confirms the report
+            await self._client.aclose(release=False)
 
     def forget_restart(self) -> None:
         if self._removal is not None:

@@ -38,18 +38,24 @@ def compute_termination_times(config: PodConfig, grace: float) -> TerminationTim
     return TerminationTimes(grace, drain, linger)
 
 
-def create_drain_hook_patch(spec: Mapping[str, Any], drain_secret: str) -> list[dict[str, Any]]:
+def create_drain_hook_patch(
+    spec: Mapping[str, Any], drain_secret: str, *, is_nacos_pod: bool = False
+) -> list[dict[str, Any]]:
     """Return the patch that adds the drain hook to each container that has no ``preStop`` hook of its own.
 
     If the sidecar hangs, the hook uses up the entire grace period. The application then receives SIGTERM only
     2 seconds before it is killed.
     """
     patch: list[dict[str, Any]] = []
+    serving = [c for c in spec.get("containers") or [] if c.get("ports") or c.get("readinessProbe")]
     for index, container in enumerate(spec.get("containers") or []):
         lifecycle = container.get("lifecycle") or {}
         if not lifecycle.get("preStop"):
             path = f"/spec/containers/{index}/lifecycle"
-            pre_stop = make_drain_hook("/drain/wait", drain_secret)
+            is_auxiliary = is_nacos_pod and serving and container not in serving  # such as a log shipper
+            pre_stop = make_drain_hook(
+                "/drain/wait?auxiliary" if is_auxiliary else "/drain/wait", drain_secret
+            )
             if lifecycle:
                 patch.append({"op": "add", "path": f"{path}/preStop", "value": pre_stop})
             else:

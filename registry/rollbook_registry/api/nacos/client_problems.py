@@ -32,6 +32,10 @@ def find_client_problems(catalog: Catalog, clients: Iterable[ConnectedClient]) -
             if (caller := _find_caching_caller(catalog, client, client.lease_id)) is not None:
                 callers[caller.service_key] = caller.ref
     foreign = {found.uid: found for source in sources if (found := _find_foreign_address(catalog, *source))}
+    pods = catalog.groups.nacos_pods
+    for ref in catalog.durable_records.persistent_instances if pods.by_address else ():
+        if ref.ip in pods.by_address and (pod := pods.find_pod_at(ref.ip)):
+            foreign[pod.uid] = ForeignAddress(uid=pod.uid, pod=pod.full_name, instance=ref, persistent=True)
     return NacosClientReport(
         foreign_addresses=list(foreign.values())[:MAX_REPORTED_CLIENTS],
         spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],

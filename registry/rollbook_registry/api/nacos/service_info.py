@@ -129,6 +129,9 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         instances = service.instances.values() if service else ()
         shown = query.select_instances(instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
+        if protected and not query.is_for_bridge:
+            finish_steps(self._omit_unready(key, shown, only_starting=True))
+            protected = _is_protected_in_nacos(shown, settings.protect_threshold)
         if service and service.healthy < len(instances) and not (protected or query.is_for_bridge):
             finish_steps(self._omit_unready(key, shown))
         if settings.balancing.split:
@@ -156,6 +159,9 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         has_unhealthy = service.healthy < len(instances)
         shown = yield from select_in_parts(instances, query.select_instances)
         protected = _is_protected_in_nacos(shown, settings.protect_threshold)
+        if protected and not query.is_for_bridge:
+            yield from (b"" for _ in self._omit_unready(key, shown, only_starting=True))
+            protected = _is_protected_in_nacos(shown, settings.protect_threshold)
         if has_unhealthy and not (protected or query.is_for_bridge):
             yield from (b"" for _ in self._omit_unready(key, shown))
         if settings.balancing.split:
@@ -165,15 +171,23 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
             info, b"hosts", shown, lambda part: self._build_hosts(key, part, protected=protected)
         )
 
-    def _omit_unready(self, key: ServiceKey, shown: list[Instance]) -> Steps[None]:
+    def _omit_unready(
+        self, key: ServiceKey, shown: list[Instance], *, only_starting: bool = False
+    ) -> Steps[None]:
+        is_omitted = self._is_starting if only_starting else self._is_known_unready
         kept: list[Instance] = []
         can_serve = False
         for part in split_into_steps(shown):
-            kept += [i for i in part if i.healthy or not self._is_known_unready(key, i)]
+            kept += [i for i in part if i.healthy or not is_omitted(key, i)]
             can_serve = can_serve or any(i.healthy and i.weight and i.port != NO_PORT for i in part)
             yield
         if can_serve:
             shown[:] = kept
+
+    def _is_starting(self, _: ServiceKey, unhealthy: Instance) -> bool:
+        """Starting pods do not count toward the protection threshold, or any rollout could reach it."""
+        pod = self._registry.catalog.groups.nacos_pods.find_pod_at(unhealthy.ip)
+        return pod is not None and pod.is_starting and not unhealthy.ready
 
     def _is_known_unready(self, key: ServiceKey, unhealthy: Instance) -> bool:
         """Return whether an instance belongs to a pod or a sidecar. The others are listed as in Nacos."""

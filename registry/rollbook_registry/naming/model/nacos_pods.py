@@ -83,22 +83,24 @@ class NacosPod(msgspec.Struct, frozen=True):
     def created_at(self) -> int:
         return _get_creation_time(self.report)
 
+    @property
+    def is_starting(self) -> bool:
+        return _get_state(self.report) == ReportedState.STARTING
+
     def describe_rule(self, rule: PodRule) -> Phrase:
         return Phrase(rule.value, pod=self.full_name)
 
     def choose_rule(self, registrations: Iterable[LeaseEntry]) -> PodRule:
         """Return the rule for the instance that results from these entries."""
         latest_registration = max((e.order for e in registrations), default=0)
-        for report in filter(_is_stopping, (self.report, *self.sidecar_reports)):
-            is_draining_now = _get_state(report) == ReportedState.DRAINING and not report.silent
-            if is_draining_now or latest_registration < report.order:
-                return PodRule.DRAINED
+        if self._is_drained(latest_registration):
+            return PodRule.DRAINED
         if self.report.silent and _get_state(self.report) != ReportedState.DEBUG_COPY:
             return PodRule.UNKNOWN
         match _get_state(self.report):
             case ReportedState.READY:
                 return PodRule.READY
-            case ReportedState.UNREADY:
+            case ReportedState.STARTING | ReportedState.UNREADY:
                 return PodRule.UNREADY
             case ReportedState.DEBUG_COPY if (
                 not self.report.silent or latest_registration < self.report.order
@@ -106,6 +108,18 @@ class NacosPod(msgspec.Struct, frozen=True):
                 return PodRule.DEBUG_COPY
             case _:
                 return PodRule.UNKNOWN
+
+    def _is_drained(self, latest_registration: int) -> bool:
+        for report in filter(_is_stopping, (self.report, *self.sidecar_reports)):
+            is_restart = report is not self.report and _get_state(report) == ReportedState.STOPPED
+            if is_restart and report.order < self.report.order:
+                continue  # the operator has since reported how the container's restart turned out
+            if is_restart and not self.report.silent:
+                return True  # the reported readiness is still that of the old process
+            is_draining_now = _get_state(report) == ReportedState.DRAINING and not report.silent
+            if is_draining_now or latest_registration < report.order:
+                return True
+        return False
 
 
 class NacosPodIndex:

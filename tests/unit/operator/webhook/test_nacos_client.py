@@ -6,6 +6,7 @@ import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
+from rollbook_operator.core.nacos_pods import find_setup_problems
 from rollbook_operator.core.spring_cache import CACHE_VARIABLE, has_short_cache
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
@@ -45,6 +46,26 @@ def test_container_keeps_its_own_cache_setting(name):
     pod, _ = admit("spring", spec__containers=[{"name": "app", "env": [{"name": name, "value": "20s"}]}])
     assert CACHE_VARIABLE not in pod["spec"]["containers"][0]["env"]
     assert not has_short_cache(pod["spec"])
+
+
+def test_container_without_a_port_or_a_probe_is_auxiliary():
+    pod, _ = admit(
+        "other", spec__containers=[{"name": "logs"}, {"name": "app", "readinessProbe": {"exec": {}}}]
+    )
+    paths = [each["lifecycle"]["preStop"]["httpGet"]["path"] for each in pod["spec"]["containers"]]
+    assert paths == ["/drain/wait?auxiliary", "/drain/wait"]
+    assert list(find_setup_problems(pod)) == []
+
+
+def test_settings_that_can_fail_calls_are_reported():
+    app = {"name": "app", "lifecycle": {"preStop": {"sleep": {"seconds": 1}}}}
+    pod, _ = admit(
+        "other", {"rollbook.io/linger": "36s"}, spec__containers=[app], spec__terminationGracePeriodSeconds=30
+    )
+    assert [reason for reason, _ in find_setup_problems(pod)] == [
+        "NoReadinessProbe",
+        *["IncompleteDrain"] * 2,
+    ]
 
 
 def test_variables_for_xds_and_spring_are_both_set():

@@ -17,6 +17,7 @@ from rollbook.protocol import GonePod
 from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator.core.nacos_pods import create_pod_reports, read_pod_state
+from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.permissions import check_can_register_entries
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
@@ -67,6 +68,8 @@ def test_all_addresses_of_the_pod_are_drained_but_persistent_instances_are_not(s
     state.apply_records(PersistentInstanceChange(a_ref(83), PersistentInstance(entry=an_entry(83))))
     report_from_sidecar(state, "draining")
     assert {i.port for i in state.shown().values() if i.healthy} == {82, 83}
+    (problem,) = find_client_problems(state.catalog, ()).foreign_addresses
+    assert (problem.pod, problem.instance, problem.persistent) == ("shop/old", a_ref(83), True)
 
 
 def test_neither_an_override_nor_the_protection_threshold_undoes_a_drain(state):
@@ -138,7 +141,18 @@ def test_new_pod_at_the_same_address_inherits_nothing(state, old_state, new_stat
     assert (state.only().healthy, state.only().enabled) == (new_state == "ready", True)
 
 
-def test_restarted_container_serves_again_but_its_old_process_does_not(state):
+@pytest.mark.parametrize("registers_again", [False, True])
+def test_drain_before_a_restart_lasts_until_the_operator_reports_the_outcome(state, registers_again):
+    report_from_sidecar(state, "stopped")
+    if registers_again:
+        state.register("app", an_entry())
+    assert not state.only().healthy
+    report(state, "ready")
+    assert state.only().healthy
+
+
+def test_without_the_operator_a_restarted_container_serves_but_its_old_process_does_not(state):
+    state.wait(10, "app")
     report_from_sidecar(state, "stopped")
     assert not state.only().healthy
     state.release("app")

@@ -298,7 +298,7 @@ class DiagnosticsApi:
             self._describe_nacos_clients,
         )
         answered = [report for report in reports.values() if report is not None]
-        foreign = [found for report in answered for found in report.foreign_addresses]
+        foreign = dict.fromkeys(found for report in answered for found in report.foreign_addresses)
         callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
         return make_json_response(
             NacosClientReport(
