@@ -1,4 +1,4 @@
-"""Rules that make the instances that an application registers itself follow the state of its pod.
+"""Rules that apply a pod's readiness and termination to its self-registered instances.
 
 The state comes from pod reports, which ``rollbook_common.kubernetes.nacos_pods`` describes. The rules use
 only replicated fields, so all replicas reach the same result.
