@@ -361,10 +361,12 @@ class Sidecar:
         def mark_draining() -> None:
             for monitor in monitors:
                 monitor.mark_draining()
+            self.registrar.disable_application()
 
         def mark_restarting() -> None:
             for monitor in monitors:
                 monitor.mark_restarting(settings.grace_period)
+            self.registrar.enable_application_after(settings.grace_period)
 
         self.drain.on_drain_start = mark_draining
         self.drain.on_drain_end = mark_restarting

@@ -36,7 +36,7 @@ SHORT_CACHE_KEY: Final = "short-cache"
 
 class ReportedState(StrEnum):
     READY = "ready"
-    STARTING = "starting"  # the operator has not seen the pod become ready yet
+    STARTING = "starting"  # the pod has never been ready
     UNREADY = "unready"
     DEBUG_COPY = "debug_copy"
     DRAINING = "draining"

@@ -51,6 +51,21 @@ def read_pod_state(pod: Mapping[str, Any]) -> ReportedState:
     return ReportedState.READY if is_pod_ready(pod) or _is_application_ready(pod) else ReportedState.UNREADY
 
 
+def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
+    """Return whether an unready pod was ready earlier, which a restarted operator has not seen for itself.
+
+    The kubelet first sets the condition when it sets ``startTime``, so a later transition was from true.
+    """
+    status = pod.get("status") or {}
+    ready = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})
+    if not (status.get("startTime") and ready.get("lastTransitionTime")):
+        return False
+    elapsed = dt.datetime.fromisoformat(ready["lastTransitionTime"]) - dt.datetime.fromisoformat(
+        status["startTime"]
+    )
+    return elapsed.total_seconds() > 1  # both timestamps are truncated to whole seconds
+
+
 def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     """Check all containers except Rollbook's sidecar, whose restart must not hide a working application."""
     spec, status = pod["spec"], pod.get("status") or {}

@@ -26,6 +26,7 @@ from rollbook_operator.core.desired_state import diff_entries
 from rollbook_operator.core.nacos_pods import (
     create_pod_reports,
     find_setup_problems,
+    has_lost_readiness,
     is_nacos_pod,
     read_pod_state,
     read_timestamp,
@@ -135,7 +136,7 @@ class NacosPodReporter:
         for reason, note in find_setup_problems(pod):
             self._warn(uid, reason, note)
         state = read_pod_state(pod)
-        known.was_ready |= state is ReportedState.READY
+        known.was_ready |= state is ReportedState.READY or has_lost_readiness(pod)
         if state is ReportedState.UNREADY and not known.was_ready:
             state = ReportedState.STARTING
         self._set_reports(known, [check_local_entry(report) for report in create_pod_reports(pod, state)])

@@ -122,7 +122,10 @@ class RecordSync:
         pod = catalog.groups.nacos_pods.find_pod_at(ref.ip)
         if pod is None or ref in catalog.durable_records.persistent_instances:
             return False
-        return catalog.pods.pod_state(pod.uid) == "fenced" or 0 < override.at < pod.created_at - CLOCK_LEEWAY
+        if 0 < override.at < pod.created_at - CLOCK_LEEWAY:
+            return True
+        # A failed operator leaves the report of a fenced pod behind, while another pod may use the address.
+        return catalog.pods.pod_state(pod.uid) == "fenced" and not pod.report.silent
 
     async def _delete_stale_overrides(self) -> None:
         while stale := self._find_stale_overrides():

@@ -15,7 +15,7 @@ from rollbook_sidecar import settings_formats
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from rollbook.client import Client
     from rollbook.errors import Problem
@@ -81,6 +81,7 @@ class Registrar:
         self._decided_refs: set[EntryRef] = set()
         self._rejection_count = 0
         self._retry_timer: asyncio.TimerHandle | None = None
+        self._enable_timer: asyncio.TimerHandle | None = None
 
     def register_application(self, entries: Iterable[Entry]) -> None:
         if self.state in _FINAL_STATES:
@@ -113,14 +114,35 @@ class Registrar:
         main = next(iter(self._entries.values()))
         return bool(main.alive) and all(ref.service_key != main.service_key for ref in refs)
 
-    def update_health(self, refs: Iterable[EntryRef], alive: bool) -> None:  # noqa: FBT001
+    def update_health(self, refs: Collection[EntryRef], alive: bool) -> None:  # noqa: FBT001
         for ref in refs:
             entry = self._entries.get(ref)
             if entry is not None:
                 self._entries[ref] = msgspec.structs.replace(entry, alive=alive)
+        if alive:
+            self._set_enabled(refs, enabled=True)
         if self.state not in _FINAL_STATES and self._entries:
             # The client sends this change immediately, and resends it whenever it registers again.
             self._client.set_down(*(ref for ref, entry in self._entries.items() if not entry.alive))
+
+    def disable_application(self) -> None:
+        """Disable the entries for a drain. At the protection threshold, callers use unhealthy instances."""
+        if self._enable_timer is not None:
+            self._enable_timer.cancel()
+        self._set_enabled(list(self._entries), enabled=False)
+
+    def enable_application_after(self, seconds: float) -> None:
+        """End the effect of a drain, so that an application that never returns counts as failed."""
+        self._enable_timer = self._schedule(
+            seconds, lambda: self._set_enabled(list(self._entries), enabled=True)
+        )
+
+    def _set_enabled(self, refs: Iterable[EntryRef], *, enabled: bool) -> None:
+        entries = (self._entries[ref] for ref in refs if ref in self._entries)
+        changed = [msgspec.structs.replace(e, enabled=enabled) for e in entries if e.enabled is not enabled]
+        self._entries.update((entry.ref, entry) for entry in changed)
+        if changed and self.state not in _FINAL_STATES:
+            self._client.put(*changed)
 
     @property
     def has_entries(self) -> bool:

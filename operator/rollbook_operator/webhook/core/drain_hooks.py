@@ -39,7 +39,7 @@ def compute_termination_times(config: PodConfig, grace: float) -> TerminationTim
 
 
 def create_drain_hook_patch(
-    spec: Mapping[str, Any], drain_secret: str, *, is_nacos_pod: bool = False
+    spec: Mapping[str, Any], config: PodConfig, drain_secret: str
 ) -> list[dict[str, Any]]:
     """Return the patch that adds the drain hook to each container that has no ``preStop`` hook of its own.
 
@@ -47,20 +47,43 @@ def create_drain_hook_patch(
     2 seconds before it is killed.
     """
     patch: list[dict[str, Any]] = []
-    serving = [c for c in spec.get("containers") or [] if c.get("ports") or c.get("readinessProbe")]
+    auxiliary = _find_auxiliary_containers(spec.get("containers") or [], config)
     for index, container in enumerate(spec.get("containers") or []):
         lifecycle = container.get("lifecycle") or {}
         if not lifecycle.get("preStop"):
             path = f"/spec/containers/{index}/lifecycle"
-            is_auxiliary = is_nacos_pod and serving and container not in serving  # such as a log shipper
-            pre_stop = make_drain_hook(
-                "/drain/wait?auxiliary" if is_auxiliary else "/drain/wait", drain_secret
-            )
+            target = "/drain/wait?auxiliary" if container in auxiliary else "/drain/wait"
+            pre_stop = make_drain_hook(target, drain_secret)
             if lifecycle:
                 patch.append({"op": "add", "path": f"{path}/preStop", "value": pre_stop})
             else:
                 patch.append({"op": "add", "path": path, "value": {"preStop": pre_stop}})
     return patch
+
+
+def _find_auxiliary_containers(
+    containers: list[Mapping[str, Any]], config: PodConfig
+) -> list[Mapping[str, Any]]:
+    """Return the containers, such as log shippers, whose restart is no reason to drain the application.
+
+    They have neither a readiness probe nor a port that receives calls. If the pod's spec does not show which
+    container is the application, no container is auxiliary.
+    """
+    if config.nacos_clients:
+        # The application can register any port.
+        serving = [c for c in containers if c.get("ports") or c.get("readinessProbe")]
+    else:
+        registered = {port.number for port in config.ports}
+        registered |= {port for extra in config.extra_services for _, port in extra.ports}
+        declared = [{port.get("containerPort") for port in c.get("ports") or []} for c in containers]
+        if not registered <= set().union(*declared):
+            return []
+        serving = [
+            container
+            for container, ports in zip(containers, declared, strict=True)
+            if ports & registered or container.get("readinessProbe")
+        ]
+    return [container for container in containers if container not in serving] if serving else []
 
 
 def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:

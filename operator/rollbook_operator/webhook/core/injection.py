@@ -383,7 +383,7 @@ def _create_sidecar_patch(
         if config_volume_name := config_volume.find_config_volume(present):
             patch += config_volume.create_update_patch(metadata, spec, config, config_volume_name)
     if config.may_have_instances:
-        patch += create_drain_hook_patch(spec, drain_secret, is_nacos_pod=bool(config.nacos_clients))
+        patch += create_drain_hook_patch(spec, config, drain_secret)
     if config.configs and present is None:
         warnings += config_volume.find_config_warnings(metadata, spec, config)
     return patch, warnings

@@ -11,6 +11,8 @@ depend on the order in which their entries arrive, so all replicas compute the s
   delete the old one.
 - An operator entry with ``beats_required`` produces an instance only while the pod's sidecar sends
   heartbeats. If the sidecar does not check its port, it is unhealthy when all the checked ports are failing.
+- A draining sidecar reports its entries as failing and disabled. The pod's unhealthy instances are then
+  disabled too, so that callers do not use them even at the protection threshold.
 - An operator entry with ``NOT_LISTED_KEY`` excludes the pod from all services.
 - If several publishers in a pod report the same endpoint, the newest takes precedence. A restarted sidecar
   therefore has to check its application again.
@@ -204,7 +206,15 @@ def _merge_operator_entries(
         if lease_entry.entry.beats_required and rule in {MergeRule.OPERATOR_ONLY, MergeRule.UNCONFIRMED}:
             yield MergeDecision(lease_entry, MergeRule.BEATS_REQUIRED)
         else:
-            yield _list_entry(lease_entry, rule, alive=alive, ready=lease_entry.entry.ready is not False)
+            decision = _list_entry(lease_entry, rule, alive=alive, ready=lease_entry.entry.ready is not False)
+            if not alive and _is_draining(confirmed):
+                disabled = msgspec.structs.replace(decision.listed_instance, enabled=False)
+                decision = decision._replace(instance=disabled)
+            yield decision
+
+
+def _is_draining(publishers: list[LeaseEntry]) -> bool:
+    return any(e.down and not e.entry.enabled for e in publishers)
 
 
 def is_refused_by_operator(entries: Collection[LeaseEntry], ref: EntryRef) -> bool:
