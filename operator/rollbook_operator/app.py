@@ -307,9 +307,7 @@ class OperatorApp:
             "events": event_recorder.post_queued_events,
             "readiness gates": gates.patch_queued_pods,
             "pod reports": nacos_pods.expire_reports_and_open_gates,
-            "foreign addresses": lambda: nacos_pods.report_foreign_addresses(
-                registry_client, interval=interval
-            ),
+            "Nacos clients": lambda: nacos_pods.report_client_problems(registry_client, interval=interval),
             "silent sidecars": lambda: report_silent_sidecars(
                 registry_client, pod_controller.pods, event_recorder, interval=interval
             ),

@@ -62,7 +62,7 @@ class Sidecar:
     port closes.
 
     If a background task fails, the whole sidecar stops, because a restart is better than a sidecar that looks
-    healthy but has stopped part of its work. Configurations and xDS are loaded only if they are used.
+    healthy but has stopped part of its work. Optional features are loaded only if they are used.
     """
 
     def __init__(self, settings: SidecarSettings) -> None:
@@ -71,12 +71,9 @@ class Sidecar:
         # The bound ports. Both are 0 until the servers start, and hooks_port stays 0 if hooks are disabled.
         self.lookup_port = 0
         self.hooks_port = 0
-        self.client = Client(
-            *settings.registry,
-            token=_make_token_reader(settings.token_file) if settings.token_file else None,
-            ssl=make_tls_context_factory(settings.registry_ca, "--registry-ca"),
-            rng=rng,
-        )
+        self._token = _make_token_reader(settings.token_file) if settings.token_file else None
+        self._tls = make_tls_context_factory(settings.registry_ca, "--registry-ca")
+        self.client = Client(*settings.registry, token=self._token, ssl=self._tls, rng=rng)
         has_check = settings_formats.parse_health_check(settings.health_check).kind != "none"
         check_time = settings.check_failures * settings.check_interval + settings.check_timeout
         self.client._describe_client(  # noqa: SLF001  # internal to Rollbook
@@ -142,6 +139,9 @@ class Sidecar:
         if settings.configs or (settings.copies_dir is not None and settings.copies_dir.is_dir()):
             self.open_configs()
         async with contextlib.AsyncExitStack() as stack:
+            if settings.nacos_port:
+                # The startup probe passes only afterward, so the relay is ready before the application.
+                await self._open_nacos_ports(stack)
             xds_bootstrap = await self._open_xds_port(stack) if settings.xds_port else ""
             self.lookup_port = await self._open_lookup_port(stack, xds_bootstrap)
             stack.callback(self.cache.close)
@@ -160,11 +160,18 @@ class Sidecar:
                 lookups=f"{settings.lookup_host} port {self.lookup_port}",
                 hooks=f"{settings.hooks_address} port {self.hooks_port}" if self.hooks_port else "none",
                 xds=f"port {settings.xds_port}" if settings.xds_port else "none",
+                nacos=f"port {settings.nacos_port}" if settings.nacos_port else "none",
                 registry=list(settings.registry),
                 service=settings.service or "none",
             )
             async with self._background_tasks():
                 yield
+
+    async def _open_nacos_ports(self, stack: contextlib.AsyncExitStack) -> None:
+        from rollbook_sidecar.nacos_relay import NacosRelay  # noqa: PLC0415  # saves memory
+
+        relay = NacosRelay(self.settings, token=self._token, tls=self._tls)
+        await stack.enter_async_context(relay.listening())
 
     async def _open_xds_port(self, stack: contextlib.AsyncExitStack) -> str:
         """Start the xDS server, and return the bootstrap configuration for its clients."""

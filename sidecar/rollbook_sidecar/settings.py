@@ -34,6 +34,7 @@ from rollbook.model.identifiers import (
 )
 from rollbook.model.limits import MAX_WEIGHT
 from rollbook.net.registry_address import check_registry_addresses
+from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.sidecar_tuning import MAX_TIMING, SidecarTuning
@@ -99,6 +100,19 @@ class SidecarSettings(SidecarTuning):
     nacos_client: bool = setting(
         default=False,
         help="Also drain the instances that the application registers itself. The webhook sets this option.",
+        hidden=True,
+    )
+    nacos_port: int = setting(
+        0,
+        "Loopback port on which to relay the application's Nacos HTTP connections to the registry. The port "
+        "for gRPC is 1000 higher. 0 disables the relay. The webhook sets this option.",
+        minimum=0,
+        maximum=MAX_PORT - GRPC_PORT_OFFSET,
+        hidden=True,
+    )
+    nacos_dubbo: bool = setting(
+        default=False,
+        help="Let the relayed application publish Dubbo's metadata. The webhook sets this option.",
         hidden=True,
     )
     namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")

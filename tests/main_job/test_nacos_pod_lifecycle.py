@@ -17,6 +17,7 @@ from tests.support.registry import servers
 from tests.support.registry.catalog import ORDERS, an_entry
 from tests.support.registry.replicas import replicas
 
+from rollbook.model.protect_threshold import eligible
 from rollbook.model.records import ServiceSettings
 from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, ReportedState, make_pod_report
 from rollbook_operator.webhook.core.injection import inject_sidecar
@@ -204,6 +205,36 @@ async def test_only_a_pod_that_has_been_ready_counts_toward_the_protection_thres
     scene.set_ready(False)
     await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 1, 60)
     assert await scene.offered() == [POD_PORT, OTHER_PORT]
+
+
+@pytest.mark.parametrize("is_pod", [False, True])
+async def test_drained_instance_receives_no_calls_at_the_protection_threshold(scene, application, is_pod):
+    def find_eligible_ports():
+        service = scene.second.catalog.get_service(ORDERS)
+        return sorted(i.port for i in eligible(list(service.instances.values()), 1.0))
+
+    settings = ServiceSettingsChange(ORDERS, ServiceSettings(protect_threshold=1.0))
+    scene.second.core.apply(
+        lambda catalog, now: catalog.record_changes.apply_durable_records([settings], now)
+    )
+    pod = pod_at("orders-1", application.port)
+    scene.pod = apply(pod, inject_sidecar(pod, SETTINGS, "secret").patch)
+    if is_pod:
+        scene.kube.put(scene.pod)
+    await scene.start_sidecar(LINGER="100ms", GRACE_PERIOD="3s", **{} if is_pod else {"OWNER": ""})
+    await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
+    assert await scene.call_hook("wait") == "acknowledged"
+    assert await scene.offered() == find_eligible_ports() == [OTHER_PORT]
+    # The application is never stopped, so it returns to service after the grace period.
+    await servers.until(lambda: find_eligible_ports() == [OTHER_PORT, application.port], 60)
+
+
+async def test_pod_that_is_not_connected_gets_an_event_and_a_warning_from_doctor(scene):
+    await scene.create_pod()
+    scene.set_time("creationTimestamp", -61)
+    await scene.other.close()  # the registry would take this client for the pod's application
+    await scene.wait_for_event("NotConnected")
+    assert "pod shop/orders-1: the application's Nacos client has not" in await scene.run_cli("doctor")
 
 
 async def test_drain_of_a_pod_that_the_operator_has_not_reported_does_not_succeed(scene):

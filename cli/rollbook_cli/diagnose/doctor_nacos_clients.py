@@ -1,4 +1,4 @@
-"""The checks of ``rollbook doctor`` for Nacos clients that can fail calls during a rolling update."""
+"""The checks of ``rollbook doctor`` for Nacos clients that cannot connect or can fail calls."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
     """Yield only warnings, because the registry cannot recognize every affected client."""
+    for problem in report.connection_problems:
+        yield "warning", f"pod {problem.pod}", problem.describe(), problem.advice
     for found in report.foreign_addresses:
         yield "warning", f"pod {found.pod}", found.describe(), found.advice
     if report.spring_callers:

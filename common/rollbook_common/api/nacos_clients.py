@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from rollbook.model import EntryRef
+
+CONNECTION_TIME: Final = 60.0
+"""Seconds after a pod's creation within which its application is expected to connect."""
+
+DENIAL_TTL: Final = 600.0
+"""Seconds for which a denied request is reported."""
 
 
 class InstancePods(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,17 +47,44 @@ class ForeignAddress(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+class ConnectionProblem(msgspec.Struct, frozen=True, kw_only=True):
+    """A pod whose application has not connected or, if ``denial`` is set, was recently denied a request."""
+
+    uid: str
+    pod: str
+    denial: str = ""
+
+    @property
+    def advice(self) -> str:
+        if self.denial:
+            return "Change the application's settings, or grant the access to the pod's service account."
+        return (
+            "Check that it has started and uses the address 127.0.0.1:8848 without TLS, and look for "
+            "nacos_relay_failed in the sidecar's log."
+        )
+
+    def describe(self) -> str:
+        if self.denial:
+            return f"the registry denied a request of the application: {self.denial}"
+        return "the application's Nacos client has not connected to the registry"
+
+
 class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The Nacos clients whose setup can fail calls during a rolling update.
+    """The Nacos clients that cannot connect, or whose setup can fail calls during a rolling update.
 
     Attributes:
         foreign_addresses: One instance for each annotated pod that has an instance that cannot follow it.
             Each replica reports up to 1,000.
         spring_callers: One instance of each Spring Cloud application that subscribes to another service and
             is not known to have a short load balancer cache, up to 1,000 for each replica.
+        connection_problems: The annotated pods that have not connected, or were denied a request in the last
+            10 minutes. Only administrators receive the reason for a denial.
+        connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         missing_replicas: The replicas that did not respond or are too old to report their clients.
     """
 
     foreign_addresses: list[ForeignAddress] = []
     spring_callers: list[EntryRef] = []
+    connection_problems: list[ConnectionProblem] = []
+    connected_pods: list[str] = []
     missing_replicas: list[int] = []

@@ -30,6 +30,8 @@ The value must therefore be less than the default drain timeout.
 STATE_KEY: Final = "state"
 CREATED_KEY: Final = "created"
 """Metadata key for the pod's creation time, in whole Unix seconds."""
+RELAY_KEY: Final = "relay"
+"""Metadata key that is present if the pod's sidecar relays Nacos connections."""
 SHORT_CACHE_KEY: Final = "short-cache"
 """Metadata key that is present if the pod's environment shortens the cache of Spring Cloud LoadBalancer."""
 

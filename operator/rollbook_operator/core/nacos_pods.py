@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import datetime as dt
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
-from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, SHORT_CACHE_KEY, ReportedState, make_pod_report
+from rollbook_common.kubernetes.nacos_pods import (
+    CREATED_KEY,
+    RELAY_KEY,
+    SHORT_CACHE_KEY,
+    ReportedState,
+    make_pod_report,
+)
 from rollbook_common.kubernetes.pods import are_other_gates_open, count_restarts, is_pod_ready, pod_addresses
 from rollbook_operator.core.pod_annotations import (
     LINGER,
@@ -25,6 +31,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from rollbook.model import Entry
+
+RELAY_PORT_VARIABLE: Final = "ROLLBOOK_NACOS_PORT"
 
 
 def is_nacos_pod(pod: Mapping[str, Any]) -> bool:
@@ -57,7 +65,7 @@ def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
     The kubelet first sets the condition when it sets ``startTime``, so a later transition was from true.
     """
     status = pod.get("status") or {}
-    ready = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})
+    ready: Mapping[str, str] = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})
     if not (status.get("startTime") and ready.get("lastTransitionTime")):
         return False
     elapsed = dt.datetime.fromisoformat(ready["lastTransitionTime"]) - dt.datetime.fromisoformat(
@@ -102,6 +110,8 @@ def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Ent
     details["restarts"] = str(count_restarts(pod))
     if has_short_cache(pod["spec"]):
         details[SHORT_CACHE_KEY] = "true"
+    if RELAY_PORT_VARIABLE in (read_sidecar_environment(pod) or {}):
+        details[RELAY_KEY] = "true"
     reports = (make_pod_report(metadata["uid"], ip, state) for ip in pod_addresses(pod.get("status") or {}))
     return [
         msgspec.structs.replace(

@@ -184,7 +184,7 @@ class NacosPodReporter:
                     elif known.gate_since is not None and self._client.connected and not is_checking:
                         known.gate_check = tasks.create_task(self._check_gate(uid, known))
 
-    async def report_foreign_addresses(self, registry: RegistryClient, *, interval: float) -> None:
+    async def report_client_problems(self, registry: RegistryClient, *, interval: float) -> None:
         while True:
             await asyncio.sleep(interval)
             if not self._pods:
@@ -197,6 +197,9 @@ class NacosPodReporter:
             for found in report.foreign_addresses:
                 reason = "PersistentInstance" if found.persistent else "ForeignAddress"
                 self._warn(found.uid, reason, f"{found.describe()}. {found.advice}")
+            for pod in report.connection_problems:
+                reason = "AccessDenied" if pod.denial else "NotConnected"
+                self._warn(pod.uid, reason, f"{pod.describe()}. {pod.advice}")
 
     async def _check_gate(self, uid: str, known: _ReportedPod) -> None:
         try:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.serving.long_polls import LongPolls
@@ -50,7 +51,6 @@ from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.tls import ServerCertificateFiles
 
 if TYPE_CHECKING:
-    from rollbook_common.api.nacos_clients import NacosClientReport
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.backups.monitor import BackupMonitor
@@ -243,8 +243,7 @@ class RegistryComponents:
         )
 
     def describe_nacos_clients(self) -> NacosClientReport:
-        clients = self.nacos_context.iter_clients() if self.nacos_context is not None else ()
-        return find_client_problems(self.registry.catalog, clients)
+        return find_client_problems(self.nacos_context) if self.nacos_context else NacosClientReport()
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Self
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_common.net.nacos_relay import GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
 from rollbook_registry.api.http.audit_events import audit_fast_path, audit_requests
 from rollbook_registry.api.http.serving.aiohttp_routes import make_aiohttp_route
 from rollbook_registry.api.http.serving.fast_path import FastPath
-from rollbook_registry.api.http.serving.middleware import ERROR_ENCODERS_KEY, make_application
+from rollbook_registry.api.http.serving.middleware import make_application
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
+from rollbook_registry.api.nacos.relay_server import RelayServer
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.routes import add_console, make_api_routes
 from rollbook_registry.auth.audit import forward_audit_events
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.snapshots.save_and_load import LoadedState
     from rollbook_registry.replication.peer_connections import PeerConnections
     from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 log = structlog.get_logger("rollbook.registry")
 
@@ -311,8 +314,10 @@ class RegistryServer(RegistryComponents):
             self.api, self.record_writer, self.configs, ref_times
         )
         nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
+        relays = RelayServer(nacos_context, authenticator, self.revocations)
+        self._stack.callback(relays.close)
         serve_grpc = functools.partial(
-            self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator)
+            self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator), relays
         )
         routes = self.routes()
         application = self.application = make_application(self.api, authenticator, self.availability)
@@ -320,10 +325,12 @@ class RegistryServer(RegistryComponents):
         application.add_routes(make_aiohttp_route(route) for route in routes)
         add_console(application, self, self.replication, routes)
         if self.settings.serves_nacos_http:
-            await self._serve_nacos_http(application, nacos_context, nacos_authenticator)
+            api = await self._create_nacos_http(nacos_context, nacos_authenticator)
+            api.add_to_application(application)
+            await self._relay_nacos_http(api, relays, authenticator)
         # The stack unwinds in reverse, so sessions are closed after the ports that are opened below.
         self._stack.push_async_callback(self.sessions.close)
-        self.session_port = await self._open_session_port(authenticator)
+        self.session_port = await self._open_session_port(authenticator, relays)
         if self.replication is None:
             await serve_grpc(self._stack)
         # Open the HTTP port last, because probes treat it as a sign that the registry is ready.
@@ -353,17 +360,32 @@ class RegistryServer(RegistryComponents):
             self.registry.commit,
         )
 
-    async def _open_session_port(self, authenticator: Authenticator | None) -> int:
+    async def _open_session_port(self, authenticator: Authenticator | None, relays: RelayServer) -> int:
         application = make_application(self.api, authenticator, self.availability)
         application.add_routes(make_aiohttp_route(route) for route in self.sessions.routes())
+        application.add_routes(relays.routes())
         if self._peers is not None:
             application.add_routes(self._peers.routes())
         return await self._ports.open_http_port(application, HttpPortKind.SESSION, self.settings.session_port)
 
-    async def _serve_nacos_http(
-        self, application: web.Application, context: NacosContext, authenticator: NacosAuthenticator
+    async def _relay_nacos_http(
+        self, api: NacosHttpApi, relays: RelayServer, authenticator: Authenticator | None
     ) -> None:
-        """Add the Nacos HTTP API and open the UDP port for pushes to Nacos 1.x clients."""
+        """Serve only the Nacos API to relayed connections. The fast path does not know their identity."""
+        application = make_application(self.api, authenticator, self.availability)
+        application.middlewares.insert(0, audit_requests)
+        api.add_to_application(application)
+        make_connection = await self._ports.start_application(application, HttpPortKind.HTTP)
+
+        async def get_factory() -> Callable[[], MonitoredConnection]:
+            return make_connection
+
+        relays.apis[HTTP_SUBPROTOCOL] = get_factory
+
+    async def _create_nacos_http(
+        self, context: NacosContext, authenticator: NacosAuthenticator
+    ) -> NacosHttpApi:
+        """Create the Nacos HTTP API and open the UDP port for pushes to Nacos 1.x clients."""
         from rollbook_registry.api.nacos.http.router import NacosHttpApi  # noqa: PLC0415  # optional feature
         from rollbook_registry.api.nacos.udp import NacosUdpCodec, NacosUdpSubscribers  # noqa: PLC0415
 
@@ -394,10 +416,8 @@ class RegistryServer(RegistryComponents):
             is_healthy=self.is_healthy,
             authenticator=authenticator,
         )
-        application.add_routes(api.nacos_http_routes())
-        prefix = api.prefix.strip(b"/").decode()
-        application[ERROR_ENCODERS_KEY][prefix] = api.make_nacos_error_response
         self._start_task(api.instance_overrides.clean_up_overrides(), "Nacos overrides")
+        return api
 
     def _load_nacos_grpc(
         self, context: NacosContext, authenticator: NacosAuthenticator
@@ -419,7 +439,10 @@ class RegistryServer(RegistryComponents):
         )
 
     async def _serve_nacos_grpc(
-        self, make_server: Callable[[], NacosGrpcServer] | None, stack: contextlib.AsyncExitStack
+        self,
+        make_server: Callable[[], NacosGrpcServer] | None,
+        relays: RelayServer,
+        stack: contextlib.AsyncExitStack,
     ) -> None:
         if make_server is None:
             return
@@ -430,6 +453,7 @@ class RegistryServer(RegistryComponents):
         self._start_task(server.monitor_silent_clients(), "Nacos gRPC", stack)
         stack.push_async_callback(server.drain_connections)
         self.api.metrics.nacos_connections.set_function(lambda: len(server))
+        relays.apis[GRPC_SUBPROTOCOL] = server.load_connection_factory
         self.nacos_grpc, self.grpc_port = server, port
 
     # --- replicas --------------------------------------------------------------------------------------

@@ -189,12 +189,14 @@ class MonitoredConnection(asyncio.Protocol):
 
     Attributes:
         refusal_error: If the connection was rejected, the error that is returned for its requests.
+        relayed_pod: The API's description of the pod whose sidecar relays this connection, if there is one.
     """
 
     monitor: ConnectionMonitor
     peer: str
     transport: asyncio.Transport | None
     refusal_error: Problem | None
+    relayed_pod: object = None
     _port_kind: HttpPortKind
     _cancel_handshake: Callable[[], object] | None
     _is_plaintext: bool

@@ -64,13 +64,8 @@ class HttpPorts:
     ) -> int:
         """Open a port and return its number. If ``port`` is 0, the operating system chooses one."""
         host = self._settings.host
-        runner = web.AppRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT)
-        await runner.setup()
-        self._stack.push_async_callback(runner.cleanup)
-        self._stack.push_async_callback(self._close_connections)
-        make_connection = self.connections[port_kind] = self._make_connection_factory(
-            cast("web.Server", runner.server), port_kind, fast_path, commit
-        )
+        make_connection = await self.start_application(application, port_kind, fast_path, commit)
+        self.connections[port_kind] = make_connection
         with name_port_flag(host, port, f"--{port_kind.value}-port"):
             listeners = await open_listeners(host, port, LISTEN_BACKLOG)
         number = int(listeners[0].getsockname()[1])
@@ -78,6 +73,20 @@ class HttpPorts:
             listeners, make_connection, HTTP_1, self._settings, self._certificates, self._stack
         )
         return number
+
+    async def start_application(
+        self,
+        application: web.Application,
+        port_kind: HttpPortKind,
+        fast_path: Callable[[FastPathRequest], bytes | Awaitable[bytes] | None] | None = None,
+        commit: Callable[[], None] = lambda: None,
+    ) -> Callable[[], RegistryHttpConnection]:
+        """Return a factory for connections that an application serves, without opening a port."""
+        runner = web.AppRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT)
+        await runner.setup()
+        self._stack.push_async_callback(runner.cleanup)
+        self._stack.push_async_callback(self._close_connections)
+        return self._make_connection_factory(cast("web.Server", runner.server), port_kind, fast_path, commit)
 
     def _make_connection_factory(
         self,

@@ -169,8 +169,8 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     configuration as a file, `write_pending`, `write_failed`, `reload_pending`, `reload_failed`, or
     `file_kept`. `reason` is the sidecar's explanation, if it gave one.
 
-    `id` selects this client in a gray release, regardless of its address. It is empty for Nacos clients and
-    for other clients that can be selected only by address.
+    `id` selects this client in a gray release, regardless of its address. It is empty for clients that can
+    be selected only by address, such as Nacos clients that do not connect through a sidecar.
 
     `health` is `unhealthy` if the client's pod is not ready or any of its instances is unhealthy,
     `terminating` if its pod is being deleted, empty if nothing is known, and otherwise `healthy`.

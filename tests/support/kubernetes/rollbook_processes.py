@@ -220,5 +220,6 @@ def sidecar_variables(pod):
         else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
         for each in sidecar["env"]
     }
-    # Omit the paths of volumes, which exist only inside a pod.
-    return {name: value for name, value in found.items() if name not in {"TOKEN_FILE", "CACHE_DIR"}}
+    # Omit the paths of volumes and the relay's fixed port, which are available only inside a pod.
+    omitted = {"TOKEN_FILE", "CACHE_DIR", "NACOS_PORT"}
+    return {name: value for name, value in found.items() if name not in omitted}

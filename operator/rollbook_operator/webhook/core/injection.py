@@ -31,7 +31,7 @@ from rollbook_operator.core.injection_obstacles import (
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.core.spring_cache import create_cache_patch
-from rollbook_operator.webhook.core import ca_bundle, config_volume, startup_order, xds_bootstrap
+from rollbook_operator.webhook.core import ca_bundle, config_volume, nacos_relay, startup_order, xds_bootstrap
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
@@ -373,9 +373,15 @@ def _create_sidecar_patch(
         bootstrap_patch, bootstrap_warnings = xds_bootstrap.create_bootstrap_patch(spec, xds_port)
         patch += bootstrap_patch
         warnings += bootstrap_warnings
+    relay = nacos_relay.plan_relay(spec, config, present)
+    patch += relay.patch
+    warnings += relay.warnings
     if present is None:
+        variables = relay.sidecar_variables
+        if xds_port:
+            variables = [*variables, {"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)}]
         patch += _create_container_patch(
-            metadata, order, config, settings, drain_secret, times, default_namespace, policies, xds_port
+            metadata, order, config, settings, drain_secret, times, default_namespace, policies, variables
         )
     else:
         drain_secret = read_drain_secret(present)
@@ -398,7 +404,7 @@ def _create_container_patch(
     times: TerminationTimes,
     default_namespace: str,
     policies: ResourcePolicies,
-    xds_port: int,
+    extra_variables: list[dict[str, str]],
 ) -> list[PatchOperation]:
     """Build the operations that add the sidecar container, its volumes, and its image pull secrets."""
     spec = order.spec
@@ -407,8 +413,7 @@ def _create_container_patch(
     made["securityContext"] = make_security_context(metadata, spec, order.before)
     if order.before and not config.configs:
         made["startupProbe"] = startup_order.make_loopback_probe()
-    if xds_port:
-        made["env"].append({"name": xds_bootstrap.PORT_VARIABLE, "value": str(xds_port)})
+    made["env"] += extra_variables
     defaults = raise_memory_limit(settings.resources, config)
     if resources := fit_sidecar_resources(
         spec, merge_resources(defaults, config.sidecar_resources), policies

@@ -17,28 +17,34 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model import Entry, EntryRef
-    from rollbook_registry.api.nacos.context import ConnectedClient
+    from rollbook_registry.api.nacos.context import ConnectedClient, NacosContext
     from rollbook_registry.naming.catalog import Catalog
 
 MAX_REPORTED_CLIENTS: Final = 1000
 
 
-def find_client_problems(catalog: Catalog, clients: Iterable[ConnectedClient]) -> NacosClientReport:
-    sources = list(catalog.groups.nacos_pods.http_leases.items())
+def find_client_problems(context: NacosContext) -> NacosClientReport:
+    catalog = context.registry.catalog
+    pods = catalog.groups.nacos_pods
+    sources = list(pods.http_leases.items())
     callers: dict[ServiceKey, EntryRef] = {}
-    for client in clients:
+    connected = set(context.relayed_pods.connected)
+    for client in context.iter_clients():
+        if pod := pods.find_pod_at(unmap_ipv4(client.ip)):
+            connected.add(pod.uid)  # an application can also bypass the relay
         if client.lease_id is not None:
             sources.append((unmap_ipv4(client.ip), client.lease_id))
             if (caller := _find_caching_caller(catalog, client, client.lease_id)) is not None:
                 callers[caller.service_key] = caller.ref
     foreign = {found.uid: found for source in sources if (found := _find_foreign_address(catalog, *source))}
-    pods = catalog.groups.nacos_pods
     for ref in catalog.durable_records.persistent_instances if pods.by_address else ():
         if ref.ip in pods.by_address and (pod := pods.find_pod_at(ref.ip)):
             foreign[pod.uid] = ForeignAddress(uid=pod.uid, pod=pod.full_name, instance=ref, persistent=True)
     return NacosClientReport(
         foreign_addresses=list(foreign.values())[:MAX_REPORTED_CLIENTS],
         spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],
+        connection_problems=context.relayed_pods.list_denials(),
+        connected_pods=list(connected),
     )
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from rollbook.model.identifiers import format_url_host
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.nacos.ephemeral_or_persistent import ServicePersistence
+from rollbook_registry.api.nacos.relayed_pods import RelayedPods
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ class NacosContext(ApiContext):
     ref_times: LastRefTimes
     service_info_cache: ServiceInfoCache
     service_persistence: ServicePersistence
+    relayed_pods: RelayedPods
     subscription_sources: list[Callable[[], Iterable[NacosSubscription]]] = field(default_factory=list)
     client_sources: list[Callable[[], Iterable[ConnectedClient]]] = field(default_factory=list)
     shed_connections: Callable[[int], Awaitable[None]] | None = None
@@ -102,6 +104,7 @@ class NacosContext(ApiContext):
             ref_times=ref_times,
             service_info_cache=ServiceInfoCache(api, ref_times),
             service_persistence=ServicePersistence(api.registry),
+            relayed_pods=RelayedPods(api.registry.catalog.groups.nacos_pods, api.registry.now),
         )
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:

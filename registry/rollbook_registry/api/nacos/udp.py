@@ -131,6 +131,8 @@ class NacosUdpSubscribers:
     ) -> None:
         if not supports_udp_push(user_agent):
             return
+        if identity.application_pod:
+            app = identity.name
         details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
         can_read = self._make_filter(identity)
         try:

@@ -6,14 +6,15 @@ Administrators and the operator have full access, and pods can read certain name
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NoReturn
+import re
+from typing import TYPE_CHECKING, Final, NoReturn
 
 import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook.patterns import WILDCARD
+from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
@@ -32,6 +33,12 @@ if TYPE_CHECKING:
 
 __all__ = ["PROPOSE", "READ", "WRITE", "ConfigAccess"]
 
+_DUBBO_GROUP: Final = re.compile(r"mapping|[0-9a-f]{32}")
+"""The group of service name mappings, or the revision under which remote metadata is stored."""
+
+_DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer):[^:]+")
+"""The data ID of an interface's definition. Routing rules share its group, but have at most two colons."""
+
 
 class ConfigAccess(RoleBasedAccess[ConfigKey]):
     """Evaluates access to configurations. `ServiceAccess` applies the same roles to services."""
@@ -44,6 +51,22 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         self._anonymous_access = settings.anonymous_configs
         self._namespace_rules = settings.namespace_rules
         self._bridge_namespaces = settings.bridge_config_namespaces
+
+    def check_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
+        if not self.can_access(identity, key, access) and not self._is_own_dubbo_metadata(identity, key):
+            self._refuse(identity, access, str(key))
+
+    def _is_own_dubbo_metadata(self, identity: ClientIdentity, key: ConfigKey) -> bool:
+        """Return whether Dubbo itself publishes this configuration, in one of the pod's namespaces.
+
+        Grants cannot express this rule, because a pattern that matches a revision matches every group.
+        """
+        if not identity.runs_dubbo or identity.role is not Role.POD:
+            return False
+        namespaces = self._default_namespaces(identity.kubernetes_namespace)
+        if not any(matches_wildcards(pattern, key.namespace) for pattern in namespaces):
+            return False
+        return bool(_DUBBO_GROUP.fullmatch(key.group) or _DUBBO_DEFINITION.fullmatch(key.data_id))
 
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""

@@ -70,6 +70,7 @@ class ClientIdentity(NamedTuple):
         name: The username, or the service account followed by the pod name. It appears in logs.
         expires: The Unix time at which the credential expires, or 0 if it never does.
         provider_roles: The names of the roles that the identity provider gave to an external identity.
+        runs_dubbo: Whether this is a relayed Dubbo application, which can publish Dubbo's metadata.
     """
 
     role: Role
@@ -78,6 +79,7 @@ class ClientIdentity(NamedTuple):
     expires: float = 0.0
     login: Login = Login()
     provider_roles: tuple[str, ...] = ()
+    runs_dubbo: bool = False
 
     @property
     def is_external(self) -> bool:

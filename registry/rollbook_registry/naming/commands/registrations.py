@@ -112,17 +112,20 @@ class RegistrationCommands:
         self._leases.commit_command(now)
         return AttachedLease(lease.term, resumed)
 
-    def detach_lease(self, id_: LeaseId, holder: object, now: float, *, redirected: bool = False) -> None:
+    def detach_lease(
+        self, id_: LeaseId, holder: object, now: float, *, redirected: bool = False, grace: float = 0.0
+    ) -> None:
         """Detach a closed connection from its lease, which remains until it is resumed or expires.
 
         Only the current holder can detach the lease, because the client may have reconnected already.
         ``redirected`` means that the registry asked the client to leave. In that case, a connection-bound
-        lease receives the same grace period as after a restart.
+        lease receives the same grace period as after a restart. ``grace`` extends its timeouts further.
         """
         lease = self._leases.by_id.get(id_)
         if lease is None or lease.holder is not holder:
             return
         lease.holder = None
+        lease.last_heartbeat += grace
         if redirected and lease.kind is LeaseKind.CONNECTION:
             lease.last_heartbeat += self._timings.reconnection_grace
         self._pending_writes.schedule_write(lease)

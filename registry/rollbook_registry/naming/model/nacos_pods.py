@@ -87,6 +87,10 @@ class NacosPod(msgspec.Struct, frozen=True):
     def is_starting(self) -> bool:
         return _get_state(self.report) == ReportedState.STARTING
 
+    @property
+    def is_stopping(self) -> bool:
+        return _is_stopping(self.report)
+
     def describe_rule(self, rule: PodRule) -> Phrase:
         return Phrase(rule.value, pod=self.full_name)
 
@@ -153,6 +157,9 @@ class NacosPodIndex:
         report = max(self.by_address[ip], key=_rank_report)
         of_pod = self._by_pod[get_reported_pod(report.ref)]
         return NacosPod(report, [each for each in of_pod if not each.kind.is_operator])
+
+    def find_pod(self, uid: str) -> NacosPod | None:
+        return next(map(self.find_pod_at, self.list_addresses(uid)), None)
 
     def list_addresses(self, uid: str) -> list[str]:
         """Return the addresses that a pod has, omitting any that have been reassigned to a newer pod."""

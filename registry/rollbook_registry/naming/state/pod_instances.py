@@ -13,7 +13,8 @@ import msgspec
 from rollbook.model.identifiers import NO_PORT, ServiceKey
 from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_common.kubernetes.nacos_pods import InstancesState
+from rollbook_common.api.nacos_clients import CONNECTION_TIME, ConnectionProblem
+from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, InstancesState
 from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances
 from rollbook_registry.naming.model.nacos_pods import NacosPod, PodRule
 
@@ -66,6 +67,18 @@ def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesSta
     if rules == {PodRule.DRAINED}:
         return InstancesState.DRAINED, services
     return InstancesState.SERVING if is_serving else InstancesState.UNREADY, services
+
+
+def find_unconnected_pods(groups: EntryGroups, connected: set[str], wall: float) -> list[ConnectionProblem]:
+    """Return the running pods with a relay whose applications should have connected by now."""
+    found = {}
+    for pod in filter(None, map(groups.nacos_pods.find_pod_at, groups.nacos_pods.by_address)):
+        if pod.uid in connected or RELAY_KEY not in pod.report.entry.metadata:
+            continue
+        is_running = not (pod.is_stopping or pod.report.silent)
+        if is_running and wall - pod.created_at >= CONNECTION_TIME and not groups.list_pod_endpoints(pod.uid):
+            found[pod.uid] = ConnectionProblem(uid=pod.uid, pod=pod.full_name)
+    return list(found.values())
 
 
 def _is_duplicate(groups: EntryGroups, pod: NacosPod, ref: EntryRef) -> bool:

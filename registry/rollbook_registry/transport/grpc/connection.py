@@ -30,6 +30,7 @@ from rollbook_registry.transport.connection_monitor import LINGER_TIMEOUT, Monit
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQueue
+from rollbook_registry.transport.relay import RelayLostError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -85,6 +86,7 @@ class GrpcServerConnection(MonitoredConnection):
         last_received_at: When data was last received, on the monitor's clock.
         idle_since: When the connection last had an active call.
         reserved_until: The deadline for a client that has sent its first request to open its stream.
+        has_lost_relay: Whether the connection ended because its relay failed, rather than its client.
     """
 
     __slots__ = (
@@ -104,6 +106,7 @@ class GrpcServerConnection(MonitoredConnection):
         "_responses",
         "_uploads",
         "_was_blocked",
+        "has_lost_relay",
         "idle_since",
         "last_received_at",
         "monitor",
@@ -119,6 +122,7 @@ class GrpcServerConnection(MonitoredConnection):
         self.peer = ""
         self.peer_port = 0
         self.reserved_until = 0.0
+        self.has_lost_relay = False
         self.transport: asyncio.Transport | None = None
         self.last_received_at = self.idle_since = monitor.now
         self._port = port
@@ -192,6 +196,7 @@ class GrpcServerConnection(MonitoredConnection):
         reason = self._close_reason
         if isinstance(exc, TimeoutError):
             reason = "the TCP connection timed out"
+        self.has_lost_relay = isinstance(exc, RelayLostError)
         for call in self._framing.abandon_calls():
             self._end_call(call, reason)
 

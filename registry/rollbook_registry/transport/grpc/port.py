@@ -58,6 +58,7 @@ class GrpcPort:
     ) -> None:
         self._modules = ("rollbook_registry.transport.grpc.connection", *modules)
         self._starting: asyncio.Task[None] | None = None
+        self._make_connection: Callable[[], GrpcServerConnection] | None = None
         self.methods = methods
         self.connections: set[GrpcServerConnection] = set()
         self.incomplete_messages = IncompleteMessages(settings.request_timeout)
@@ -87,12 +88,17 @@ class GrpcPort:
         self, listeners: list[socket.socket], certificates: ServerCertificateFiles | None
     ) -> None:
         await wait_until_readable(listeners)
-        for name in self._modules:
-            await _load_module(name)
-        from rollbook_registry.transport.grpc.connection import GrpcServerConnection  # noqa: PLC0415
-
-        make_connection = partial(GrpcServerConnection, self, self._monitor)
+        make_connection = await self.load_connection_factory()
         await serve_listeners(listeners, make_connection, HTTP_2, self._settings, certificates, self._stack)
+
+    async def load_connection_factory(self) -> Callable[[], GrpcServerConnection]:
+        if self._make_connection is None:
+            for name in self._modules:
+                await _load_module(name)
+            from rollbook_registry.transport.grpc.connection import GrpcServerConnection  # noqa: PLC0415
+
+            self._make_connection = partial(GrpcServerConnection, self, self._monitor)
+        return self._make_connection
 
     def remove_connection(self, connection: GrpcServerConnection) -> None:
         self.connections.discard(connection)

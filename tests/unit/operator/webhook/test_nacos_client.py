@@ -6,7 +6,7 @@ import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
-from rollbook_operator.core.nacos_pods import find_setup_problems
+from rollbook_operator.core.nacos_pods import find_setup_problems, has_lost_readiness
 from rollbook_operator.core.spring_cache import CACHE_VARIABLE, has_short_cache
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
@@ -80,3 +80,104 @@ def test_caller_without_a_sidecar_still_gets_a_short_cache(options):
     pod, _ = admit("spring", **options)
     assert "initContainers" not in pod["spec"]
     assert variables(pod) == {CACHE_VARIABLE["name"]: "1s"}
+
+
+LOCAL = "127.0.0.1:8848"
+DISCOVERY, CONFIG = "SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"
+
+
+def nacos_variables(pod):
+    return {name: value for name, value in variables(pod).items() if name != CACHE_VARIABLE["name"]}
+
+
+def admit_with_variables(kinds, own):
+    app = {"name": "app", "env": [{"name": name, "value": value} for name, value in own.items()]}
+    return admit(kinds, {"rollbook.io/namespace": "shop"}, spec__containers=[app])
+
+
+def test_clients_are_pointed_at_the_relay():
+    pod, result = admit("spring,dubbo")
+    assert nacos_variables(pod) == {
+        f"{DISCOVERY}_SERVERADDR": LOCAL,
+        f"{CONFIG}_SERVERADDR": LOCAL,
+        "DUBBO_REGISTRY_ADDRESS": f"nacos://{LOCAL}",
+    }
+    assert (env_of(pod)["ROLLBOOK_NACOS_PORT"], env_of(pod)["ROLLBOOK_NACOS_DUBBO"]) == ("8848", "true")
+    assert result.warnings == inject_sidecar(pod, SETTINGS, "another").warnings == []
+
+
+def test_clients_receive_the_namespace_of_the_pod():
+    pod, _ = admit("spring,dubbo", {"rollbook.io/namespace": "shop"})
+    found = variables(pod)
+    assert found[f"{DISCOVERY}_NAMESPACE"] == found[f"{CONFIG}_NAMESPACE"] == "shop"
+    assert found["DUBBO_REGISTRY_ADDRESS"] == f"nacos://{LOCAL}?namespace=shop"
+
+
+def test_other_clients_get_only_the_relay():
+    pod, _ = admit("other")
+    assert variables(pod) == {}
+    assert {name for name in env_of(pod) if "NACOS" in name} == {
+        "ROLLBOOK_NACOS_CLIENT",
+        "ROLLBOOK_NACOS_PORT",
+    }
+
+
+@pytest.mark.parametrize(
+    ("kinds", "own", "added"),
+    [
+        ("dubbo", {"DUBBO_REGISTRY_ADDRESS": "nacos://old:8848"}, []),
+        ("spring", {"SPRING_CLOUD_NACOS_SERVER_ADDR": "old:8848"}, []),
+        ("spring", {"JAVA_TOOL_OPTIONS": "-Dnacos.remote.client.rpc.tls.enable=true"}, []),
+        (
+            "spring",
+            {"spring.cloud.nacos.config.server-addr": "old:8848"},
+            [f"{DISCOVERY}_SERVERADDR", f"{DISCOVERY}_NAMESPACE"],
+        ),
+    ],
+)
+def test_container_that_names_another_server_keeps_it_and_gets_a_warning(kinds, own, added):
+    pod, result = admit_with_variables(kinds, own)
+    assert list(nacos_variables(pod)) == [*own, *added]
+    (warning,) = result.warnings
+    assert "keeps its own Nacos settings" in warning
+
+
+def test_container_keeps_its_own_namespace():
+    own = {f"{DISCOVERY}_NAMESPACE": "dev", f"{CONFIG}_SERVER_ADDR": "localhost:8848"}
+    pod, result = admit_with_variables("spring", own)
+    assert nacos_variables(pod) == own | {f"{DISCOVERY}_SERVERADDR": LOCAL, f"{CONFIG}_NAMESPACE": "shop"}
+    assert result.warnings == []
+
+
+def test_pod_that_uses_a_nacos_port_itself_gets_no_relay():
+    pod, result = admit("spring", spec__containers=[{"name": "app", "ports": [{"containerPort": 9848}]}])
+    assert ("ROLLBOOK_NACOS_PORT" in env_of(pod), nacos_variables(pod)) == (False, {})
+    assert "declares port 9848" in result.warnings[0]
+
+
+def test_pod_without_the_annotation_gets_no_relay():
+    pod = make_unscheduled_pod(make_pod)
+    pod = apply(pod, inject_sidecar(pod, SETTINGS, "secret").patch)
+    assert not [name for name in (*env_of(pod), *variables(pod)) if "NACOS" in name]
+
+
+@pytest.mark.parametrize(("port", "auxiliary"), [("8080", ["logs", "exporter"]), ("8081", [])])
+def test_registered_pod_is_drained_only_for_the_containers_that_can_be_its_application(port, auxiliary):
+    containers = [
+        {"name": "logs"},
+        {"name": "exporter", "ports": [{"containerPort": 9100}]},
+        {"name": "backend", "readinessProbe": {"exec": {}}},
+        {"name": "app", "ports": [{"containerPort": 8080}]},
+    ]
+    annotations = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": port}
+    pod = make_unscheduled_pod(make_pod, annotations=annotations, spec__containers=containers)
+    pod = apply(pod, inject_sidecar(pod, SETTINGS, "secret").patch)
+    paths = {c["name"]: c["lifecycle"]["preStop"]["httpGet"]["path"] for c in pod["spec"]["containers"]}
+    assert [name for name, path in paths.items() if path.endswith("?auxiliary")] == auxiliary
+
+
+@pytest.mark.parametrize(("seconds", "was_ready"), [("00", False), ("01", False), ("40", True)])
+def test_status_shows_whether_an_unready_pod_has_been_ready(seconds, was_ready):
+    condition = {"type": "Ready", "status": "False", "lastTransitionTime": f"2026-01-01T00:00:{seconds}Z"}
+    status = {"startTime": "2026-01-01T00:00:00Z", "conditions": [condition]}
+    assert has_lost_readiness({"status": status}) is was_ready

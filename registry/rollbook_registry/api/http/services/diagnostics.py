@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -32,6 +33,7 @@ from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.reports.drift import find_drifting_pods
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
 from rollbook_registry.naming.reports.explanations import explain_instance
+from rollbook_registry.naming.state.pod_instances import find_unconnected_pods
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.storage.encrypted_store import find_leftover_files
 
@@ -71,11 +73,15 @@ async def collect_rejections(
         lambda: RejectionReport(rejections=context.metrics.rejections.list_rejections()),
     )
     found = merge_rejections(r for report in reports.values() if report for r in report.rejections)
-    # With --auth none and --nacos-auth true, the native API is open but configuration names are protected.
-    is_open = viewer.role is Role.UNRESTRICTED and not context.settings.needs_login
-    if not is_open and viewer.role not in {Role.ADMINISTRATOR, Role.OPERATOR}:
+    if not _can_see_errors(context, viewer):
         found = [msgspec.structs.replace(rejection, client="", error="") for rejection in found]
     return RejectionReport(rejections=found, missing_replicas=[o for o in reports if reports[o] is None])
+
+
+def _can_see_errors(context: ApiContext, viewer: ClientIdentity) -> bool:
+    # With --auth none and --nacos-auth true, the native API is open but configuration names are protected.
+    is_open = viewer.role is Role.UNRESTRICTED and not context.settings.needs_login
+    return is_open or viewer.role in {Role.ADMINISTRATOR, Role.OPERATOR}
 
 
 class DiagnosticsApi:
@@ -290,7 +296,7 @@ class DiagnosticsApi:
         return await make_large_response(encode_in_parts(report))
 
     async def list_nacos_client_problems(self, request: ApiRequest, _: ParameterValues) -> web.Response:
-        """List the Nacos clients whose setup can fail calls during a rolling update."""
+        """List the Nacos clients that cannot connect, or can fail calls during a rolling update."""
         can_read = await find_service_filter(request)
         reports = await collect_reports(
             self._replication,
@@ -300,8 +306,19 @@ class DiagnosticsApi:
         answered = [report for report in reports.values() if report is not None]
         foreign = dict.fromkeys(found for report in answered for found in report.foreign_addresses)
         callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
+        problems = list({p.uid: p for report in answered for p in report.connection_problems}.values())
+        # A pod may be connected to a replica that did not respond, or may be reconnecting after a restart.
+        if len(answered) == len(reports) and self._registry.subscriptions.initial_sync_complete:
+            connected = {uid for report in answered for uid in report.connected_pods}
+            problems += find_unconnected_pods(self._registry.catalog.groups, connected, time.time())
+        if not _can_see_errors(self._context, await request.authenticate()):
+            hidden = "only administrators can see the reason"
+            problems = [msgspec.structs.replace(p, denial=p.denial and hidden) for p in problems]
+            if request.service_access is not None:
+                problems = []  # roles hide other teams' services, and the names of pods would reveal them
         return make_json_response(
             NacosClientReport(
+                connection_problems=problems,
                 foreign_addresses=[found for found in foreign if can_read(found.instance.service_key)],
                 spring_callers=[callers[key] for key in sorted(callers) if can_read(key)],
                 missing_replicas=sorted(ordinal for ordinal in reports if reports[ordinal] is None),

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher
     from rollbook_registry.api.nacos.grpc.fuzzy_watches import FuzzyWatcher
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.api.nacos.service_info import ServiceInfoCache
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.model.service_filter import ServiceFilter
@@ -85,6 +86,7 @@ class GrpcPeer(NamedTuple):
     Attributes:
         config_client: The address and tag that determine which gray releases the client receives.
         reported_ip: The address that the client reported for itself, which can be empty.
+        pod: The client's pod, if its sidecar relays the connection.
     """
 
     ip: str
@@ -93,6 +95,7 @@ class GrpcPeer(NamedTuple):
     app: str = ""
     config_client: ConfigClient = ANY_CLIENT
     reported_ip: str = ""
+    pod: RelayedPod | None = None
 
     @property
     def is_bridge(self) -> bool:
@@ -345,7 +348,7 @@ class NacosConnection:
             reason = EventReason.DETACHED if dropped else EventReason.RELEASED
             release_soon(self._context.registry, lease_id, reason)
 
-    def handle_connection_loss(self, *, closed_by_server: bool) -> None:
+    def handle_connection_loss(self, *, closed_by_server: bool, grace: float = 0.0) -> None:
         """Keep the client's instances until they expire, so that it has time to reconnect.
 
         If the server closed the connection, allow extra time, because some clients are slow to register
@@ -355,7 +358,7 @@ class NacosConnection:
         if lease_id is not None:
             self._context.registry.apply(
                 lambda c, now: c.registrations.detach_lease(
-                    lease_id, self._lease_holder, now, redirected=closed_by_server
+                    lease_id, self._lease_holder, now, redirected=closed_by_server, grace=grace
                 )
             )
 

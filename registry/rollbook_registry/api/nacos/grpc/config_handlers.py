@@ -54,7 +54,7 @@ class ConfigRequestHandlers:
         key = _read_key(request)
         client = connection.peer.config_client
         if request.tag and request.tag.strip():
-            client = config_parameters.make_config_client(client.ip, requested_tag=request.tag)
+            client = client._replace(tag=request.tag.strip(), only_gray=True)
         config = await self._center.read_config(key, client, identity=identity)
         if client == connection.peer.config_client:
             connection.config_listener.note_fetch(key, config.record.md5 if config is not None else "")

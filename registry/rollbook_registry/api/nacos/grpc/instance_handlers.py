@@ -25,7 +25,7 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from rollbook.model import EntryRef
+    from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
@@ -68,13 +68,13 @@ class NamingRequestHandlers:
     async def handle_instance_request(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.InstanceRequest
     ) -> messages.NacosResponse:
-        permissions.check_can_act_for_owner(identity, "")
+        _check_can_register(connection, identity)
         # A deregistration affects only the connection's own instances, so it needs no role.
         key = self._read_allowed_service(identity, request, needs_role=request.type != DEREGISTER)
         _check_instance_type(request)
         entries = []
         if request.type == REGISTER:
-            entries.append(_to_instance_input(_read_instance(request), ephemeral=True).to_checked_entry(key))
+            entries.append(_to_ephemeral_entry(connection, key, _read_instance(request)))
         await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
 
@@ -108,7 +108,7 @@ class NamingRequestHandlers:
     async def handle_batch_request(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.BatchInstanceRequest
     ) -> messages.NacosResponse:
-        permissions.check_can_act_for_owner(identity, "")
+        _check_can_register(connection, identity)
         key = self._read_allowed_service(identity, request)
         if request.type != messages.BATCH_REGISTER:
             raise bad_value("type", request.type, messages.BATCH_REGISTER)
@@ -118,7 +118,7 @@ class NamingRequestHandlers:
         # If the batch contains the same instance twice, the last occurrence wins.
         by_ref = {}
         async for instance in paced(instances):
-            entry = _to_instance_input(instance, ephemeral=True).to_checked_entry(key)
+            entry = _to_ephemeral_entry(connection, key, instance)
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
         await connection.publish_service_entries(key, entries)
@@ -185,6 +185,21 @@ class NamingRequestHandlers:
             self._access.check_access(identity, key, WRITE)
         permissions.check_can_register_in_service(identity, key, self._namespace_rules)
         return key
+
+
+def _check_can_register(connection: NacosConnection, identity: ClientIdentity) -> None:
+    # A relayed pod's instances have no owner, so `_to_ephemeral_entry` checks their addresses instead.
+    if connection.peer.pod is None or not connection.peer.pod.is_restricted:
+        permissions.check_can_act_for_owner(identity, "")
+
+
+def _to_ephemeral_entry(
+    connection: NacosConnection, key: ServiceKey, instance: messages.GrpcInstance
+) -> Entry:
+    entry = _to_instance_input(instance, ephemeral=True).to_checked_entry(key)
+    if connection.peer.pod is not None:
+        connection.peer.pod.check_address(entry.ip)
+    return entry
 
 
 def _read_service(request: messages.NamingRequest) -> ServiceKey:

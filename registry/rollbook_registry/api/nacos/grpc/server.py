@@ -44,6 +44,7 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
     make_shared_connection_error,
     needs_own_connection,
 )
+from rollbook_registry.api.nacos.relayed_pods import SIDECAR_RESTART_GRACE, get_relayed_pod
 from rollbook_registry.auth.audit import note_effect
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, CURRENT_IDENTITY, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import WRITE
@@ -391,6 +392,9 @@ class NacosGrpcServer:
         """
         return await self._port.open_grpc_port(host, port, certificates)
 
+    async def load_connection_factory(self) -> Callable[[], GrpcServerConnection]:
+        return await self._port.load_connection_factory()
+
     async def drain_connections(self) -> None:
         """Ask all clients to reconnect elsewhere and wait for them to leave. Their instances are kept."""
         self._stopping = True
@@ -560,13 +564,13 @@ class NacosGrpcServer:
             return self._reject_unknown_request(request.type, connection.peer)
         request_type, handler = found
         request_id, body, identity, ip = None, None, ANONYMOUS_CLIENT, connection.peer.ip
-        tracked = track_grpc_request(request.type)
+        pod, tracked = connection.peer.pod, track_grpc_request(request.type)
         try:
             if len(request.body) <= MAX_UNCHECKED_BYTES:
                 # Decode a small request first, so that a login error can include the request ID.
                 body = _decode_request_body(request, request_type)
                 request_id = body.request_id
-            known = self._identify(request.headers, ip)
+            known = pod.identity if pod and pod.identity else self._identify(request.headers, ip)
             identity = known if isinstance(known, ClientIdentity) else await known
             if body is None:
                 body = await _decode_large_body(request, request_type)
@@ -588,7 +592,7 @@ class NacosGrpcServer:
             self._request_counter.counts[request.type, "refused"] += 1
             self._count_refusal(problem.code)
             agent = connection.peer.user_agent
-            self._record_rejection(problem, connection.peer.ip, agent)
+            self._record_peer_rejection(problem, connection.peer)
             rejection = make_error_response(problem, request_id, request.type, agent)
             if agent.startswith(messages.BRIDGE_USER_AGENT):
                 rejection.problem = problem.details()
@@ -613,9 +617,14 @@ class NacosGrpcServer:
         text = "RequestHandler Not Found"
         if request_type.startswith("Config") and not self._context.configs.enabled:
             disabled = make_configs_disabled_error()
-            self._record_rejection(disabled, peer.ip, peer.user_agent)
+            self._record_peer_rejection(disabled, peer)
             text = disabled.detail
         return self._reject_request("no_handler", ErrorCode.NO_HANDLER, text)
+
+    def _record_peer_rejection(self, problem: Problem, peer: GrpcPeer) -> None:
+        self._record_rejection(problem, peer.ip, peer.user_agent)
+        if peer.pod is not None:
+            peer.pod.note_error(problem)
 
     def _watch_credentials(self, stream: NacosStream, identity: ClientIdentity) -> None:
         stream.identity = identity
@@ -698,7 +707,7 @@ class NacosGrpcServer:
             log.warning("nacos_connections_full", connections=limit, setting="--max-nacos-connections")
             detail = f"the registry has reached its limit of {limit} gRPC clients"
             problem = over_limit(detail, "--max-nacos-connections", limit, code="registry_full")
-            self._record_rejection(problem, peer.ip, peer.user_agent)
+            self._record_peer_rejection(problem, peer)
             return False
         first = self._streams.get(transport)
         if first is not None and first.connection is not None:
@@ -768,7 +777,9 @@ class NacosGrpcServer:
             self._revocations.cancel(stream.watches.popitem()[1])
         stream.transport.reserved_until = 0.0
         by_server = self._stopping or stream.reset_requested or self._recently_stalled()
-        if reason or by_server or self._detection_unanswered(stream, connection):
+        if stream.transport.has_lost_relay:
+            connection.handle_connection_loss(closed_by_server=False, grace=SIDECAR_RESTART_GRACE)
+        elif reason or by_server or self._detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         else:
             connection.handle_client_close(dropped=stream.transport.was_dropped)
@@ -822,4 +833,7 @@ def _read_grpc_peer(stream: NacosStream, setup: messages.ConnectionSetup, client
     config_client = make_config_client(gray_ip, labels.get(CONFIG_TAG_LABEL) or "")
     app = (labels.get("AppName") or "")[:MAX_CLIENT_NAME_LENGTH]
     user_agent = (setup.client_version or "")[:MAX_CLIENT_NAME_LENGTH]
-    return GrpcPeer(ip, transport.peer_port, user_agent, app, config_client, client_ip)
+    pod = get_relayed_pod(transport)
+    if pod is not None:
+        app, config_client = pod.name or app, pod.identify_config_client(config_client)
+    return GrpcPeer(ip, transport.peer_port, user_agent, app, config_client, client_ip, pod)

@@ -39,9 +39,16 @@ def make_call_table(
         instances.register_persistent_instance,
         instances.prepare_registration,
         handle_entry=instances.register_entry,
+        changes_instance=True,
     )
-    register_v3 = NacosCall(instances.register_persistent_instance, instances.prepare_v3_registration)
-    deregister = NacosCall(instances.deregister_instance, handle_entry=instances.deregister_entry)
+    register_v3 = NacosCall(
+        instances.register_persistent_instance, instances.prepare_v3_registration, changes_instance=True
+    )
+    deregister = NacosCall(
+        instances.deregister_instance, handle_entry=instances.deregister_entry, changes_instance=True
+    )
+    update = NacosCall(instances.update_instance, changes_instance=True)
+    patch = NacosCall(instances.patch_instance, changes_instance=True)
     list_instances = NacosCall(instances.stream_instance_list, instances.prepare_instance_list)
     table: dict[str, NacosCall | Handler] = {
         # Instances
@@ -51,19 +58,21 @@ def make_call_table(
         "DELETE /v1/ns/instance": deregister,
         "DELETE /v2/ns/instance": deregister,
         "DELETE /v3/client/ns/instance": deregister,
-        "PUT /v1/ns/instance": instances.update_instance,
-        "PUT /v2/ns/instance": instances.update_instance,
-        "PATCH /v1/ns/instance": instances.patch_instance,
-        "PATCH /v2/ns/instance": instances.patch_instance,
+        "PUT /v1/ns/instance": update,
+        "PUT /v2/ns/instance": update,
+        "PATCH /v1/ns/instance": patch,
+        "PATCH /v2/ns/instance": patch,
         "GET /v1/ns/instance": instances.describe_instance,
         "GET /v2/ns/instance": instances.describe_instance,
         "GET /v1/ns/instance/list": list_instances,
         "GET /v2/ns/instance/list": list_instances,
         "GET /v3/client/ns/instance/list": instances.list_hosts,
         "PUT /v1/ns/instance/beat": NacosCall(
-            prepare=instances.prepare_heartbeat, prepare_entry=instances.prepare_light_heartbeat
+            prepare=instances.prepare_heartbeat,
+            prepare_entry=instances.prepare_light_heartbeat,
+            changes_instance=True,
         ),
-        "PUT /v2/ns/instance/beat": NacosCall(prepare=instances.prepare_heartbeat),
+        "PUT /v2/ns/instance/beat": NacosCall(prepare=instances.prepare_heartbeat, changes_instance=True),
         "PUT /v1/ns/instance/metadata/batch": instances.put_metadata,
         "PUT /v2/ns/instance/metadata/batch": instances.put_metadata,
         "DELETE /v1/ns/instance/metadata/batch": instances.delete_metadata,

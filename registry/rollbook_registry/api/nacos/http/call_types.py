@@ -57,6 +57,8 @@ class NacosCall:
         is_public: Whether the endpoint is available without logging in. Such an endpoint must reveal
             nothing that users have stored.
         admin_only: Whether the endpoint is restricted to administrators when login is required.
+        changes_instance: Whether the call changes only the instance that it names, which a pod can do at its
+            own addresses.
         handles_refused_logins: Whether a request without a valid login still reaches the handler, with the
             identity `REFUSED_NACOS_CLIENT`.
         max_form_bytes: The size limit for a form.
@@ -72,6 +74,7 @@ class NacosCall:
     handle_form: FormHandler | None = None
     is_public: bool = False
     admin_only: bool = False
+    changes_instance: bool = False
     handles_refused_logins: bool = False
     max_form_bytes: int = MAX_BODY_BYTES
     size_limit: str = ""

@@ -596,6 +596,14 @@ class InstanceHandlers:
         return found
 
 
+def list_named_addresses(parameters: Parameters) -> list[str]:
+    """Return every address that a request could apply to. A heartbeat has one in its ``beat`` parameter."""
+    addresses = [parameters.get_text("ip")]
+    if text := parameters.get_text("beat"):
+        addresses.append(_parse_json_parameter("beat", text, _BeatInfo).ip)
+    return [normalize_ip(ip) for ip in addresses if ip]
+
+
 def _read_ref(parameters: Parameters) -> EntryRef:
     return _make_ref(
         parameters.get_target_service(),

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from rollbook_registry.api.nacos.http.parameters import Parameters
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.auth.core.identity import ClientIdentity
 
 TEXT: Final = "text/plain;charset=UTF-8"
@@ -136,6 +137,7 @@ class RequestContext(NamedTuple):
         http_request: The underlying request, for access to the headers and to any body that is not a form.
         server_address: The host and port that the client connected to, or an empty string if the ``Host``
             header is invalid.
+        pod: The client's pod, if its sidecar relays the connection.
     """
 
     parameters: Parameters
@@ -145,3 +147,4 @@ class RequestContext(NamedTuple):
     user_agent: str
     http_request: web.Request
     server_address: str = ""
+    pod: RelayedPod | None = None

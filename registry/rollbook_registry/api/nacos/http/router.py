@@ -25,6 +25,7 @@ from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE
 from rollbook_registry.api.http.declarations.route_types import JSON, HttpReply
 from rollbook_registry.api.http.serving.middleware import (
     CONTEXT_KEY,
+    ERROR_ENCODERS_KEY,
     read_request_body,
     record_http_rejection,
 )
@@ -37,7 +38,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode, 
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_query
-from rollbook_registry.api.nacos.http.instances import InstanceHandlers
+from rollbook_registry.api.nacos.http.instances import InstanceHandlers, list_named_addresses
 from rollbook_registry.api.nacos.http.namespaces import NamespaceHandlers
 from rollbook_registry.api.nacos.http.parameters import Parameters, is_form_content
 from rollbook_registry.api.nacos.http.response_formats import RequestContext, encode_json, find_codec
@@ -45,6 +46,7 @@ from rollbook_registry.api.nacos.http.roles import RoleHandlers
 from rollbook_registry.api.nacos.http.services import ServiceHandlers
 from rollbook_registry.api.nacos.http.users import UserHandlers
 from rollbook_registry.api.nacos.http.v3_admin import make_admin_calls, make_unsupported_error
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod, get_relayed_pod
 from rollbook_registry.api.nacos.service_names import grouped_service_name
 from rollbook_registry.auth.audit import AuditedRequest, get_audited_request, name_http_client
 from rollbook_registry.auth.core import permissions
@@ -58,6 +60,7 @@ from rollbook_registry.auth.core.identity import (
 from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator, find_basic_credentials
 from rollbook_registry.configs.config_center import make_configs_disabled_error
+from rollbook_registry.transport.http_connection import get_connection
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -152,11 +155,10 @@ class NacosHttpApi:
 
     # --- requests handled by aiohttp -------------------------------------------------------------------
 
-    def nacos_http_routes(self) -> list[web.RouteDef]:
-        return [
-            web.route("*", NACOS_PREFIX, self.handle_http_request),
-            web.route("*", f"{NACOS_PREFIX}/{{call:.*}}", self.handle_http_request),
-        ]
+    def add_to_application(self, application: web.Application) -> None:
+        for path in (NACOS_PREFIX, f"{NACOS_PREFIX}/{{call:.*}}"):
+            application.router.add_route("*", path, self.handle_http_request)
+        application[ERROR_ENCODERS_KEY][NACOS_PREFIX.removeprefix("/")] = self.make_nacos_error_response
 
     async def handle_http_request(self, request: web.Request) -> web.StreamResponse:
         path = request.path.removeprefix(NACOS_PREFIX).removesuffix("/")
@@ -175,17 +177,15 @@ class NacosHttpApi:
             return self._unknown_call_response(request, path)
         codec = find_codec(path)
         try:
-            parameters = Parameters(_read_raw_query(request), await _read_form(request, call))
-            if request.content_type == MULTIPART and not (
-                call.reads_upload is not None and call.reads_upload(parameters)
-            ):
-                fields = await _read_multipart_parameters(request, call)
-                parameters = parameters.with_parameters({**fields, **parameters.values})
+            parameters = await _read_parameters(request, call)
             if path_parameters:
                 parameters = parameters.with_parameters(path_parameters)
             describe_http_call(get_audited_request(), f"{method} {path}", parameters.values)
             client_ip = request.remote or ""
-            identity = await self._authenticate_request(call, parameters, request.headers, client_ip)
+            pod = get_relayed_pod(get_connection(request))
+            identity = (pod and pod.identity) or await self._authenticate_request(
+                call, parameters, request.headers, client_ip
+            )
             CURRENT_IDENTITY.set(
                 identity._replace(name=client_ip) if identity.role is Role.NACOS_ANONYMOUS else identity
             )
@@ -197,8 +197,12 @@ class NacosHttpApi:
                 request.headers.get("User-Agent", "") or request.headers.get("Client-Version", ""),
                 request,
                 _read_server_address(request),
+                pod,
             )
-            self._authorize(call, method, context.parameters, identity)
+            if pod is not None and pod.is_restricted and call.changes_instance and not call.admin_only:
+                self._authorize_own_instance(pod, context.parameters, identity)
+            else:
+                self._authorize(call, method, context.parameters, identity)
             result: object = None
             if call.prepare is not None:
                 result = call.prepare(context.parameters, codec)(client_ip, context.user_agent, identity)
@@ -233,6 +237,7 @@ class NacosHttpApi:
             return web.Response(status=302, headers={"Location": "/console"})
         if "/cs/" in path and not request.app[CONTEXT_KEY].settings.configs:
             record_http_rejection(request, make_configs_disabled_error())
+            _note_pod_error(request, make_configs_disabled_error())
         if path.startswith("/v1/"):
             text = f"no such api:{request.method}:{request.path}"
             return self._spring_error_response(request, HTTPStatus.NOT_IMPLEMENTED, text)
@@ -260,6 +265,7 @@ class NacosHttpApi:
         return web.Response(status=status, body=encode_json(error), content_type=JSON)
 
     def make_nacos_error_response(self, request: web.Request, problem: Problem) -> web.Response:
+        _note_pod_error(request, problem)
         return self.make_error_reply(request.path, problem).make_aiohttp_response()
 
     def make_error_reply(self, path: str, problem: Problem) -> HttpReply:
@@ -307,6 +313,17 @@ class NacosHttpApi:
             self._access.check_access(
                 identity, parameters.get_target_service(), READ if method == "GET" else WRITE
             )
+
+    def _authorize_own_instance(
+        self, pod: RelayedPod, parameters: Parameters, identity: ClientIdentity
+    ) -> None:
+        if not parameters.get_boolean("ephemeral", default=True):
+            permissions.check_can_write_record(identity, "write a persistent instance")
+        permissions.check_can_register_in_service(
+            identity, parameters.get_target_service(), self._namespace_rules
+        )
+        for ip in list_named_addresses(parameters):
+            pod.check_address(ip)
 
     def _admit(
         self, call: NacosCall, method: str, parameters: Parameters, head: FastPathHead
@@ -411,6 +428,12 @@ def _record_rejection(request: web.Request, error: NacosError | AccessDenied) ->
     """Report the original error, because the Nacos error that replaces it does not carry the setting."""
     if isinstance(problem := error.__cause__ or error.__context__, Problem):
         record_http_rejection(request, problem)
+        _note_pod_error(request, problem)
+
+
+def _note_pod_error(request: web.Request, problem: Problem) -> None:
+    if (pod := get_relayed_pod(get_connection(request))) is not None:
+        pod.note_error(problem)
 
 
 def _prepare_query(
@@ -438,6 +461,14 @@ def _prepare_query(
 
 def _with_service(common: Parameters, service: ServiceKey) -> Parameters:
     return common.with_parameters({"serviceName": grouped_service_name(service)})
+
+
+async def _read_parameters(request: web.Request, call: NacosCall) -> Parameters:
+    parameters = Parameters(_read_raw_query(request), await _read_form(request, call))
+    if request.content_type != MULTIPART or (call.reads_upload is not None and call.reads_upload(parameters)):
+        return parameters
+    fields = await _read_multipart_parameters(request, call)
+    return parameters.with_parameters({**fields, **parameters.values})
 
 
 async def _read_form(request: web.Request, call: NacosCall) -> str:

@@ -17,6 +17,7 @@ from rollbook_registry.api.nacos.http.errors import NacosError, NacosErrorCode
 from rollbook_registry.api.nacos.http.response_formats import V1, encode_json
 from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.core.nacos_token_extraction import format_nacos_auth_error
+from rollbook_registry.auth.logins import PLACEHOLDER_TOKEN, LoginResult
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.parameters import Parameters
     from rollbook_registry.api.nacos.http.response_formats import RequestContext
     from rollbook_registry.auth.logins import LoginService
+
+_POD_LOGIN_TTL: Final = 18000
+"""Seconds until a relayed client logs in again. The value is the default token lifetime of Nacos."""
 
 _HAS_ADMIN: Final = "have admin user cannot use it"
 """Copied from Nacos, which returns it in ``data`` in v1 and in ``message`` in v3. Rollbook sets both."""
@@ -36,10 +40,14 @@ class UserHandlers:
     async def handle_login(self, request: RequestContext) -> web.Response:
         """Log in and return the token. Some clients read it from the body, and others from a header."""
         username = request.parameters.require_spring("username")
-        with translate_login_problems():
-            login = await self._logins.log_in(
-                username, request.parameters.get_untrimmed("password"), peer=request.client_ip
-            )
+        if request.pod is not None and request.pod.identity is not None:
+            # The connection already identifies the pod, and the credentials may be those of another server.
+            login = LoginResult(PLACEHOLDER_TOKEN, _POD_LOGIN_TTL, global_admin=False, username=username)
+        else:
+            with translate_login_problems():
+                login = await self._logins.log_in(
+                    username, request.parameters.get_untrimmed("password"), peer=request.client_ip
+                )
         body = {
             "accessToken": login.access_token,
             "tokenTtl": login.token_ttl,

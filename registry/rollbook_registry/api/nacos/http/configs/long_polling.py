@@ -115,7 +115,7 @@ class ConfigPollHandlers:
         # would poll in a tight loop.
         listened = {} if request.identity is REFUSED_NACOS_CLIENT else await self._parse_keys(request)
         headers = request.http_request.headers
-        name = headers.get("Client-AppName", "")
+        name = (request.pod.name if request.pod else "") or headers.get("Client-AppName", "")
         listener = PollingListener(
             find_config_client(request),
             request.identity,

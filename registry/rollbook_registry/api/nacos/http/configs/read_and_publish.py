@@ -111,9 +111,10 @@ def find_config_client(request: RequestContext, *, requested_tag: str = "") -> C
     headers, ip = request.http_request.headers, ""
     if not request.http_request.app[CONTEXT_KEY].settings.trusted_proxies:
         ip = headers.get("X-Forwarded-For", "").partition(",")[0].strip() or headers.get("X-Real-IP", "")
-    return config_parameters.make_config_client(
+    client = config_parameters.make_config_client(
         ip or request.client_ip, headers.get("Vipserver-Tag", ""), requested_tag=requested_tag
     )
+    return client if request.pod is None else request.pod.identify_config_client(client)
 
 
 def make_text_headers(config: StoredConfig, config_type: str) -> tuple[tuple[str, str], ...]:

@@ -1,0 +1,176 @@
+"""Accepts the Nacos connections that sidecars relay, and hands them to the HTTP and gRPC APIs.
+
+A connection becomes a pod's only here, through the token that its sidecar presents. Nothing inside the
+relayed bytes can change that identity. ``rollbook_common.net.nacos_relay`` describes the protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+from urllib.parse import parse_qsl
+
+import structlog
+from aiohttp import web
+
+from rollbook.errors import Problem, bad_value
+from rollbook.model.identifiers import check_client_ip, unmap_ipv4
+from rollbook.protocol import CLIENT_HEADER
+from rollbook_common.net import nacos_relay as relay
+from rollbook_registry.api.http.serving.middleware import authenticate_request
+from rollbook_registry.api.nacos.relayed_pods import RelayedPod
+from rollbook_registry.auth.core import permissions
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.naming.model.events import PodsEnded
+from rollbook_registry.transport.http_connection import get_connection
+from rollbook_registry.transport.relay import RelayTransport
+from rollbook_registry.transport.websocket import upgrade_to_websocket
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.auth.authenticator import Authenticator
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.auth.revocation import Revocations
+    from rollbook_registry.transport.connection_monitor import MonitoredConnection
+    from rollbook_registry.transport.websocket import ServerWebSocket
+
+log = structlog.get_logger("rollbook.nacos")
+
+_API_FLAGS: Final = {relay.HTTP_SUBPROTOCOL: "--nacos-http", relay.GRPC_SUBPROTOCOL: "--nacos-grpc"}
+
+_MAX_UID_LENGTH: Final = 64
+
+
+class RelayServer:
+    """Owns the relayed connections of one replica.
+
+    A connection ends when its sidecar's latest token expires or is revoked, and when its pod is fenced. The
+    APIs see an identity that never expires, so a renewal does not interrupt the application.
+
+    Attributes:
+        apis: For each subprotocol whose API is enabled, a function that returns a factory for connections.
+    """
+
+    def __init__(
+        self, context: NacosContext, authenticator: Authenticator | None, revocations: Revocations
+    ) -> None:
+        self.apis: dict[str, Callable[[], Awaitable[Callable[[], MonitoredConnection]]]] = {}
+        self.authenticator = authenticator
+        self.revocations = revocations
+        self.connections: set[_RelayedConnection] = set()
+        self._catalog = context.registry.catalog
+        self._pods = context.relayed_pods
+        context.registry.listeners[PodsEnded] += [self._close_fenced_pods, self._pods.forget_pods]
+
+    def routes(self) -> list[web.RouteDef]:
+        return [web.get(relay.RELAY_PATH, self._accept_connection, allow_head=False)]
+
+    def close(self) -> None:
+        for connection in list(self.connections):
+            connection.socket.abort()
+
+    async def _accept_connection(self, request: web.Request) -> web.StreamResponse:
+        identity = await authenticate_request(request)
+        permissions.check_can_open_session(identity)
+        subprotocol = request.headers.get("Sec-WebSocket-Protocol", "")
+        if subprotocol not in _API_FLAGS:
+            raise bad_value("Sec-WebSocket-Protocol", subprotocol, " or ".join(_API_FLAGS))
+        pod = self._describe_pod(request, identity)
+        self._pods.note_connection(pod.uid)
+        if subprotocol not in self.apis:
+            flag = _API_FLAGS[subprotocol]
+            problem = Problem("forbidden", f"this Nacos API is disabled (--nacos, {flag})")
+            pod.note_error(problem)
+            raise problem
+        make_connection = await self.apis[subprotocol]()
+        if self._catalog.pods.pod_state(pod.uid) == "fenced":
+            raise Problem("pod_gone", f"pod {pod.uid} no longer exists")
+        outer = get_connection(request)
+        port = (request.get_extra_info("peername") or ("", 0))[1]
+
+        def start(socket: ServerWebSocket) -> RelayTransport:
+            if outer is not None:
+                # Count only the inner connection, toward the limit of its own API.
+                outer.mark_as_session()
+                outer.monitor.limiter.remove_connection(outer)
+            return _RelayedConnection(self, socket, pod, identity).start(make_connection(), port)
+
+        return upgrade_to_websocket(
+            start, client_ip=pod.ip, subprotocols=(subprotocol,), max_message=relay.MAX_MESSAGE_BYTES
+        )
+
+    def _describe_pod(self, request: web.Request, identity: ClientIdentity) -> RelayedPod:
+        fields = dict(parse_qsl(request.headers.get(CLIENT_HEADER, "")))
+        # Any client could name another pod, so the token decides, unless the registry has no authentication.
+        uid = identity.application_pod
+        if identity.role is Role.UNRESTRICTED:
+            uid = fields.get("pod", "")[:_MAX_UID_LENGTH]
+        claimed = check_client_ip(fields["ip"], f"{CLIENT_HEADER} ip") if fields.get("ip") else ""
+        ip = self._pods.verify_address(uid, claimed=claimed, source=unmap_ipv4(request.remote or ""))
+        if not identity.application_pod:
+            reported = self._pods.index.find_pod(uid)
+            return RelayedPod(uid, reported.full_name if reported else "", ip, None, self._pods)
+        lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
+        return RelayedPod(uid, identity.name, ip, lasting, self._pods)
+
+    def _close_fenced_pods(self, event: PodsEnded) -> None:
+        if fenced := {pod.uid for pod in event.pods if pod.fenced}:
+            for connection in [each for each in self.connections if each.pod.uid in fenced]:
+                connection.transport.abort()
+
+
+class _RelayedConnection:
+    """Keeps track of the credentials of one relayed connection."""
+
+    transport: RelayTransport
+
+    def __init__(
+        self, server: RelayServer, socket: ServerWebSocket, pod: RelayedPod, identity: ClientIdentity
+    ) -> None:
+        self.socket = socket
+        self.pod = pod
+        self._server = server
+        self._identity = identity
+        self._watch = server.revocations.watch(identity, lambda _: socket.abort())
+        self._renewal: asyncio.Task[None] | None = None
+
+    def start(self, protocol: MonitoredConnection, port: int) -> RelayTransport:
+        self._server.connections.add(self)
+        self.transport = RelayTransport(
+            self.socket,
+            protocol,
+            (self.pod.ip, port),
+            on_credentials=self._start_renewal,
+            on_closed=self._forget,
+        )
+        protocol.relayed_pod = self.pod
+        protocol.connection_made(self.transport)
+        return self.transport
+
+    def _start_renewal(self, authorization: str) -> None:
+        if self._renewal is None or self._renewal.done():
+            self._renewal = asyncio.create_task(self._renew(authorization), name="relay credentials")
+
+    async def _renew(self, authorization: str) -> None:
+        """Extend the access. If that fails, the application reconnects when the previous token expires."""
+        server = self._server
+        if server.authenticator is None:
+            return
+        try:
+            renewed = await server.authenticator.authenticate(authorization, self.pod.ip)
+        except Problem as problem:
+            log.info("relay_token_rejected", who=self._identity.name, reason=problem.detail)
+            return
+        if renewed._replace(expires=0.0) == self._identity._replace(expires=0.0):
+            server.revocations.cancel(self._watch)
+            self._watch = server.revocations.watch(renewed, lambda _: self.socket.abort())
+
+    def _forget(self) -> None:
+        self._server.connections.discard(self)
+        self._server.revocations.cancel(self._watch)
+        if self._renewal is not None:
+            self._renewal.cancel()
+        # The operator may have reported the pod only after the application connected.
+        self.pod.pods.note_connection(self.pod.uid)

@@ -1,0 +1,124 @@
+"""The pods whose applications connect through their sidecars, and what such an application can register."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import is_loopback_host
+from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem
+from rollbook_registry.auth.audit import clean_text
+from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.configs.core.gray_release_matching import make_client_id
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
+    from rollbook_registry.naming.model.events import PodsEnded
+    from rollbook_registry.naming.model.nacos_pods import NacosPodIndex
+    from rollbook_registry.transport.connection_monitor import MonitoredConnection
+
+MAX_DENIALS: Final = 1000
+
+SIDECAR_RESTART_GRACE: Final = 120.0
+"""Seconds added to the timeouts of instances whose relay has failed.
+
+The kubelet delays repeated restarts of a sidecar by 10, 20, 40, and then 80 seconds. Meanwhile, the pod's
+readiness still takes the instances out of service if the application fails too.
+"""
+
+
+class RelayedPod(NamedTuple):
+    """The pod behind one relayed connection.
+
+    Attributes:
+        uid: The pod's UID, or an empty string if the sidecar is not in a pod.
+        ip: The pod's address, as far as the registry can verify it.
+        identity: The identity of all requests. It is ``None`` if the sidecar has no pod's token, in which
+            case the application must authenticate for itself.
+    """
+
+    uid: str
+    name: str
+    ip: str
+    identity: ClientIdentity | None
+    pods: RelayedPods
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether the client is an ordinary pod, whose instances are those at its addresses."""
+        return self.identity is not None and self.identity.role is Role.POD
+
+    def check_address(self, ip: str) -> None:
+        addresses = self.pods.index.list_addresses(self.uid) or [self.ip]
+        if self.is_restricted and ip not in addresses:
+            raise Problem(
+                "forbidden",
+                f"{self.name} is not allowed to change an instance at {ip}: a pod can use only its own "
+                f"addresses ({', '.join(addresses)})",
+                field="ip",
+                accepted="an address of the client's own pod",
+            )
+
+    def identify_config_client(self, client: ConfigClient) -> ConfigClient:
+        return client._replace(ip=self.ip, id=make_client_id(self.uid))
+
+    def note_error(self, problem: Problem) -> None:
+        """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
+        if self.uid and (problem.setting or problem.status == HTTPStatus.FORBIDDEN):
+            self.pods.record_denial(self.uid, problem.detail)
+
+
+def get_relayed_pod(connection: MonitoredConnection | None) -> RelayedPod | None:
+    pod = connection.relayed_pod if connection is not None else None
+    return pod if isinstance(pod, RelayedPod) else None
+
+
+class RelayedPods:
+    """What this replica remembers about relayed pods, until they are gone.
+
+    Attributes:
+        connected: The UIDs of the reported pods whose applications have connected at least once.
+    """
+
+    def __init__(self, index: NacosPodIndex, clock: Callable[[], float]) -> None:
+        self.index = index
+        self.connected: set[str] = set()
+        self._clock = clock
+        self._denials: dict[str, tuple[float, str]] = {}
+
+    def verify_address(self, uid: str, *, claimed: str, source: str) -> str:
+        """Return a pod's address, given the one that its sidecar claims and the source of the connection."""
+        if reported := self.index.list_addresses(uid):
+            return claimed if claimed in reported else reported[0]
+        # Without the operator, only the source address is evidence. A mesh proxy replaces it with loopback.
+        is_unclaimed = bool(claimed) and self.index.find_pod_at(claimed) is None
+        return claimed if is_loopback_host(source) and is_unclaimed else source
+
+    def note_connection(self, uid: str) -> None:
+        pod = self.index.find_pod(uid)
+        if pod is not None and not pod.is_stopping:
+            self.connected.add(uid)
+
+    def record_denial(self, uid: str, detail: str) -> None:
+        self._denials.pop(uid, None)
+        self._denials[uid] = self._clock(), clean_text(detail)
+        if len(self._denials) > MAX_DENIALS:
+            del self._denials[next(iter(self._denials))]
+
+    def list_denials(self) -> list[ConnectionProblem]:
+        since = self._clock() - DENIAL_TTL
+        return [
+            ConnectionProblem(uid=uid, pod=pod.full_name, denial=detail)
+            for uid, (at, detail) in self._denials.items()
+            if at > since and (pod := self.index.find_pod(uid))
+        ]
+
+    def forget_pods(self, event: PodsEnded) -> None:
+        for pod in event.pods:
+            if pod.fenced:
+                self.connected.discard(pod.uid)
+                self._denials.pop(pod.uid, None)

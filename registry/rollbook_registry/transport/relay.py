@@ -1,0 +1,112 @@
+"""Presents the bytes that a sidecar relays over a WebSocket as an ordinary connection."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import WSCloseCode
+
+from rollbook_common.net.nacos_relay import APPLICATION_CLOSED, MAX_CHUNK_BYTES
+from rollbook_registry.transport.websocket import BINARY_OPCODE, encode_websocket_frame
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rollbook_registry.transport.websocket import ServerWebSocket
+
+
+class RelayLostError(ConnectionError):
+    """The sidecar's connection ended although the application had not closed its own."""
+
+
+class RelayTransport(asyncio.Transport):
+    """A transport for the HTTP or gRPC protocol, and the listener of the WebSocket that carries it.
+
+    Flow control passes through in both directions, so the protocol's limits and timeouts apply as they do on
+    a direct connection.
+
+    Args:
+        peer: The application's address and a port that distinguishes this connection.
+        on_credentials: Receives the sidecar's renewed credentials.
+    """
+
+    def __init__(
+        self,
+        socket: ServerWebSocket,
+        protocol: asyncio.Protocol,
+        peer: tuple[str, int],
+        *,
+        on_credentials: Callable[[str], None],
+        on_closed: Callable[[], None],
+    ) -> None:
+        super().__init__({"peername": peer})
+        self._socket = socket
+        self._protocol = protocol
+        self._on_credentials = on_credentials
+        self._on_closed = on_closed
+        self._loop = asyncio.get_running_loop()
+        self._is_closing = False
+        self._is_paused = False
+
+    # --- the transport -----------------------------------------------------------------------------------
+
+    def write(self, data: Any) -> None:
+        for start in range(0, len(data), MAX_CHUNK_BYTES):
+            chunk = data[start : start + MAX_CHUNK_BYTES]
+            self._socket.write_frame(encode_websocket_frame(BINARY_OPCODE, chunk))
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def close(self) -> None:
+        self._is_closing = True
+        self._socket.close(WSCloseCode.OK)
+
+    def abort(self) -> None:
+        self._is_closing = True
+        self._socket.abort()
+
+    def pause_reading(self) -> None:
+        self._is_paused = True
+        self._socket.pause_messages()
+
+    def resume_reading(self) -> None:
+        if self._is_paused:
+            self._is_paused = False
+            # Resuming delivers buffered messages, and the protocol may still be handling the previous one.
+            self._loop.call_soon(self._resume_messages)
+
+    def _resume_messages(self) -> None:
+        if not self._is_paused:
+            self._socket.resume_messages()
+
+    # --- the WebSocket's listener ------------------------------------------------------------------------
+
+    def message_received(self, message: bytes | str) -> None:
+        if self._is_closing:
+            return
+        if isinstance(message, str):
+            self._on_credentials(message)
+        elif message == APPLICATION_CLOSED:
+            self.close()
+        else:
+            self._protocol.data_received(message)
+        if self._is_paused and not self._is_closing:
+            self._socket.pause_messages()  # the socket resumes by itself after each slice of a large input
+
+    def pause_sending(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_sending(self) -> None:
+        self._protocol.resume_writing()
+
+    def websocket_closed(self) -> None:
+        error = None if self._is_closing else RelayLostError("the connection to the pod's sidecar was lost")
+        self._is_closing = True
+        self._on_closed()
+        # Like any transport, never call the protocol from within its own call to `close`.
+        self._loop.call_soon(self._protocol.connection_lost, error)

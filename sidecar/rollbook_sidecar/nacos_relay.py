@@ -1,0 +1,226 @@
+"""Relays the application's Nacos connections from loopback to the registry, with the pod's credentials.
+
+The relay copies bytes and does not understand the Nacos protocols. Its own protocol is described in
+``rollbook_common.net.nacos_relay``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import functools
+import random
+import time
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlencode
+
+import structlog
+
+from rollbook import timeouts
+from rollbook.net import websocket
+from rollbook.net.registry_address import make_authorization_header, parse_session_url
+from rollbook.protocol import CLIENT_HEADER
+from rollbook_common.net import nacos_relay as relay
+from rollbook_common.program.log_throttle import LogThrottle
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import AsyncIterator, Callable
+
+    from rollbook.net.websocket import ClientWebSocket
+    from rollbook_sidecar.settings import SidecarSettings
+
+log = structlog.get_logger("rollbook.sidecar")
+
+MAX_CONNECTIONS: Final = 128
+"""Protects the sidecar's memory from an application that leaks clients. A typical application needs five."""
+
+TOKEN_CHECK_INTERVAL: Final = 5.0
+"""Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
+
+CONNECT_ATTEMPTS: Final = 5
+"""Attempts for each registry address, because a Service can route to a replica that is stopping."""
+RETRY_DELAY: Final = 0.1
+
+_TLS_HANDSHAKE_START: Final = b"\x16\x03"
+
+_OLD_REGISTRY: Final = (
+    "the registry is too old to accept relayed Nacos connections; upgrade it to the version of this sidecar"
+)
+
+
+class NacosRelay:
+    """Listens on the two Nacos ports, and gives each connection its own WebSocket to the registry.
+
+    The two connections always end together. If the registry's side fails, the application sees a broken
+    connection and reconnects, exactly as it would without the relay. Each new connection uses the current
+    token and CAs.
+    """
+
+    def __init__(
+        self,
+        settings: SidecarSettings,
+        *,
+        token: Callable[[], str] | None,
+        tls: Callable[[], ssl.SSLContext] | None,
+    ) -> None:
+        self._port = settings.nacos_port
+        self._urls = [
+            parse_session_url(address).removesuffix("/session") + relay.RELAY_PATH
+            for address in settings.registry
+        ]
+        self._token = token
+        self._tls = tls
+        self._description = urlencode(
+            {"pod": settings.owner, "ip": settings.ip, "dubbo": str(settings.nacos_dubbo).lower()}
+        )
+        self._connections: set[asyncio.Task[None]] = set()
+        self._log_throttle = LogThrottle(time.monotonic)
+
+    @contextlib.asynccontextmanager
+    async def listening(self) -> AsyncIterator[None]:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._abort_connections)
+            for port, subprotocol in (
+                (self._port, relay.HTTP_SUBPROTOCOL),
+                (self._port + relay.GRPC_PORT_OFFSET, relay.GRPC_SUBPROTOCOL),
+            ):
+                accept = functools.partial(self._accept_connection, subprotocol)
+                # Some clients resolve localhost only to the IPv6 address, which not every pod has.
+                for host in (relay.RELAY_HOST, "::1"):
+                    try:
+                        stack.callback((await asyncio.start_server(accept, host, port)).close)
+                    except OSError as error:
+                        if host == relay.RELAY_HOST or error.errno == errno.EADDRINUSE:
+                            reason = f"cannot listen on {host} port {port} (--nacos-port): {error.strerror}"
+                            raise OSError(reason) from None
+            yield
+
+    async def _abort_connections(self) -> None:
+        for task in self._connections:
+            task.cancel()
+        await asyncio.gather(*self._connections, return_exceptions=True)
+
+    def _accept_connection(
+        self, subprotocol: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        if len(self._connections) >= MAX_CONNECTIONS:
+            self._log_failure(f"the application has reached the limit of {MAX_CONNECTIONS} connections")
+            writer.close()
+            return
+        task = asyncio.create_task(self._relay_connection(subprotocol, reader, writer), name="rollbook-relay")
+        self._connections.add(task)
+        task.add_done_callback(self._connections.discard)
+
+    async def _relay_connection(
+        self, subprotocol: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        with contextlib.closing(writer):
+            try:
+                authorization = self._read_authorization()
+                async with asyncio.timeout(timeouts.CONNECT_TIMEOUT):
+                    registry = await self._connect(subprotocol, authorization)
+            except (OSError, ValueError) as error:
+                reason = _explain_failure(error)
+                self._log_failure(reason)
+                if subprotocol == relay.HTTP_SUBPROTOCOL:
+                    await _respond_unavailable(reader, writer, reason)
+                return
+            copies = [
+                asyncio.create_task(self._copy_to_registry(reader, registry)),
+                asyncio.create_task(_copy_to_application(registry, writer)),
+            ]
+            renewal = asyncio.create_task(self._send_renewed_tokens(registry, authorization))
+            try:
+                await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for task in (*copies, renewal):
+                    task.cancel()
+                await asyncio.gather(*copies, renewal, return_exceptions=True)
+                await registry.aclose(timeouts.WEBSOCKET_CLOSE_TIMEOUT)
+
+    def _read_authorization(self) -> str:
+        token = self._token() if self._token is not None else ""
+        return make_authorization_header(token) if token else ""
+
+    async def _connect(self, subprotocol: str, authorization: str) -> ClientWebSocket:
+        headers = {CLIENT_HEADER: self._description}
+        if authorization:
+            headers["Authorization"] = authorization
+        # Start at a random address, which spreads the connections and avoids one that never responds.
+        urls = random.sample(self._urls, len(self._urls)) * CONNECT_ATTEMPTS
+        while True:
+            try:
+                return await websocket.connect_websocket(
+                    urls.pop(),
+                    subprotocol=subprotocol,
+                    headers=headers,
+                    tls=self._tls() if self._tls is not None else None,
+                    shuffle_addresses=random.shuffle,
+                    max_size=relay.MAX_MESSAGE_BYTES,
+                )
+            except OSError:
+                if not urls:
+                    raise
+            await asyncio.sleep(RETRY_DELAY)
+
+    async def _copy_to_registry(self, reader: asyncio.StreamReader, registry: ClientWebSocket) -> None:
+        data = await _read_chunk(reader)
+        if data.startswith(_TLS_HANDSHAKE_START):
+            self._log_failure("the application uses TLS; remove its TLS options, because the relay adds TLS")
+            return
+        while data:
+            await registry.send_websocket_message(data)
+            data = await _read_chunk(reader)
+        await registry.send_websocket_message(relay.APPLICATION_CLOSED)
+
+    async def _send_renewed_tokens(self, registry: ClientWebSocket, sent: str) -> None:
+        while True:
+            await asyncio.sleep(TOKEN_CHECK_INTERVAL)
+            with contextlib.suppress(OSError, ValueError):  # the token may be readable next time
+                if (current := self._read_authorization()) != sent:
+                    await registry.send_websocket_message(current.encode(), text=True)
+                    sent = current
+
+    def _log_failure(self, reason: str) -> None:
+        if self._log_throttle.should_log(reason):
+            log.warning("nacos_relay_failed", reason=reason)
+
+
+async def _read_chunk(reader: asyncio.StreamReader) -> bytes:
+    try:
+        return await reader.read(relay.MAX_CHUNK_BYTES)
+    except OSError:
+        return b""  # the kernel resets the connection of a process that is killed with unread data
+
+
+async def _copy_to_application(registry: ClientWebSocket, writer: asyncio.StreamWriter) -> None:
+    """Copy until the registry's side ends. Only the other direction reports the application's exit."""
+    while (data := await registry.receive_websocket_message()) is not None:
+        if not writer.is_closing():
+            writer.write(data)
+            with contextlib.suppress(OSError):
+                await writer.drain()
+
+
+def _explain_failure(error: Exception) -> str:
+    if isinstance(error, websocket.WebSocketError) and error.status == HTTPStatus.NOT_FOUND:
+        return _OLD_REGISTRY
+    return f"cannot connect to the registry: {str(error) or 'it did not respond in time'}"
+
+
+async def _respond_unavailable(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, reason: str
+) -> None:
+    body = f"rollbook-sidecar: {reason}\n".encode(errors="replace")
+    writer.write(
+        b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\n"
+        b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    )
+    # Closing a socket with unread data resets the connection, and the client could lose the response.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeouts.WEBSOCKET_CLOSE_TIMEOUT):
+            while await _read_chunk(reader):
+                pass

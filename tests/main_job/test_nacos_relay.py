@@ -1,0 +1,383 @@
+"""A sidecar relays its application's Nacos connections, and the registry treats them as the pod's."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import time
+
+import aiohttp
+import msgspec
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from structlog.testing import capture_logs
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.nacos.grpc_client import connected, encode_nacos_message
+from tests.support.network.certificates import Authority
+from tests.support.network.ports import free_port
+from tests.support.registry.servers import starter, until
+
+from rollbook.model.identifiers import ServiceKey
+from rollbook.protocol import GonePod, PodHealth
+from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, RELAY_KEY, ReportedState, make_pod_report
+from rollbook_common.net import nacos_relay
+from rollbook_registry.auth import revocation
+from rollbook_registry.auth.api_server_client import ApiServerClient
+from rollbook_registry.auth.core.identity import make_user_identity
+from rollbook_registry.auth.core.role_records import Grant, RoleRecord
+
+pytestmark = pytest.mark.slow
+
+POD_IP, POD_NAME, UID = "127.0.0.1", "shop/default (orders-1)", "11111111-2222-3333-4444-555555555555"
+ORDERS = ServiceKey("shop", "DEFAULT_GROUP", "orders")
+PRODUCTION = {
+    "auth": "kubernetes",
+    "nacos_auth": True,
+    "service_roles": True,
+    "tls_required": True,
+    "kubernetes_namespaces": ("*=./*",),
+    "operator_account": "rollbook/operator",
+    "nacos_grpc": True,
+    "grpc_port": 0,
+}
+ROOT = make_user_identity("root", admin=True)
+
+
+class Scene:
+    """A registry with production settings, the operator's session, and the sidecar of one pod."""
+
+    def __init__(self, launcher, stack, directory):
+        self.launcher, self.stack, self.directory = launcher, stack, directory
+        self.key, self.authority = Key("k1"), Authority(directory)
+        self.port = free_port(1000)
+        self.token_file = directory / "token"
+        self.token_file.write_text(self.key.token(uid=UID))
+        self.operator_token = self.key.token(account="rollbook/operator", uid="operator")
+
+    async def start(self, *, variables=(), **settings):
+        kube = await self.stack.enter_async_context(ApiServer(self.key).server)
+        api = ApiServerClient(str(kube.make_url("")).rstrip("/"), ssl_context=None, token="own")
+        start = await self.stack.enter_async_context(starter(self.directory / "data", self.authority))
+        self.registry = await start(api, **PRODUCTION | settings)
+        self.operator = await self.registry.client(
+            kind="operator", epoch=1, token=lambda: self.operator_token
+        )
+        await self.start_sidecar(**dict(variables))
+        return self
+
+    async def start_sidecar(self, **variables):
+        defaults = {
+            "NACOS_PORT": str(self.port),
+            "TOKEN_FILE": str(self.token_file),
+            "REGISTRY_CA": self.authority.pem,
+            "OWNER": UID,
+            "IP": POD_IP,
+        }
+        self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
+        await self.sidecar.wait_for_log_event("serving")
+
+    async def report_pod(self, ip=POD_IP, uid=UID, age=0):
+        report = make_pod_report(uid, ip, ReportedState.READY)
+        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: "true"}
+        self.operator.put(
+            msgspec.structs.replace(report, metadata=metadata, kubernetes="shop", instance_id="orders-1")
+        )
+        await until(lambda: self.registry.catalog.groups.nacos_pods.find_pod(uid))
+
+    async def connect(self):
+        return await self.stack.enter_async_context(connected(self.port + 1000))
+
+    async def http(self, method, path, *, headers=None, **parameters):
+        url = f"http://127.0.0.1:{self.port}{path}"
+        where = "params" if method in {"GET", "DELETE"} else "data"
+        async with self.launcher.http.request(
+            method, url, headers=headers, **{where: parameters}
+        ) as response:
+            return response.status, await response.text()
+
+    async def as_operator(self, method, path, data=None):
+        status, body, _ = await self.registry.request(method, path, data=data, token=self.operator_token)
+        assert status < 300, body
+        return body
+
+    async def publish(self, namespace, content, data_id="app.yaml"):
+        await self.as_operator("PUT", f"/configs/{data_id}?namespace={namespace}", content.encode())
+
+    def instances(self):
+        service = self.registry.catalog.get_service(ORDERS)
+        return [(i.ip, i.healthy) for i in service.instances.values()] if service else []
+
+    async def problems(self):
+        return (await self.as_operator("GET", "/client-problems"))["connection_problems"]
+
+
+@pytest.fixture
+async def scene(launcher, tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        yield Scene(launcher, stack, tmp_path)
+
+
+async def register(client, *, ip=POD_IP, namespace="shop", kind="InstanceRequest"):
+    instance = {"ip": ip, "port": 8080}
+    if kind == "BatchInstanceRequest":
+        fields = {"type": "batchRegisterInstance", "instances": [instance]}
+    else:
+        fields = {"type": "registerInstance", "instance": instance}
+    _, body = await client.about(kind, namespace=namespace, **fields)
+    return body["errorCode"]
+
+
+async def ask_about_config(client, kind, data_id="app.yaml", group="DEFAULT_GROUP", tenant="shop", **fields):
+    return (await client.ask(kind, dataId=data_id, group=group, tenant=tenant, **fields))[1]
+
+
+async def test_grpc_client_registers_only_its_own_address_in_its_own_namespace(scene):
+    await scene.start(variables={"IP": "10.0.0.7"})
+    await scene.report_pod("10.0.0.7")
+    client = await scene.connect()
+    for kind in ("InstanceRequest", "BatchInstanceRequest"):
+        assert await register(client, kind=kind, ip="10.0.0.8") == 403
+        assert await register(client, kind=kind, ip="10.0.0.7", namespace="bank") == 403
+        assert await register(client, kind=kind, ip="10.0.0.7") == 0
+    assert await register(client, kind="PersistentInstanceRequest", ip="10.0.0.7") == 403
+    assert scene.instances() == [("10.0.0.7", True)]
+
+
+async def test_sidecar_cannot_claim_the_address_of_another_pod(scene):
+    await scene.start(variables={"IP": "10.0.0.8"})
+    await scene.report_pod("10.0.0.8", uid="other")
+    client = await scene.connect()
+    assert await register(client, ip="10.0.0.8") == 403
+    # Without a report from the operator, the source of the connection is the pod's address.
+    assert await register(client) == 0
+
+
+async def test_http_client_changes_only_the_instances_at_its_own_address(scene):
+    async def call(method, path="/nacos/v1/ns/instance", **parameters):
+        own = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": "8080"}
+        return (await scene.http(method, path, **own | parameters))[0]
+
+    await scene.start()
+    beat = "/nacos/v1/ns/instance/beat"
+    for method in ("POST", "PUT", "PATCH", "DELETE"):
+        assert await call(method, ip="10.0.0.8") == 403
+        assert await call(method, namespaceId="bank") == 403
+        assert await call(method, ephemeral="false") == 403
+    assert await call("PUT", beat, beat=json.dumps({"ip": "10.0.0.8", "port": 8080})) == 403
+    assert await call("PUT", "/nacos/v1/ns/instance/metadata/batch", metadata="a=b") == 403
+    assert await call("POST", "/nacos/v1/ns/service") == 403
+    assert scene.instances() == []
+    assert await call("POST") == 200
+    assert await call("PUT", beat, beat=json.dumps({"ip": POD_IP, "port": 8080})) == 200
+    assert await call("PUT", weight="2") == 200
+    assert scene.instances() == [(POD_IP, True)]
+    assert await call("DELETE") == 200
+    assert scene.instances() == []
+    # The relay does not lead to the console or the native API.
+    assert [(await scene.http("GET", path))[0] for path in ("/console", "/metrics")] == [404, 404]
+
+
+async def test_pod_reads_its_namespace_and_what_roles_grant_and_is_named_in_the_audit_trail(scene):
+    await scene.start()
+    large = "x" * 900_000
+    await scene.publish("shop", large, "large.txt")
+    await scene.publish("bank", "secret: 1")
+    client = await scene.connect()
+    assert (await ask_about_config(client, "ConfigQueryRequest", "large.txt"))["content"] == large
+    path, query = "/nacos/v1/cs/configs", {"group": "DEFAULT_GROUP", "dataId": "large.txt"}
+    assert await scene.http("GET", path, tenant="shop", **query) == (200, large)
+    assert (await ask_about_config(client, "ConfigQueryRequest", tenant="bank"))["errorCode"] == 403
+    assert (await scene.http("POST", path, tenant="bank", content=large, **query))[0] == 403
+
+    role = RoleRecord(service_accounts=("shop/default",), grants=(Grant(access="write", namespace="bank"),))
+    await scene.registry.server.roles.update_role("bank", lambda _: role, by=ROOT)
+    with capture_logs() as logs:
+        assert await scene.http("POST", path, tenant="bank", content=large, **query) == (200, "true")
+        await ask_about_config(client, "ConfigPublishRequest", tenant="bank", content=f"a: {large}")
+    assert [event["identity"] for event in logs if event["event"] == "audit"] == [POD_NAME] * 2
+    assert (await ask_about_config(client, "ConfigQueryRequest", tenant="bank"))["content"] == f"a: {large}"
+
+
+async def test_credentials_are_accepted_but_neither_add_permissions_nor_appear_in_a_log(scene):
+    password_file = scene.directory / "password"
+    password_file.write_text("real-password")
+    await scene.start(nacos_admin_password_file=password_file)
+    await scene.publish("bank", "secret: 1")
+    token = (await scene.registry.server.logins.log_in("nacos", "real-password", peer="")).access_token
+    query = {"group": "DEFAULT_GROUP", "dataId": "app.yaml", "tenant": "bank"}
+    with capture_logs() as logs:
+        for path in ("/nacos/v1/auth/users/login", "/nacos/v1/auth/login", "/nacos/v3/auth/user/login"):
+            for login in ({"username": "old-user", "password": "old-password"}, {"username": "nacos"}):
+                login = {"password": "real-password"} | login  # noqa: PLW2901
+                status, text = await scene.http("POST", path, **login)
+                assert (status, json.loads(text)["accessToken"]) == (200, "AUTH_DISABLED")
+                assert (await scene.http("GET", "/nacos/v1/cs/configs", **query | login))[0] == 403
+        assert (await scene.http("GET", "/nacos/v1/cs/configs", accessToken=token, **query))[0] == 403
+    await scene.sidecar.end()
+    assert not any(text in repr((logs, scene.sidecar.log)) for text in ("old-user", "-password"))
+
+
+@pytest.mark.parametrize("is_dubbo", [True, False])
+async def test_only_dubbo_publishes_metadata_and_nothing_else(scene, is_dubbo):
+    async def can_publish(data_id, group, tenant="shop"):
+        body = await ask_about_config(client, "ConfigPublishRequest", data_id, group, tenant, content="a")
+        return body["errorCode"] == 0
+
+    await scene.start(variables={"NACOS_DUBBO": str(is_dubbo).lower()})
+    client = await scene.connect()
+    for data_id, group in (
+        ("shop.Greeter", "mapping"),
+        ("shop.Greeter:::provider:greeter", "dubbo"),
+        ("shop.Greeter:1.0:blue:consumer:web", "dubbo"),
+        ("greeter", "0123456789abcdef" * 2),
+    ):
+        assert await can_publish(data_id, group) is is_dubbo
+        assert not await can_publish(data_id, group, "bank")
+    for data_id in ("dubbo.properties", "shop.Greeter:provider:a.configurators", "greeter.tag-router"):
+        assert not await can_publish(data_id, "dubbo")
+    assert not await can_publish("app.yaml", "DEFAULT_GROUP")
+
+
+async def test_instances_outlive_the_sidecar_but_not_the_application(scene):
+    await scene.start(heartbeat_interval=0.2, unhealthy_after=1, remove_after=2)
+    for stop in ("kill", "terminate"):
+        client = await scene.connect()
+        await register(client)
+        getattr(scene.sidecar.process, stop)()
+        await client.over()
+        await asyncio.sleep(2.5)  # longer than the instance would last without heartbeats
+        assert scene.instances() == [(POD_IP, True)]
+        await scene.start_sidecar()
+    client = await scene.connect()
+    await register(client)
+    assert scene.instances() == [(POD_IP, True)]
+    await client.close()
+    await until(lambda: not scene.instances(), 1.5)
+
+
+async def test_instances_of_a_killed_application_are_removed(scene):
+    await scene.start(unhealthy_after=60, remove_after=120)
+    # Stand between the client and the relay, in order to reset the connection without a goodbye.
+    writers = []
+
+    async def forward(reader, writer):
+        relay_reader, relay_writer = await asyncio.open_connection("127.0.0.1", scene.port + 1000)
+        writers.append(relay_writer)
+
+        async def copy(source, sink):
+            while data := await source.read(65536):
+                sink.write(data)
+
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            await asyncio.gather(copy(reader, relay_writer), copy(relay_reader, writer))
+
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as server:
+        async with connected(server.sockets[0].getsockname()[1]) as client:
+            await register(client)
+            (writer,) = writers
+            writer.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, bytes([1] + 7 * [0])
+            )
+            writer.transport.abort()
+            await until(lambda: not scene.instances())
+
+
+async def test_access_survives_a_renewed_token_and_ends_with_the_pod(scene, monkeypatch):
+    monkeypatch.setattr(revocation, "EXPIRY_GRACE", 0.0)
+    await scene.start()
+    scene.token_file.write_text(scene.key.token(uid=UID, expires=9))
+    expires = time.time() + 9
+    client = await scene.connect()
+    await register(client)
+    scene.token_file.write_text(scene.key.token(uid=UID))
+    while time.time() < expires + 1:
+        assert (await client.ask("HealthCheckRequest"))[0] == "HealthCheckResponse"
+        await asyncio.sleep(0.5)
+    scene.operator.close_pods(UID)
+    await until(lambda: scene.registry.catalog.pods.pod_state(UID))
+    assert await register(client) == 0, "a terminating application still needs the registry"
+    scene.operator.fence_pods(GonePod(uid=UID))
+    await client.over()
+    assert scene.instances() == []
+    status, text = await scene.http("GET", "/nacos/v1/ns/service/list")
+    assert (status, "no longer exists" in text) == (503, True)
+
+
+async def test_token_of_another_pod_does_not_renew_a_connection(scene, monkeypatch):
+    monkeypatch.setattr(revocation, "EXPIRY_GRACE", 0.0)
+    await scene.start()
+    url = scene.registry.address.replace("rollbooks", "wss") + nacos_relay.RELAY_PATH
+    options = {"protocols": [nacos_relay.GRPC_SUBPROTOCOL], "ssl": scene.registry.tls}
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
+        await scene.launcher.http.ws_connect(url, headers={"Rollbook-Client": f"pod={UID}"}, **options)
+    headers = {"Authorization": f"Bearer {scene.key.token(uid=UID, expires=2)}"}
+    async with scene.launcher.http.ws_connect(url, headers=headers, **options) as relay, asyncio.timeout(8):
+        await relay.send_str(f"Bearer {scene.key.token(uid='other')}")
+        assert {message.type async for message in relay} <= {aiohttp.WSMsgType.BINARY}
+
+
+async def test_relay_adds_no_permissions_if_the_registry_cannot_identify_pods(scene):
+    await scene.start(auth="none", kubernetes_namespaces=(), service_roles=False)
+    assert await register(await scene.connect()) == 403
+    assert (await scene.http("GET", "/nacos/v1/ns/service/list", pageNo="1", pageSize="1"))[0] == 403
+
+
+async def test_rollouts_see_the_pod_and_gray_releases_select_it_by_id_or_address(scene):
+    await scene.start(variables={"IP": "10.0.0.7"})
+    await scene.report_pod("10.0.0.7")
+    scene.operator.report_pod_health({UID: PodHealth(uid=UID, ready=True)})
+    await scene.publish("shop", "a: 1")
+    client = await scene.connect()
+    context = {"dataId": "app.yaml", "group": "DEFAULT_GROUP", "tenant": "shop", "md5": ""}
+    await client.send(encode_nacos_message("ConfigBatchListenRequest", configListenContexts=[context]))
+    (listed,) = (await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop"))["clients"]
+    assert [listed[field] for field in ("name", "ip", "evidence")] == [POD_NAME, "10.0.0.7", "health"]
+    assert listed["id"].endswith(UID)
+    for n, target in enumerate((f"clients={listed['id']}", "ips=10.0.0.7")):
+        await scene.as_operator(
+            "PUT", f"/configs/app.yaml/gray/beta?namespace=shop&{target}", b"a: %d" % (n + 2)
+        )
+        assert (await ask_about_config(client, "ConfigQueryRequest"))["content"] == f"a: {n + 2}"
+        query = {"dataId": "app.yaml", "group": "DEFAULT_GROUP", "tenant": "shop"}
+        assert await scene.http("GET", "/nacos/v1/cs/configs", **query) == (200, f"a: {n + 2}")
+
+
+async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene):
+    await scene.start()
+    scene.registry.core.subscriptions.initial_sync_complete = True
+    await scene.report_pod("10.0.0.9", uid="young")
+    await scene.report_pod(age=61)
+    assert await scene.problems() == [{"uid": UID, "pod": "shop/orders-1", "denial": ""}]
+    client = await scene.connect()
+    assert await scene.problems() == []
+    await ask_about_config(client, "ConfigQueryRequest", tenant="bank")
+    assert "is not allowed to read bank/" in (await scene.problems())[0]["denial"]
+    await scene.http("POST", "/nacos/v1/ns/instance", serviceName="orders", ip=POD_IP, port="80")
+    assert "public" in (await scene.problems())[0]["denial"]
+    _, report, _ = await scene.registry.request("GET", "/client-problems", token=scene.key.token(uid="x"))
+    assert report["connection_problems"] == []
+
+
+async def test_disabled_api_is_named_in_the_error(scene):
+    await scene.start(nacos_http=False)
+    status, text = await scene.http("GET", "/nacos/v1/ns/service/list")
+    assert (status, "--nacos-http" in text) == (503, True)
+
+
+async def test_older_registry_and_a_client_with_tls_are_explained(scene, launcher):
+    async with TestServer(web.Application()) as older:
+        sidecar = await launcher.sidecar_at(f"127.0.0.1:{older.port}", NACOS_PORT=str(scene.port))
+        await sidecar.wait_for_log_event("serving")
+        status, text = await scene.http("GET", "/nacos/v1/ns/service/list")
+        assert (status, "upgrade it to the version of this sidecar" in text) == (503, True)
+        assert "upgrade" in (await sidecar.wait_for_log_event("nacos_relay_failed"))["reason"]
+        await sidecar.end()
+    await scene.start()
+    with pytest.raises(OSError):  # the type depends on how far the handshake gets
+        await asyncio.open_connection("127.0.0.1", scene.port, ssl=True)
+    assert (
+        "remove its TLS options" in (await scene.sidecar.wait_for_log_event("nacos_relay_failed"))["reason"]
+    )
