@@ -82,6 +82,7 @@ nav:
       - guides/notifications.md
       - guides/configmaps.md
   - Nacos applications:
+      - guides/nacos-applications.md
       - guides/spring-boot.md
       - guides/dubbo.md
       - guides/nacos-rolling-updates.md

@@ -1,5 +1,5 @@
 # Values for replacing a Nacos server that does not require logins. Dubbo and Spring Cloud Alibaba applications
-# need no change other than the server address, which is rollbook.rollbook:8848 after this command:
+# need only the annotation rollbook.io/nacos-client, or the address rollbook.rollbook:8848, after this command:
 #
 #   helm upgrade --install rollbook charts/rollbook -n rollbook --create-namespace \
 #     -f charts/rollbook/values-nacos.yaml

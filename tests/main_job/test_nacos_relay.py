@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import socket
+import struct
 import time
 
 import aiohttp
@@ -274,15 +275,16 @@ async def test_instances_of_a_killed_application_are_removed(scene):
         with contextlib.closing(writer), contextlib.suppress(OSError):
             await asyncio.gather(copy(reader, relay_writer), copy(relay_reader, writer))
 
-    async with await asyncio.start_server(forward, "127.0.0.1", 0) as server:
-        async with connected(server.sockets[0].getsockname()[1]) as client:
-            await register(client)
-            (writer,) = writers
-            writer.get_extra_info("socket").setsockopt(
-                socket.SOL_SOCKET, socket.SO_LINGER, bytes([1] + 7 * [0])
-            )
-            writer.transport.abort()
-            await until(lambda: not scene.instances())
+    server = await asyncio.start_server(forward, "127.0.0.1", 0)
+    scene.stack.callback(server.close)
+    async with connected(server.sockets[0].getsockname()[1]) as client:
+        assert await register(client) == 0
+        (writer,) = writers
+        writer.get_extra_info("socket").setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )
+        writer.transport.abort()
+        await until(lambda: not scene.instances())
 
 
 async def test_access_survives_a_renewed_token_and_ends_with_the_pod(scene, monkeypatch):
@@ -347,7 +349,7 @@ async def test_rollouts_see_the_pod_and_gray_releases_select_it_by_id_or_address
 
 async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene):
     await scene.start()
-    scene.registry.core.subscriptions.initial_sync_complete = True
+    scene.registry.core.initial_sync.complete()
     await scene.report_pod("10.0.0.9", uid="young")
     await scene.report_pod(age=61)
     assert await scene.problems() == [{"uid": UID, "pod": "shop/orders-1", "denial": ""}]
