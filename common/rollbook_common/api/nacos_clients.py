@@ -57,7 +57,10 @@ class ConnectionProblem(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def advice(self) -> str:
         if self.denial:
-            return "Change the application's settings, or grant the access to the pod's service account."
+            return (
+                "If the error names a registry setting, change that setting. Otherwise, correct the "
+                "application's settings or assign a role to the pod's service account."
+            )
         return (
             "Check that it has started and uses the address 127.0.0.1:8848 without TLS, and look for "
             "nacos_relay_failed in the sidecar's log."

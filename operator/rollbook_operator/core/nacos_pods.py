@@ -60,9 +60,9 @@ def read_pod_state(pod: Mapping[str, Any]) -> ReportedState:
 
 
 def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
-    """Return whether an unready pod was ready earlier, which a restarted operator has not seen for itself.
+    """Return whether an unready pod was ready earlier, even if that was before the operator started.
 
-    The kubelet first sets the condition when it sets ``startTime``, so a later transition was from true.
+    The kubelet adds the Ready condition with ``startTime``, so a later transition means that it was true.
     """
     status = pod.get("status") or {}
     ready: Mapping[str, str] = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})

@@ -126,7 +126,7 @@ class Registrar:
             self._client.set_down(*(ref for ref, entry in self._entries.items() if not entry.alive))
 
     def disable_application(self) -> None:
-        """Disable the entries for a drain. At the protection threshold, callers use unhealthy instances."""
+        """Disable the entries, because callers still use unhealthy ones at the protection threshold."""
         if self._enable_timer is not None:
             self._enable_timer.cancel()
         self._set_enabled(list(self._entries), enabled=False)

@@ -104,7 +104,7 @@ def _choose_variables(
 def _list_clients(config: PodConfig) -> Iterator[_Client]:
     has_namespace = config.namespace != DEFAULT_NAMESPACE
     if "spring" in config.nacos_clients:
-        # The general address would lose to the specific properties in the application's files.
+        # Set both addresses, because they take precedence over spring.cloud.nacos.server-addr.
         for prefix in ("SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"):
             variables = {f"{prefix}_SERVERADDR": _ADDRESS}
             if has_namespace:

@@ -1,7 +1,7 @@
 """Accepts the Nacos connections that sidecars relay, and hands them to the HTTP and gRPC APIs.
 
-A connection becomes a pod's only here, through the token that its sidecar presents. Nothing inside the
-relayed bytes can change that identity. ``rollbook_common.net.nacos_relay`` describes the protocol.
+This is the only place where a connection receives a pod's identity, which comes from the sidecar's token.
+Nothing inside the relayed bytes can change it. ``rollbook_common.net.nacos_relay`` describes the protocol.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ depend on the order in which their entries arrive, so all replicas compute the s
 - An operator entry with ``beats_required`` produces an instance only while the pod's sidecar sends
   heartbeats. If the sidecar does not check its port, it is unhealthy when all the checked ports are failing.
 - A draining sidecar reports its entries as failing and disabled. The pod's unhealthy instances are then
-  disabled too, so that callers do not use them even at the protection threshold.
+  disabled too, so that callers do not fall back to them at the protection threshold.
 - An operator entry with ``NOT_LISTED_KEY`` excludes the pod from all services.
 - If several publishers in a pod report the same endpoint, the newest takes precedence. A restarted sidecar
   therefore has to check its application again.
