@@ -259,6 +259,22 @@ async def test_instances_outlive_the_sidecar_but_not_the_application(scene):
     await until(lambda: not scene.instances(), 1.5)
 
 
+@pytest.mark.parametrize(("is_reported", "seconds"), [(True, 120), (False, 30)])
+async def test_instances_wait_longer_for_the_sidecar_if_the_operator_watches_the_pod(
+    scene, is_reported, seconds
+):
+    await scene.start()
+    if is_reported:
+        await scene.report_pod()
+    await register(await scene.connect())
+    (connection,) = scene.registry.server.nacos_grpc
+    lease = scene.registry.catalog.get_lease(connection.lease_id)
+    before = lease.last_heartbeat
+    scene.sidecar.process.kill()
+    await until(lambda: lease.holder is None)
+    assert lease.last_heartbeat - before == pytest.approx(seconds)
+
+
 async def test_instances_of_a_killed_application_are_removed(scene):
     await scene.start(unhealthy_after=60, remove_after=120)
     # Stand between the client and the relay, in order to reset the connection without a goodbye.

@@ -243,7 +243,9 @@ class RegistryComponents:
         )
 
     def describe_nacos_clients(self) -> NacosClientReport:
-        return find_client_problems(self.nacos_context) if self.nacos_context else NacosClientReport()
+        if (context := self.nacos_context) is None:
+            return NacosClientReport()
+        return find_client_problems(self.registry.catalog, context.iter_clients(), context.relayed_pods)
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -83,7 +85,8 @@ def _find_auxiliary_containers(
             for container, ports in zip(containers, declared, strict=True)
             if ports & registered or container.get("readinessProbe")
         ]
-    return [container for container in containers if container not in serving] if serving else []
+    # Calls pass through a mesh proxy, although it does not declare the application's ports.
+    return [c for c in containers if c not in serving and not is_mesh_proxy(c)] if serving else []
 
 
 def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:

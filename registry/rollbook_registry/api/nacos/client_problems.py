@@ -17,19 +17,21 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model import Entry, EntryRef
-    from rollbook_registry.api.nacos.context import ConnectedClient, NacosContext
+    from rollbook_registry.api.nacos.context import ConnectedClient
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPods
     from rollbook_registry.naming.catalog import Catalog
 
 MAX_REPORTED_CLIENTS: Final = 1000
 
 
-def find_client_problems(context: NacosContext) -> NacosClientReport:
-    catalog = context.registry.catalog
+def find_client_problems(
+    catalog: Catalog, clients: Iterable[ConnectedClient], relayed_pods: RelayedPods
+) -> NacosClientReport:
     pods = catalog.groups.nacos_pods
     sources = list(pods.http_leases.items())
     callers: dict[ServiceKey, EntryRef] = {}
-    connected = set(context.relayed_pods.connected)
-    for client in context.iter_clients():
+    connected = set(relayed_pods.connected)
+    for client in clients:
         if pod := pods.find_pod_at(unmap_ipv4(client.ip)):
             connected.add(pod.uid)  # an application can also bypass the relay
         if client.lease_id is not None:
@@ -43,7 +45,7 @@ def find_client_problems(context: NacosContext) -> NacosClientReport:
     return NacosClientReport(
         foreign_addresses=list(foreign.values())[:MAX_REPORTED_CLIENTS],
         spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],
-        connection_problems=context.relayed_pods.list_denials(),
+        connection_problems=relayed_pods.list_denials(),
         connected_pods=list(connected),
     )
 

@@ -23,12 +23,8 @@ if TYPE_CHECKING:
 
 MAX_DENIALS: Final = 1000
 
-SIDECAR_RESTART_GRACE: Final = 120.0
-"""Seconds added to the timeouts of instances whose relay has failed.
-
-The kubelet delays repeated restarts of a sidecar by 10, 20, 40, and then 80 seconds. Meanwhile, the pod's
-readiness still takes the instances out of service if the application fails too.
-"""
+SIDECAR_RESTART_GRACE: Final = 90.0
+"""The kubelet delays repeated restarts of a sidecar by 10, 20, 40, and then 80 seconds."""
 
 
 class RelayedPod(NamedTuple):
@@ -62,6 +58,14 @@ class RelayedPod(NamedTuple):
                 field="ip",
                 accepted="an address of the client's own pod",
             )
+
+    def choose_restart_grace(self) -> float:
+        """Return the seconds to add to the usual time for reconnecting, after the relay has failed.
+
+        A longer time is safe only while the pod's readiness would reveal that the application has failed too.
+        """
+        reported = self.pods.index.find_pod(self.uid)
+        return 0.0 if reported is None or reported.report.silent else SIDECAR_RESTART_GRACE
 
     def identify_config_client(self, client: ConfigClient) -> ConfigClient:
         return client._replace(ip=self.ip, id=make_client_id(self.uid))

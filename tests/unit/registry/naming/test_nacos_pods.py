@@ -18,6 +18,7 @@ from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_operator.core.nacos_pods import create_pod_reports, read_pod_state
 from rollbook_registry.api.nacos.client_problems import find_client_problems
+from rollbook_registry.api.nacos.relayed_pods import RelayedPods
 from rollbook_registry.auth.core.identity import ClientIdentity, Role
 from rollbook_registry.auth.core.permissions import check_can_register_entries
 from rollbook_registry.naming.model.record_kinds import OverrideChange, PersistentInstanceChange
@@ -68,7 +69,8 @@ def test_all_addresses_of_the_pod_are_drained_but_persistent_instances_are_not(s
     state.apply_records(PersistentInstanceChange(a_ref(83), PersistentInstance(entry=an_entry(83))))
     report_from_sidecar(state, "draining")
     assert {i.port for i in state.shown().values() if i.healthy} == {82, 83}
-    (problem,) = find_client_problems(state.catalog, ()).foreign_addresses
+    relayed = RelayedPods(state.catalog.groups.nacos_pods, lambda: 0.0)
+    (problem,) = find_client_problems(state.catalog, (), relayed).foreign_addresses
     assert (problem.pod, problem.instance, problem.persistent) == ("shop/old", a_ref(83), True)
 
 

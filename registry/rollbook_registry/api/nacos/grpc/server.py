@@ -44,7 +44,7 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
     make_shared_connection_error,
     needs_own_connection,
 )
-from rollbook_registry.api.nacos.relayed_pods import SIDECAR_RESTART_GRACE, get_relayed_pod
+from rollbook_registry.api.nacos.relayed_pods import get_relayed_pod
 from rollbook_registry.auth.audit import note_effect
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, CURRENT_IDENTITY, ClientIdentity, Role
 from rollbook_registry.auth.core.role_records import WRITE
@@ -777,8 +777,9 @@ class NacosGrpcServer:
             self._revocations.cancel(stream.watches.popitem()[1])
         stream.transport.reserved_until = 0.0
         by_server = self._stopping or stream.reset_requested or self._recently_stalled()
-        if stream.transport.has_lost_relay:
-            connection.handle_connection_loss(closed_by_server=False, grace=SIDECAR_RESTART_GRACE)
+        if stream.transport.has_lost_relay and (pod := connection.peer.pod) is not None:
+            reason = "the connection to the sidecar was lost"
+            connection.handle_connection_loss(closed_by_server=True, grace=pod.choose_restart_grace())
         elif reason or by_server or self._detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         else:
