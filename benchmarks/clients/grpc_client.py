@@ -15,6 +15,7 @@ from hpack import Encoder
 from hpack.struct import NeverIndexedHeaderTuple
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable
 
 START_TIMEOUT: Final = 60.0
@@ -72,12 +73,13 @@ class GrpcClient(asyncio.Protocol):
         self._last_stream = 1
 
     @classmethod
-    async def connect(cls, port: int) -> Self:
+    async def connect(cls, port: int, tls: ssl.SSLContext | None = None) -> Self:
         """Connect as soon as the port is open."""
+        loop = asyncio.get_running_loop()
         async with asyncio.timeout(START_TIMEOUT):
             while True:
                 with contextlib.suppress(ConnectionRefusedError):
-                    _, client = await asyncio.get_running_loop().create_connection(cls, "127.0.0.1", port)
+                    _, client = await loop.create_connection(cls, "127.0.0.1", port, ssl=tls)
                     return client
                 await asyncio.sleep(0.05)
 

@@ -23,6 +23,7 @@ from rollbook_common.nacos import payload
 from rollbook_common.nacos.payload import Payload
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable, Sequence
 
     from benchmarks.harness.comparison import Options
@@ -71,10 +72,13 @@ def _instances(number: int) -> bytes:
 
 
 async def connect_client(
-    port: int, *requests: bytes, on_message: Callable[[GrpcClient, bytes], object] | None = None
+    port: int,
+    *requests: bytes,
+    on_message: Callable[[GrpcClient, bytes], object] | None = None,
+    tls: ssl.SSLContext | None = None,
 ) -> GrpcClient:
     """Open a connection, send the setup message, and then send the given requests."""
-    client = await GrpcClient.connect(port)
+    client = await GrpcClient.connect(port, tls)
     if on_message is not None:
         client.on_message = functools.partial(on_message, client)
     client.write(_SETUP)
