@@ -115,7 +115,7 @@ def list_kinds(kinds, *, quick):
     return [kind if kind in quick else pytest.param(kind, marks=pytest.mark.thorough) for kind in kinds]
 
 
-@pytest.mark.parametrize("kind", list_kinds([*KINDS, "python1"], quick={"python", "java", "java1", "node"}))
+@pytest.mark.parametrize("kind", list_kinds([*KINDS, "python1"], quick={"java", "node"}))
 async def test_client_with_an_old_password_uses_discovery_and_configurations(pod, client):
     await pod.register_neighbor()
     await pod.publish("a: 2")
