@@ -6,12 +6,9 @@ The chart has its default values. Dubbo needs other values, so its tests are in 
 
 from __future__ import annotations
 
-import signal
-
 import pytest
 
-from scenes.java_pods import java_files, spring_gateway, spring_provider, under_load
-from scenes.stage import wait_until
+from scenes.java_pods import PROVIDER, java_files, spring_gateway, spring_provider, under_load
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -78,16 +75,9 @@ def test_the_readiness_gate_keeps_the_old_pod_until_the_new_pod_has_registered(s
 
 
 @pytest.mark.thorough
-def test_no_call_fails_when_the_sidecar_of_the_only_provider_is_killed(spring, cluster, kubectl, namespace):
-    def restarted():
-        statuses = kubectl.json("get", "pod", pod, namespace=namespace)["status"]["initContainerStatuses"]
-        return any(status["restartCount"] and status["ready"] for status in statuses)
-
+def test_no_call_fails_when_the_sidecar_of_the_only_provider_is_killed(spring, cluster):
     with spring(ANNOTATED, replicas=1) as load:
-        (pod,) = load.providers()
-        cluster.host_signal(cluster.node_pid(pod, "rollbook-sidecar", namespace), signal.SIGKILL)
-        wait_until(restarted, what="the sidecar restarts", seconds=120, every=1)
-        load.wait_for_calls()
+        load.kill_sidecar(cluster, PROVIDER)
         # The new sidecar must still drain the pod.
         load.roll()
     assert not load.problems()

@@ -5,22 +5,19 @@ The Spring application runs on the node and connects to the registry's Service.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import http.client
 import json
-import os
 import urllib.request
 
 import pytest
 from tests.support.network.certificates import Authority
 
 from clusters import ClusterError, UnsupportedError
-from scenes import etcd
 from scenes.config_center import PASSWORD
-from scenes.release import CHART, RELEASE_NAMESPACE, installed
+from scenes.production import HOST, PRODUCTION, encryption_keys, manifest, production_release, published
+from scenes.release import CHART, RELEASE_NAMESPACE
 from scenes.stage import Stage, wait_until
-from scenes.volumes import volumes
 from sdks import BUILDS, MissingError
 from sdks.client_process import Sdk
 from sdks.frameworks import NACOS_TIMEOUTS, USER_PASSWORD
@@ -28,24 +25,8 @@ from sdks.registry_process import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-PRODUCTION = f"--values={CHART / 'values-production.yaml'}"
-HOST = f"rollbook.{RELEASE_NAMESPACE}.svc"
 SHOP = "production-shop"
 SECRET_CONFIG = "password: only-for-the-shop"
-
-
-def manifest(kind, name, api="v1", **fields):
-    return {"apiVersion": api, "kind": kind, "metadata": {"name": name}, **fields}
-
-
-def encryption_keys():
-    return manifest("Secret", "rollbook-keys", stringData={"keys": base64.b64encode(os.urandom(32)).decode()})
-
-
-def published(name, content, **annotations):
-    """Return a ConfigMap that the operator publishes as the configuration NAME.yaml."""
-    metadata = {"name": name, "labels": {"rollbook.io/publish": "true"}, "annotations": annotations}
-    return manifest("ConfigMap", name, metadata=metadata, data={f"{name}.yaml": content})
 
 
 @contextlib.contextmanager
@@ -189,29 +170,16 @@ class Installation:
 @pytest.fixture(scope="module", params=["single", pytest.param("replicated", marks=pytest.mark.thorough)])
 def production(request, cluster, images, kubectl, helm, tmp_path_factory):
     """Follow the README's first two steps, with the values of its fourth step."""
-    kubectl.require_routes()
-    options = [PRODUCTION, "--set=tls.existingSecret=rollbook-tls"]
-    options += ["--set=registry.serviceMonitor.enabled=true,sidecar.podMonitor.enabled=true"]
-    if request.param == "replicated":
-        etcd.load_etcd_image(cluster)
-        options += [f"--values={CHART / 'values-ha.yaml'}", *etcd.SLOW_DISK]
-    authority = Authority(tmp_path_factory.mktemp("tls"))
-    files = authority.secret_data(HOST)
-    kubectl.apply(manifest("Namespace", RELEASE_NAMESPACE), manifest("Namespace", SHOP))
-    kubectl.apply(
-        manifest("Secret", "rollbook-admin", stringData={"password": PASSWORD}),
-        manifest("Secret", "rollbook-tls", stringData=files),
-        encryption_keys(),
-        namespace=RELEASE_NAMESPACE,
-    )
+    monitoring = "--set=registry.serviceMonitor.enabled=true,sidecar.podMonitor.enabled=true"
     monitors = {"ServiceMonitor": "Namespaced", "PodMonitor": "Namespaced"}
+    replicated = request.param == "replicated"
+    authority = Authority(tmp_path_factory.mktemp("tls"))
+    kubectl.apply(manifest("Namespace", SHOP))
     with contextlib.ExitStack() as stack:
-        secrets = ("rollbook-admin", "rollbook-tls", "rollbook-keys")
-        stack.callback(kubectl.within(RELEASE_NAMESPACE), "delete", "secret", *secrets)
         stack.callback(kubectl, "delete", "namespace", SHOP)
         stack.enter_context(third_party_definitions(kubectl, "monitoring.coreos.com", **monitors))
-        stack.enter_context(volumes(cluster, kubectl))
-        stack.enter_context(installed(helm, *options))
+        release = production_release(cluster, kubectl, helm, authority, monitoring, replicated=replicated)
+        stack.enter_context(release)
         stack.callback(kubectl.within(SHOP), "delete", "deployments,pods", "--all", "--grace-period=1")
         installation = Installation(kubectl, authority)
         shop = installation.shop

@@ -1,7 +1,8 @@
 """Spring Cloud Alibaba and Dubbo applications that run in pods and register themselves, and load for them.
 
 The node has no Java image, so the pods mount this machine's JDK. Every caller turns an HTTP request into one
-call to a provider, which responds with the name of its pod.
+call to a provider, which responds with the name of its pod. Only pods without `rollbook.io/nacos-client` are
+given the registry's address; annotated pods connect through their sidecar's relay.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import http.client
-import json
 import shutil
+import signal
 import threading
 import time
 from collections import Counter
@@ -25,9 +26,12 @@ from sdks.frameworks import APPLICATION_LEVEL, INTERFACE_LEVEL
 
 JAVA = "/files/jdk/bin/java"
 SERVER = f"rollbook.{RELEASE_NAMESPACE}:8848"
+NACOS_CLIENT = "rollbook.io/nacos-client"
+SIDECAR = "rollbook-sidecar"
 PROVIDER = "greeter"
 CALLER_PORT = 8080
 READINESS_PORT = 8081
+GREETING_PORT = 8082
 
 CONCURRENT_CALLS = 2
 ENOUGH_CALLS = 50
@@ -93,61 +97,67 @@ def _provider(files, annotations, command, *, replicas, probed=True):
     if probed:
         ready = {"path": "/ready", "port": READINESS_PORT}
         fields["readinessProbe"] = {"httpGet": ready, "periodSeconds": 1, "timeoutSeconds": 10}
-    return deployment(PROVIDER, files, annotations, replicas=replicas, cpu="150m", **fields)
+    return deployment(PROVIDER, files, annotations, replicas=replicas, cpu="120m", **fields)
 
 
-def _caller(name, files, annotations, command, **fields):
+def _caller(name, files, annotations, command):
     probe = {"tcpSocket": {"port": CALLER_PORT}, "periodSeconds": 1, "timeoutSeconds": 10}
-    return deployment(name, files, annotations, cpu="250m", command=command, readinessProbe=probe, **fields)
+    return deployment(name, files, annotations, cpu="200m", command=command, readinessProbe=probe)
 
 
-def spring_provider(files, annotations, service, *, replicas, slow_start=True):
+def _spring_command(build, annotations, properties):
+    defaults = {}
+    if NACOS_CLIENT not in annotations:
+        defaults["spring.cloud.nacos.server-addr"] = SERVER
+    if "spring.config.import" not in properties:
+        # The chart's default values do not enable the configuration center.
+        defaults["spring.cloud.nacos.config.enabled"] = "false"
+    return java_command(build, defaults | properties)
+
+
+def spring_provider(files, annotations, service, *, replicas, slow_start=True, properties=None):
     """Return a Deployment of providers that become ready 10 seconds after they have registered.
 
     Without `slow_start`, they have no readiness probe, so their containers are ready before they register.
     """
-    properties = {"spring.application.name": service, "spring.cloud.nacos.server-addr": SERVER}
+    own = {"spring.application.name": service}
     if not slow_start:
-        properties["warm-up-seconds"] = 0
-    command = java_command("spring-pod", properties)
+        own["warm-up-seconds"] = 0
+    command = _spring_command("spring-pod", annotations, own | (properties or {}))
     return _provider(files, annotations, command, replicas=replicas, probed=slow_start)
 
 
-def spring_gateway(files, annotations, service):
+def spring_gateway(files, annotations, service, *, properties=None):
     """Return a Deployment of a Spring Cloud Gateway that routes to a service."""
-    properties = {
+    own = {
+        "spring.application.name": "gateway",
         "spring.cloud.gateway.routes[0].uri": f"lb://{service}",
         "spring.cloud.gateway.routes[0].predicates[0]": "Path=/who",
-        # The chart's default values do not enable the configuration center.
-        "spring.config.import": "",
-        "spring.cloud.nacos.config.enabled": "false",
-        # These restore Spring's defaults, which the application replaces with the loopback address.
-        "spring.cloud.nacos.discovery.ip": "",
-        "server.address": "0.0.0.0",
     }
-    options = {"server": SERVER, "name": "gateway", "port": CALLER_PORT, "username": "", "password": ""}
-    command = java_command("gateway", {}, json.dumps(options | {"properties": properties}))
-    # The application exits when its input ends.
-    return _caller("gateway", files, annotations, command, stdin=True)
+    command = _spring_command("gateway", annotations, own | (properties or {}))
+    return _caller("gateway", files, annotations, command)
 
 
-def _dubbo_command(name, role, properties):
-    common = {"dubbo.application.name": name, "dubbo.registry.address": f"nacos://{SERVER}"}
-    return java_command("dubbo-pod", common | properties, role)
+def _dubbo_command(name, role, annotations, properties):
+    defaults = {"dubbo.application.name": name}
+    if NACOS_CLIENT not in annotations:
+        defaults["dubbo.registry.address"] = f"nacos://{SERVER}"
+    return java_command("dubbo-pod", defaults | properties, role)
 
 
-def dubbo_provider(files, annotations, *, replicas):
+def dubbo_provider(files, annotations, *, replicas, properties=None):
     """Return a Deployment of providers that become ready 10 seconds after they have registered."""
-    command = _dubbo_command(PROVIDER, "provider", {"dubbo.protocol.name": "dubbo"})
+    own = {"dubbo.protocol.name": "dubbo"}
+    command = _dubbo_command(PROVIDER, "provider", annotations, own | (properties or {}))
     return _provider(files, annotations, command, replicas=replicas)
 
 
-def dubbo_consumers(files, annotations):
+def dubbo_consumers(files, annotations, *, properties=None):
     """Return a Deployment of a consumer for each kind of discovery."""
     # Retries would hide failed calls.
-    calls = {"dubbo.consumer.retries": 0}
+    common = {"dubbo.consumer.retries": 0} | (properties or {})
     return [
-        _caller(name, files, annotations, _dubbo_command(name, "consumer", calls | level))
+        _caller(name, files, annotations, _dubbo_command(name, "consumer", annotations, common | level))
         for name, level in (("by-application", APPLICATION_LEVEL), ("by-interface", INTERFACE_LEVEL))
     ]
 
@@ -203,6 +213,10 @@ class Load:
         """Return the addresses of the providers that are not terminating, by pod name."""
         return {pod["metadata"]["name"]: pod["status"]["podIP"] for pod in self.stage.pods(PROVIDER)}
 
+    def pods(self):
+        """Return the pods of the providers and the callers."""
+        return [pod for name in (PROVIDER, *self.callers) for pod in self.stage.pods(name)]
+
     def problems(self):
         """Return the number of calls with a problem, by caller and problem."""
         return Counter((call.caller, call.problem) for call in self.calls if call.problem)
@@ -217,6 +231,28 @@ class Load:
             return all(counts[caller, pod] >= ENOUGH_CALLS for caller in self.callers for pod in pods)
 
         wait_until(reached, what=f"every caller reaches {', '.join(pods)}", seconds=120)
+
+    def wait_for_greeting(self, greeting):
+        """Wait until every application has read this greeting from its configuration."""
+        for pod in self.pods():
+            wait_until(
+                lambda pod=pod: _post(pod["status"]["podIP"], GREETING_PORT, "/greeting") == (200, greeting),
+                what=f"{pod['metadata']['name']} in {self.stage.namespace} reads {greeting!r}",
+                seconds=60,
+            )
+
+    def kill_sidecar(self, cluster, name):
+        """Kill the sidecar in the only pod of a Deployment, and wait until it has restarted."""
+        (pod,) = (pod["metadata"]["name"] for pod in self.stage.pods(name))
+
+        def restarted():
+            statuses = self._kubectl.json("get", "pod", pod)["status"]["initContainerStatuses"]
+            return any(status["restartCount"] and status["ready"] for status in statuses)
+
+        print(_clock(time.time()), "kill the sidecar of", pod)
+        cluster.host_signal(cluster.node_pid(pod, SIDECAR, self.stage.namespace), signal.SIGKILL)
+        wait_until(restarted, what=f"the sidecar of {pod} restarts", seconds=120, every=1)
+        self.wait_for_calls()
 
     def roll(self):
         """Replace every provider in a rolling update."""
@@ -271,14 +307,19 @@ class Load:
             print(f"{_clock(first.sent)} to {_clock(last.sent)} {caller}: {len(calls)} x {outcome}{example}")
 
 
-@contextlib.contextmanager
-def under_load(stage, provider, *callers):
-    """Deploy providers and their callers, and yield a `Load` that runs until the end of the block."""
+def deploy(stage, provider, *callers):
+    """Deploy providers, and then their callers, which may still be starting when this returns."""
     stage.wait_for_webhook()
     # A Dubbo consumer fails to start unless it finds a provider.
     stage.apply(provider)
     stage.wait_for_rollout(PROVIDER)
     stage.apply(*callers)
+
+
+@contextlib.contextmanager
+def under_load(stage, provider, *callers):
+    """Deploy providers and their callers, and yield a `Load` that runs until the end of the block."""
+    deploy(stage, provider, *callers)
     load = Load(stage, [caller["metadata"]["name"] for caller in callers])
     addresses = {}
     for name in load.callers:

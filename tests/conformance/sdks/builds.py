@@ -26,6 +26,9 @@ CLIENTS = Path(__file__).resolve().parent.parent / "clients"
 
 BUILD_TIMEOUT = 1200.0
 
+_GREETING = "../shared/src/shop/Greeting.java"
+_LIFECYCLE = "../shared/src/shop/Lifecycle.java"
+
 
 class MissingError(Exception):
     """This machine lacks a program that the client needs."""
@@ -221,7 +224,7 @@ def _pod_application(name: str, sources: str, *inputs: str) -> Build:
     return Build(
         name=name,
         sources=sources,
-        inputs=("pom.xml", "src/shop/PodApplication.java", "../shared/src/shop/Lifecycle.java", *inputs),
+        inputs=("pom.xml", "src/shop/PodApplication.java", _GREETING, _LIFECYCLE, *inputs),
         programs=("mvn", "java", "javac"),
         make=_make_java("src/shop/PodApplication.java"),
         command=_start_java("shop.PodApplication"),
@@ -272,7 +275,7 @@ BUILDS = {
         _spring("spring", "2023.0.3.4"),
         _spring("spring1", "2023.0.1.0"),
         _application("dubbo", "src/shop/Greeter.java"),
-        _application("gateway"),
+        _application("gateway", _GREETING),
         _pod_application("spring-pod", "spring-pod"),
         _pod_application("dubbo-pod", "dubbo", "src/shop/Greeter.java"),
     )

@@ -1,15 +1,18 @@
 // A Dubbo 3 application that runs in a pod. It takes the standard Dubbo properties, and its role as an argument.
 //
 // A provider starts slowly. A consumer makes one call for each HTTP request that it receives at :8080/who.
+// Both watch the configuration greeting.yaml through Dubbo's configuration center.
 package shop;
 
 import com.sun.net.httpserver.HttpServer;
 import java.net.InetSocketAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicReference;
 import org.apache.dubbo.config.ReferenceConfig;
 import org.apache.dubbo.config.ServiceConfig;
 import org.apache.dubbo.config.bootstrap.DubboBootstrap;
+import org.apache.dubbo.rpc.model.ApplicationModel;
 
 public class PodApplication {
     public record Provider(Lifecycle lifecycle) implements Greeter {
@@ -19,12 +22,20 @@ public class PodApplication {
         }
     }
 
+    private static void watchGreeting() throws Exception {
+        var center = ApplicationModel.defaultModel().modelEnvironment().getDynamicConfiguration().orElseThrow();
+        var content = new AtomicReference<>(center.getConfig("greeting.yaml", "DEFAULT_GROUP"));
+        center.addListener("greeting.yaml", "DEFAULT_GROUP", event -> content.set(event.getContent()));
+        Greeting.serve(() -> String.valueOf(content.get()).replace("greeting: ", ""));
+    }
+
     private static void provide() throws Exception {
         Lifecycle lifecycle = new Lifecycle();
         ServiceConfig<Greeter> service = new ServiceConfig<>();
         service.setInterface(Greeter.class);
         service.setRef(new Provider(lifecycle));
         DubboBootstrap.getInstance().service(service).start();
+        watchGreeting();
         lifecycle.warmUp();
     }
 
@@ -32,6 +43,7 @@ public class PodApplication {
         ReferenceConfig<Greeter> reference = new ReferenceConfig<>();
         reference.setInterface(Greeter.class);
         DubboBootstrap.getInstance().reference(reference).start();
+        watchGreeting();
         Greeter greeter = reference.get();
         HttpServer server = HttpServer.create(new InetSocketAddress(8080), 0);
         server.setExecutor(Executors.newCachedThreadPool());

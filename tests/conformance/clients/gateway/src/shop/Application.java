@@ -1,6 +1,7 @@
 // A Spring Cloud Gateway that imports its routes from the configuration NAME.yaml.
 //
 // Options: server, username, password, name (of the application), port, and properties (further settings).
+// Without options, it takes only the standard Spring properties, which is how it runs in a pod.
 package shop;
 
 import com.fasterxml.jackson.databind.JsonNode;
@@ -15,6 +16,11 @@ import org.springframework.context.annotation.Configuration;
 @EnableAutoConfiguration
 public class Application {
     public static void main(String[] arguments) throws Exception {
+        if (arguments.length == 0) {
+            var context = SpringApplication.run(Application.class);
+            Greeting.serve(() -> context.getEnvironment().getProperty("greeting"));
+            return;
+        }
         // Keep the output of libraries out of the drivers' protocol (tests/conformance/README.md).
         PrintStream out = System.out;
         System.setOut(System.err);

@@ -23,7 +23,8 @@ public class PodApplication {
 
     public static void main(String[] arguments) throws Exception {
         lifecycle = new Lifecycle();
-        SpringApplication.run(PodApplication.class, arguments);
+        var context = SpringApplication.run(PodApplication.class, arguments);
+        Greeting.serve(() -> context.getEnvironment().getProperty("greeting"));
         lifecycle.warmUp();
     }
 }
