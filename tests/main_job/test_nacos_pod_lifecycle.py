@@ -233,7 +233,8 @@ async def test_pod_that_is_not_connected_gets_an_event_and_a_warning_from_doctor
     await scene.create_pod()
     scene.set_time("creationTimestamp", -61)
     await scene.other.close()  # the registry would take this client for the pod's application
-    scene.first.core.initial_sync.complete()
+    for replica in (scene.first, scene.second):
+        replica.server.nacos_context.relayed_pods.recorded_since -= 120
     await scene.wait_for_event("NotConnected")
     assert "pod shop/orders-1: the application's Nacos client has not" in await scene.run_cli("doctor")
 

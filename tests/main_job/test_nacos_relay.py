@@ -23,7 +23,14 @@ from tests.support.registry.servers import starter, until
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook.protocol import GonePod, PodHealth
-from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, RELAY_KEY, ReportedState, make_pod_report
+from rollbook_common.kubernetes.nacos_pods import (
+    CREATED_KEY,
+    RELAY_DOWN,
+    RELAY_KEY,
+    RELAY_UP,
+    ReportedState,
+    make_pod_report,
+)
 from rollbook_common.net import nacos_relay
 from rollbook_registry.auth import revocation
 from rollbook_registry.auth.api_server_client import ApiServerClient
@@ -80,9 +87,9 @@ class Scene:
         self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
         await self.sidecar.wait_for_log_event("serving")
 
-    async def report_pod(self, ip=POD_IP, uid=UID, age=0):
+    async def report_pod(self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP):
         report = make_pod_report(uid, ip, ReportedState.READY)
-        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: "true"}
+        metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: relay}
         self.operator.put(
             msgspec.structs.replace(report, metadata=metadata, kubernetes="shop", instance_id="orders-1")
         )
@@ -259,20 +266,29 @@ async def test_instances_outlive_the_sidecar_but_not_the_application(scene):
     await until(lambda: not scene.instances(), 1.5)
 
 
-@pytest.mark.parametrize(("is_reported", "seconds"), [(True, 120), (False, 30)])
-async def test_instances_wait_longer_for_the_sidecar_if_the_operator_watches_the_pod(
-    scene, is_reported, seconds
-):
-    await scene.start()
-    if is_reported:
-        await scene.report_pod()
+async def test_instances_stay_while_the_operator_reports_a_ready_pod_without_its_sidecar(scene):
+    await scene.start(heartbeat_interval=1, unhealthy_after=3, remove_after=4, nacos_reconnection=0)
+    scene.operator.session.heartbeat_interval = 1
     await register(await scene.connect())
-    (connection,) = scene.registry.server.nacos_grpc
-    lease = scene.registry.catalog.get_lease(connection.lease_id)
-    before = lease.last_heartbeat
+    instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": "8081"}
+    await scene.http("POST", "/nacos/v1/ns/instance", **instance)
     scene.sidecar.process.kill()
-    await until(lambda: lease.holder is None)
-    assert lease.last_heartbeat - before == pytest.approx(seconds)
+    await scene.report_pod(relay=RELAY_DOWN)
+    await asyncio.sleep(5)  # longer than the instances would last without heartbeats
+    assert scene.instances() == [(POD_IP, True)] * 2
+    await scene.report_pod()
+    await until(lambda: not scene.instances())
+
+
+async def test_application_deregisters_what_it_registered_before_the_sidecar_restarted(scene):
+    await scene.start()
+    await register(await scene.connect())
+    await scene.sidecar.end()
+    await scene.start_sidecar()
+    client, instance = await scene.connect(), {"ip": POD_IP, "port": 8080}
+    assert scene.instances() == [(POD_IP, True)]
+    await client.about("InstanceRequest", namespace="shop", type="deregisterInstance", instance=instance)
+    assert scene.instances() == []
 
 
 async def test_instances_of_a_killed_application_are_removed(scene):
@@ -365,9 +381,10 @@ async def test_rollouts_see_the_pod_and_gray_releases_select_it_by_id_or_address
 
 async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene):
     await scene.start()
-    scene.registry.core.initial_sync.complete()
     await scene.report_pod("10.0.0.9", uid="young")
     await scene.report_pod(age=61)
+    assert await scene.problems() == [], "the pod may have connected before the registry started"
+    scene.registry.server.nacos_context.relayed_pods.recorded_since -= 120
     assert await scene.problems() == [{"uid": UID, "pod": "shop/orders-1", "denial": ""}]
     client = await scene.connect()
     assert await scene.problems() == []

@@ -83,6 +83,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
         connection_problems: The annotated pods that have not connected, or were denied a request in the last
             10 minutes. Only administrators receive the reason for a denial.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
+        connected_since: The Unix time from which ``connected_pods`` is complete, if it is.
         missing_replicas: The replicas that did not respond or are too old to report their clients.
     """
 
@@ -90,4 +91,5 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     spring_callers: list[EntryRef] = []
     connection_problems: list[ConnectionProblem] = []
     connected_pods: list[str] = []
+    connected_since: float | None = None
     missing_replicas: list[int] = []

@@ -12,7 +12,9 @@ from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.nacos_pods import (
     CREATED_KEY,
+    RELAY_DOWN,
     RELAY_KEY,
+    RELAY_UP,
     SHORT_CACHE_KEY,
     ReportedState,
     make_pod_report,
@@ -111,7 +113,9 @@ def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Ent
     if has_short_cache(pod["spec"]):
         details[SHORT_CACHE_KEY] = "true"
     if RELAY_PORT_VARIABLE in (read_sidecar_environment(pod) or {}):
-        details[RELAY_KEY] = "true"
+        statuses = (pod.get("status") or {}).get("initContainerStatuses") or ()
+        is_down = any(each["name"] == SIDECAR_CONTAINER and not each.get("ready") for each in statuses)
+        details[RELAY_KEY] = RELAY_DOWN if is_down else RELAY_UP
     reports = (make_pod_report(metadata["uid"], ip, state) for ip in pod_addresses(pod.get("status") or {}))
     return [
         msgspec.structs.replace(

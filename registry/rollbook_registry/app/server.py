@@ -316,6 +316,7 @@ class RegistryServer(RegistryComponents):
         nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
         relays = RelayServer(nacos_context, authenticator, self.revocations)
         self._stack.callback(relays.close)
+        self._start_task(relays.keep_instances_during_restarts(), "relays")
         serve_grpc = functools.partial(
             self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator), relays
         )

@@ -47,6 +47,7 @@ def find_client_problems(
         spring_callers=list(callers.values())[:MAX_REPORTED_CLIENTS],
         connection_problems=relayed_pods.list_denials(),
         connected_pods=list(connected),
+        connected_since=relayed_pods.recorded_since,
     )
 
 

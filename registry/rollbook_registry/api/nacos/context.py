@@ -6,6 +6,7 @@ This lets the HTTP admin endpoints list all clients without depending on the oth
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Self
 
@@ -104,7 +105,9 @@ class NacosContext(ApiContext):
             ref_times=ref_times,
             service_info_cache=ServiceInfoCache(api, ref_times),
             service_persistence=ServicePersistence(api.registry),
-            relayed_pods=RelayedPods(api.registry.catalog.groups.nacos_pods, api.registry.now),
+            relayed_pods=RelayedPods(
+                api.registry.catalog.groups.nacos_pods, api.registry.now, recorded_since=time.time()
+            ),
         )
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:

@@ -42,6 +42,9 @@ _API_FLAGS: Final = {relay.HTTP_SUBPROTOCOL: "--nacos-http", relay.GRPC_SUBPROTO
 
 _MAX_UID_LENGTH: Final = 64
 
+RENEWAL_INTERVAL: Final = 1.0
+"""Seconds between the heartbeats that the registry records for an application whose sidecar is down."""
+
 
 class RelayServer:
     """Owns the relayed connections of one replica.
@@ -60,12 +63,18 @@ class RelayServer:
         self.authenticator = authenticator
         self.revocations = revocations
         self.connections: set[_RelayedConnection] = set()
-        self._catalog = context.registry.catalog
+        self._registry = context.registry
         self._pods = context.relayed_pods
         context.registry.listeners[PodsEnded] += [self._close_fenced_pods, self._pods.forget_pods]
 
     def routes(self) -> list[web.RouteDef]:
         return [web.get(relay.RELAY_PATH, self._accept_connection, allow_head=False)]
+
+    async def keep_instances_during_restarts(self) -> None:
+        while True:
+            await asyncio.sleep(RENEWAL_INTERVAL)
+            if self._pods.index.by_address:
+                self._registry.apply(lambda c, now: c.registrations.renew_for_restarting_relays(now))
 
     def close(self) -> None:
         for connection in list(self.connections):
@@ -85,7 +94,7 @@ class RelayServer:
             pod.note_error(problem)
             raise problem
         make_connection = await self.apis[subprotocol]()
-        if self._catalog.pods.pod_state(pod.uid) == "fenced":
+        if self._registry.catalog.pods.pod_state(pod.uid) == "fenced":
             raise Problem("pod_gone", f"pod {pod.uid} no longer exists")
         outer = get_connection(request)
         port = (request.get_extra_info("peername") or ("", 0))[1]

@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 MAX_DENIALS: Final = 1000
 
-SIDECAR_RESTART_GRACE: Final = 90.0
-"""The kubelet delays repeated restarts of a sidecar by 10, 20, 40, and then 80 seconds."""
-
 
 class RelayedPod(NamedTuple):
     """The pod behind one relayed connection.
@@ -48,24 +45,19 @@ class RelayedPod(NamedTuple):
         """Whether the client is an ordinary pod, whose instances are those at its addresses."""
         return self.identity is not None and self.identity.role is Role.POD
 
+    @property
+    def addresses(self) -> list[str]:
+        return self.pods.index.list_addresses(self.uid) or [self.ip]
+
     def check_address(self, ip: str) -> None:
-        addresses = self.pods.index.list_addresses(self.uid) or [self.ip]
-        if self.is_restricted and ip not in addresses:
+        if self.is_restricted and ip not in self.addresses:
             raise Problem(
                 "forbidden",
                 f"{self.name} is not allowed to change an instance at {ip}: a pod can use only its own "
-                f"addresses ({', '.join(addresses)})",
+                f"addresses ({', '.join(self.addresses)})",
                 field="ip",
                 accepted="an address of the client's own pod",
             )
-
-    def choose_restart_grace(self) -> float:
-        """Return the seconds to add to the usual time for reconnecting, after the relay has failed.
-
-        A longer time is safe only while the pod's readiness would reveal that the application has failed too.
-        """
-        reported = self.pods.index.find_pod(self.uid)
-        return 0.0 if reported is None or reported.report.silent else SIDECAR_RESTART_GRACE
 
     def identify_config_client(self, client: ConfigClient) -> ConfigClient:
         return client._replace(ip=self.ip, id=make_client_id(self.uid))
@@ -86,10 +78,12 @@ class RelayedPods:
 
     Attributes:
         connected: The UIDs of the reported pods whose applications have connected at least once.
+        recorded_since: The Unix time at which this replica started to record those connections.
     """
 
-    def __init__(self, index: NacosPodIndex, clock: Callable[[], float]) -> None:
+    def __init__(self, index: NacosPodIndex, clock: Callable[[], float], *, recorded_since: float) -> None:
         self.index = index
+        self.recorded_since = recorded_since
         self.connected: set[str] = set()
         self._clock = clock
         self._denials: dict[str, tuple[float, str]] = {}

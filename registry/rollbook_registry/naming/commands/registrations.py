@@ -112,20 +112,17 @@ class RegistrationCommands:
         self._leases.commit_command(now)
         return AttachedLease(lease.term, resumed)
 
-    def detach_lease(
-        self, id_: LeaseId, holder: object, now: float, *, redirected: bool = False, grace: float = 0.0
-    ) -> None:
+    def detach_lease(self, id_: LeaseId, holder: object, now: float, *, redirected: bool = False) -> None:
         """Detach a closed connection from its lease, which remains until it is resumed or expires.
 
         Only the current holder can detach the lease, because the client may have reconnected already.
         ``redirected`` means that the registry asked the client to leave. In that case, a connection-bound
-        lease receives the same grace period as after a restart. ``grace`` extends its timeouts further.
+        lease receives the same grace period as after a restart.
         """
         lease = self._leases.by_id.get(id_)
         if lease is None or lease.holder is not holder:
             return
         lease.holder = None
-        lease.last_heartbeat += grace
         if redirected and lease.kind is LeaseKind.CONNECTION:
             lease.last_heartbeat += self._timings.reconnection_grace
         self._pending_writes.schedule_write(lease)
@@ -139,6 +136,22 @@ class RegistrationCommands:
             self._leases.remove_lease(
                 lease, EventReason.SUPERSEDED if superseded else EventReason.DETACHED, now
             )
+        self._leases.commit_command(now)
+
+    def renew_for_restarting_relays(self, now: float) -> None:
+        """Renew the leases of the applications that are ready, but cannot send heartbeats without a sidecar.
+
+        The kubelet delays repeated restarts of a sidecar by up to five minutes.
+        """
+        for uid in self._groups.nacos_pods.list_pods_without_relay():
+            groups = filter(None, map(self._groups.get, self._groups.list_pod_endpoints(uid)))
+            for id_ in {lease_entry.lease for group in groups for lease_entry in group.entries}:
+                lease = self._leases.by_id[id_]
+                is_waiting = lease.origin == self._leases.ordinal and lease.holder is None
+                if is_waiting and lease.kind in {LeaseKind.HTTP, LeaseKind.CONNECTION}:
+                    self._leases.record_lease_heartbeat(lease, now)
+                    if lease.kind is LeaseKind.CONNECTION:
+                        lease.last_heartbeat += self._timings.reconnection_grace
         self._leases.commit_command(now)
 
     def release_lease(self, id_: LeaseId, now: float, reason: EventReason = EventReason.RELEASED) -> None:

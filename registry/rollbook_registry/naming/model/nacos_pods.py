@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from rollbook.phrases import Phrase, gettext_noop
-from rollbook_common.kubernetes.nacos_pods import CREATED_KEY, STATE_KEY, ReportedState, get_reported_pod
+from rollbook_common.kubernetes.nacos_pods import (
+    CREATED_KEY,
+    RELAY_DOWN,
+    RELAY_KEY,
+    STATE_KEY,
+    ReportedState,
+    get_reported_pod,
+)
 from rollbook_registry.naming.model.leases import LeaseEntry
 
 if TYPE_CHECKING:
@@ -160,6 +167,17 @@ class NacosPodIndex:
 
     def find_pod(self, uid: str) -> NacosPod | None:
         return next(map(self.find_pod_at, self.list_addresses(uid)), None)
+
+    def list_pods_without_relay(self) -> set[str]:
+        """Return the UIDs of the pods that are known to be ready while their relaying sidecar is down."""
+        return {
+            get_reported_pod(report.ref)
+            for reports in self.by_address.values()
+            for report in reports
+            if report.entry.metadata.get(RELAY_KEY) == RELAY_DOWN
+            and _get_state(report) == ReportedState.READY
+            and not report.silent
+        }
 
     def list_addresses(self, uid: str) -> list[str]:
         """Return the addresses that a pod has, omitting any that have been reassigned to a newer pod."""

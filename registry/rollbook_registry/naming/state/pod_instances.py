@@ -69,14 +69,17 @@ def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesSta
     return InstancesState.SERVING if is_serving else InstancesState.UNREADY, services
 
 
-def find_unconnected_pods(groups: EntryGroups, connected: set[str], wall: float) -> list[ConnectionProblem]:
-    """Return the running pods with a relay whose applications should have connected by now."""
+def find_unconnected_pods(
+    groups: EntryGroups, connected: set[str], since: float, wall: float
+) -> list[ConnectionProblem]:
+    """Return the running pods with a relay that were created after ``since`` and should have connected."""
     found = {}
     for pod in filter(None, map(groups.nacos_pods.find_pod_at, groups.nacos_pods.by_address)):
         if pod.uid in connected or RELAY_KEY not in pod.report.entry.metadata:
             continue
         is_running = not (pod.is_stopping or pod.report.silent)
-        if is_running and wall - pod.created_at >= CONNECTION_TIME and not groups.list_pod_endpoints(pod.uid):
+        is_due = since <= pod.created_at <= wall - CONNECTION_TIME
+        if is_running and is_due and not groups.list_pod_endpoints(pod.uid):
             found[pod.uid] = ConnectionProblem(uid=pod.uid, pod=pod.full_name)
     return list(found.values())
 

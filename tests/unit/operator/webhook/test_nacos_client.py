@@ -6,7 +6,8 @@ import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
-from rollbook_operator.core.nacos_pods import find_setup_problems, has_lost_readiness
+from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, ReportedState
+from rollbook_operator.core.nacos_pods import create_pod_reports, find_setup_problems, has_lost_readiness
 from rollbook_operator.core.spring_cache import CACHE_VARIABLE, has_short_cache
 from rollbook_operator.webhook.core.injection import inject_sidecar
 
@@ -153,6 +154,16 @@ def test_pod_that_uses_a_nacos_port_itself_gets_no_relay():
     pod, result = admit("spring", spec__containers=[{"name": "app", "ports": [{"containerPort": 9848}]}])
     assert ("ROLLBOOK_NACOS_PORT" in env_of(pod), nacos_variables(pod)) == (False, {})
     assert "declares port 9848" in result.warnings[0]
+
+
+@pytest.mark.parametrize(("is_ready", "state"), [(True, "up"), (False, "down")])
+def test_report_says_whether_the_relay_is_running(is_ready, state):
+    pod, _ = admit("other")
+    pod["metadata"] |= {"uid": "u", "name": "orders-1", "namespace": "shop"}
+    sidecar = {"name": "rollbook-sidecar", "ready": is_ready}
+    pod["status"] = {"podIP": "10.0.0.1", "initContainerStatuses": [sidecar]}
+    (report,) = create_pod_reports(pod, ReportedState.READY)
+    assert report.metadata[RELAY_KEY] == state
 
 
 def test_pod_without_the_annotation_gets_no_relay():

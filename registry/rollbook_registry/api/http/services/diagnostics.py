@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -307,10 +308,10 @@ class DiagnosticsApi:
         foreign = dict.fromkeys(found for report in answered for found in report.foreign_addresses)
         callers = {ref.service_key: ref for report in answered for ref in report.spring_callers}
         problems = list({p.uid: p for report in answered for p in report.connection_problems}.values())
-        # A pod may be connected to a replica that did not respond, or may be reconnecting after a restart.
-        if len(answered) == len(reports) and self._registry.subscriptions.initial_sync_complete:
-            connected = {uid for report in answered for uid in report.connected_pods}
-            problems += find_unconnected_pods(self._registry.catalog.groups, connected, time.time())
+        # Judge only the pods that were created while all replicas were recording connections.
+        since = max((report and report.connected_since) or math.inf for report in reports.values())
+        connected = {uid for report in answered for uid in report.connected_pods}
+        problems += find_unconnected_pods(self._registry.catalog.groups, connected, since, time.time())
         if not _can_see_errors(self._context, await request.authenticate()):
             hidden = "only administrators can see the reason"
             problems = [msgspec.structs.replace(p, denial=p.denial and hidden) for p in problems]

@@ -348,7 +348,7 @@ class NacosConnection:
             reason = EventReason.DETACHED if dropped else EventReason.RELEASED
             release_soon(self._context.registry, lease_id, reason)
 
-    def handle_connection_loss(self, *, closed_by_server: bool, grace: float = 0.0) -> None:
+    def handle_connection_loss(self, *, closed_by_server: bool) -> None:
         """Keep the client's instances until they expire, so that it has time to reconnect.
 
         If the server closed the connection, allow extra time, because some clients are slow to register
@@ -358,7 +358,7 @@ class NacosConnection:
         if lease_id is not None:
             self._context.registry.apply(
                 lambda c, now: c.registrations.detach_lease(
-                    lease_id, self._lease_holder, now, redirected=closed_by_server, grace=grace
+                    lease_id, self._lease_holder, now, redirected=closed_by_server
                 )
             )
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
+    from rollbook_registry.api.nacos.relayed_pods import RelayedPod
     from rollbook_registry.auth.core.identity import ClientIdentity
 
     RequestHandler = Callable[..., Awaitable[messages.NacosResponse]]
@@ -75,8 +76,25 @@ class NamingRequestHandlers:
         entries = []
         if request.type == REGISTER:
             entries.append(_to_ephemeral_entry(connection, key, _read_instance(request)))
+        elif connection.peer.pod is not None and key not in connection.published_entries:
+            await self._deregister_earlier_instance(connection.peer.pod, identity, key, request.instance)
         await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
+
+    async def _deregister_earlier_instance(
+        self,
+        pod: RelayedPod,
+        identity: ClientIdentity,
+        key: ServiceKey,
+        instance: messages.GrpcInstance | None,
+    ) -> None:
+        """Remove an instance that the application registered before its sidecar restarted."""
+        if instance is None:
+            return
+        ref = parse_existing_ref(key, instance.ip or "", instance.port or 0, instance.cluster_name or "")
+        if ref is not None and ref.ip in pod.addresses:
+            self._access.check_access(identity, key, WRITE)
+            await self._context.registry.deregister_everywhere(ref, include_operators=False)
 
     async def handle_persistent_instance_request(
         self, _: NacosConnection, identity: ClientIdentity, request: messages.InstanceRequest

@@ -777,10 +777,9 @@ class NacosGrpcServer:
             self._revocations.cancel(stream.watches.popitem()[1])
         stream.transport.reserved_until = 0.0
         by_server = self._stopping or stream.reset_requested or self._recently_stalled()
-        if stream.transport.has_lost_relay and (pod := connection.peer.pod) is not None:
-            reason = "the connection to the sidecar was lost"
-            connection.handle_connection_loss(closed_by_server=True, grace=pod.choose_restart_grace())
-        elif reason or by_server or self._detection_unanswered(stream, connection):
+        if stream.transport.has_lost_relay:
+            reason, by_server = "the connection to the sidecar was lost", True
+        if reason or by_server or self._detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         else:
             connection.handle_client_close(dropped=stream.transport.was_dropped)
