@@ -71,22 +71,24 @@ def _find_auxiliary_containers(
     They have neither a readiness probe nor a port that receives calls. If the pod's spec does not show which
     container is the application, no container is auxiliary.
     """
+    declared = [{port.get("containerPort") for port in c.get("ports") or []} for c in containers]
+    all_ports = set().union(*declared)
+    registered = {port.number for port in config.ports}
+    registered |= {port for extra in config.extra_services for _, port in extra.ports}
     if config.nacos_clients:
-        # The application can register any port.
-        serving = [c for c in containers if c.get("ports") or c.get("readinessProbe")]
+        serving_ports, is_application_known = all_ports, bool(all_ports)  # it can register any port
+    elif registered <= all_ports:
+        serving_ports, is_application_known = registered, True
     else:
-        registered = {port.number for port in config.ports}
-        registered |= {port for extra in config.extra_services for _, port in extra.ports}
-        declared = [{port.get("containerPort") for port in c.get("ports") or []} for c in containers]
-        if not registered <= set().union(*declared):
-            return []
-        serving = [
-            container
-            for container, ports in zip(containers, declared, strict=True)
-            if ports & registered or container.get("readinessProbe")
-        ]
+        serving_ports, is_application_known = all_ports, False
+    if not is_application_known and not any(c.get("readinessProbe") for c in containers):
+        return []
     # Calls pass through a mesh proxy, although it does not declare the application's ports.
-    return [c for c in containers if c not in serving and not is_mesh_proxy(c)] if serving else []
+    return [
+        container
+        for container, ports in zip(containers, declared, strict=True)
+        if not (ports & serving_ports or container.get("readinessProbe") or is_mesh_proxy(container))
+    ]
 
 
 def make_drain_hook(path: str, drain_secret: str) -> dict[str, Any]:

@@ -172,12 +172,17 @@ def test_pod_without_the_annotation_gets_no_relay():
     assert not [name for name in (*env_of(pod), *variables(pod)) if "NACOS" in name]
 
 
-@pytest.mark.parametrize(("port", "auxiliary"), [("8080", ["logs", "exporter"]), ("8081", [])])
-def test_registered_pod_is_drained_only_for_the_containers_that_can_be_its_application(port, auxiliary):
+@pytest.mark.parametrize(
+    ("port", "probe", "auxiliary"),
+    [("8080", {"exec": {}}, ["logs", "exporter"]), ("8081", {"exec": {}}, ["logs"]), ("8081", None, [])],
+)
+def test_registered_pod_is_drained_only_for_the_containers_that_can_be_its_application(
+    port, probe, auxiliary
+):
     containers = [
         {"name": "logs"},
         {"name": "exporter", "ports": [{"containerPort": 9100}]},
-        {"name": "backend", "readinessProbe": {"exec": {}}},
+        {"name": "backend", "readinessProbe": probe},
         {"name": "app", "ports": [{"containerPort": 8080}]},
     ]
     annotations = {"rollbook.io/register": "true", "rollbook.io/service": "orders", "rollbook.io/port": port}
