@@ -8,6 +8,7 @@ so calls fail if the registry removes its instance even briefly.
 from __future__ import annotations
 
 import contextlib
+import signal
 import socket
 
 import pytest
@@ -190,3 +191,34 @@ def test_only_the_annotation_is_needed(
     for load in loads:
         assert not load.problems()
         assert denials(load.stage) == {}
+
+
+def test_instance_of_an_http_client_stays_healthy_while_its_sidecar_crashes_repeatedly(
+    release, cluster, kubectl, namespace
+):
+    """The test sends no heartbeats, and the kubelet's growing delays add up to more than --remove-after."""
+
+    def call(method, path):
+        query = f"namespaceId={namespace}&serviceName=orders&ip={ip}&port=8080"
+        status, body = stage.request(
+            "app", f"http://127.0.0.1:8848/nacos/v1/ns/{path}?{query}", method=method
+        )
+        assert status == 200
+        return body
+
+    def read_status():
+        return kubectl.json("get", "pod", "app", namespace=namespace)["status"]
+
+    def count_completed_restarts():
+        (sidecar,) = read_status()["initContainerStatuses"]
+        return sidecar["restartCount"] if sidecar["ready"] else None
+
+    stage = Stage(kubectl, namespace)
+    stage.wait_for_webhook()
+    stage.pod("app", "orders.py", {NACOS_CLIENT: "other"})
+    ip = read_status()["podIP"]
+    call("POST", "instance")
+    for restarts in (1, 2, 3):
+        cluster.host_signal(cluster.node_pid("app", SIDECAR, namespace), signal.SIGKILL)
+        wait_until(lambda n=restarts: count_completed_restarts() == n, what="a restart", seconds=120)
+        assert [host["healthy"] for host in call("GET", "instance/list")["hosts"]] == [True]
