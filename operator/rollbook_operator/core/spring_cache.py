@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final
 
+from rollbook_operator.core.env_patch import append_variables
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -29,13 +31,8 @@ def create_cache_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the patch that sets the variable in each container that has no TTL in its ``env``."""
     patch: list[dict[str, Any]] = []
     for index, container in enumerate(spec.get("containers") or []):
-        if "ttl" in _read_cache_settings(container):
-            continue
-        path = f"/spec/containers/{index}/env"
-        if container.get("env"):
-            patch.append({"op": "add", "path": f"{path}/-", "value": CACHE_VARIABLE})
-        else:
-            patch.append({"op": "add", "path": path, "value": [CACHE_VARIABLE]})
+        if "ttl" not in _read_cache_settings(container):
+            patch += append_variables(f"/spec/containers/{index}", container, [CACHE_VARIABLE])
     return patch
 
 

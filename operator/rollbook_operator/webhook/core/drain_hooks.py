@@ -66,7 +66,7 @@ def create_drain_hook_patch(
 def _find_auxiliary_containers(
     containers: list[Mapping[str, Any]], config: PodConfig
 ) -> list[Mapping[str, Any]]:
-    """Return the containers, such as log shippers, whose restart is no reason to drain the application.
+    """Return the containers, such as log shippers, that can restart without draining the application.
 
     They have neither a readiness probe nor a port that receives calls. If the pod's spec does not show which
     container is the application, no container is auxiliary.

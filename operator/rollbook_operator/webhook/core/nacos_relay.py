@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_HOST, RELAY_PORT
+from rollbook_operator.core.env_patch import append_variables
 from rollbook_operator.core.nacos_pods import RELAY_PORT_VARIABLE
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT
 
@@ -69,11 +70,7 @@ def plan_relay(spec: Mapping[str, Any], config: PodConfig, sidecar: Mapping[str,
             "settings; remove that to connect through the sidecar"
             for reason in reasons
         )
-        path = f"/spec/containers/{index}/env"
-        if container.get("env"):
-            plan.patch.extend({"op": "add", "path": f"{path}/-", "value": each} for each in variables)
-        elif variables:
-            plan.patch.append({"op": "add", "path": path, "value": variables})
+        plan.patch.extend(append_variables(f"/spec/containers/{index}", container, variables))
     return plan
 
 

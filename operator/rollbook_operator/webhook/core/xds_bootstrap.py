@@ -10,6 +10,7 @@ from rollbook_common.grpc.xds_bootstrap import GRPC_PORT_KEY, XDS_HOST, make_xds
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_operator.core import pod_annotations
+from rollbook_operator.core.env_patch import append_variables
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -52,7 +53,7 @@ def create_bootstrap_patch(spec: Mapping[str, Any], port: int) -> tuple[list[dic
     warnings = []
     for kind in ("initContainers", "containers"):
         for index, container in enumerate(spec.get(kind) or []):
-            env, path = container.get("env") or [], f"/spec/{kind}/{index}/env"
+            env = container.get("env") or []
             if container.get("name") == SIDECAR_CONTAINER or variable in env:
                 continue
             if own := {item.get("name") for item in env} & {BOOTSTRAP_VARIABLE, BOOTSTRAP_FILE_VARIABLE}:
@@ -60,8 +61,6 @@ def create_bootstrap_patch(spec: Mapping[str, Any], port: int) -> tuple[list[dic
                     f"{pod_annotations.XDS}: container {container.get('name')} sets {min(own)}, so it keeps "
                     f"its own bootstrap configuration; the sidecar serves xDS at {XDS_HOST}:{port}"
                 )
-            elif env:
-                patch.append({"op": "add", "path": f"{path}/-", "value": variable})
             else:
-                patch.append({"op": "add", "path": path, "value": [variable]})
+                patch += append_variables(f"/spec/{kind}/{index}", container, [variable])
     return patch, warnings
