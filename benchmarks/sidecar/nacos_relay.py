@@ -116,7 +116,7 @@ class _Application:
 
 
 class _Installation:
-    """A registry with TLS, and the means to connect to it with and without a sidecar."""
+    """A registry with TLS, which clients can reach either directly or through a sidecar."""
 
     def __init__(self, authority: Authority) -> None:
         self._authority = authority

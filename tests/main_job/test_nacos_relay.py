@@ -128,8 +128,8 @@ async def scene(launcher, tmp_path):
         yield Scene(launcher, stack, tmp_path)
 
 
-async def register(client, *, ip=POD_IP, namespace="shop", kind="InstanceRequest"):
-    instance = {"ip": ip, "port": 8080}
+async def register(client, *, ip=POD_IP, port=8080, namespace="shop", kind="InstanceRequest"):
+    instance = {"ip": ip, "port": port}
     if kind == "BatchInstanceRequest":
         fields = {"type": "batchRegisterInstance", "instances": [instance]}
     else:
@@ -280,6 +280,23 @@ async def test_instances_stay_while_the_operator_reports_a_ready_pod_without_its
     await until(lambda: not scene.instances())
 
 
+@pytest.mark.parametrize("sidecar_returns", [False, True])
+async def test_application_that_exits_before_it_reconnects_is_removed(scene, sidecar_returns):
+    await scene.start(unhealthy_after=60, remove_after=120)
+    probed = asyncio.Event()
+    application = await asyncio.start_server(lambda _, writer: (writer.close(), probed.set()), POD_IP, 0)
+    scene.stack.callback(application.close)
+    await register(await scene.connect(), port=application.sockets[0].getsockname()[1])
+    scene.sidecar.process.kill()
+    await asyncio.wait_for(probed.wait(), 10)
+    if sidecar_returns:
+        await scene.start_sidecar()
+    assert scene.instances() == [(POD_IP, True)]
+    application.close()
+    await until(lambda: not scene.instances())
+    await until(lambda: not scene.registry.server.nacos_context.relayed_pods.lost_connections)
+
+
 async def test_application_deregisters_what_it_registered_before_the_sidecar_restarted(scene):
     await scene.start()
     await register(await scene.connect())
@@ -293,7 +310,7 @@ async def test_application_deregisters_what_it_registered_before_the_sidecar_res
 
 async def test_instances_of_a_killed_application_are_removed(scene):
     await scene.start(unhealthy_after=60, remove_after=120)
-    # Stand between the client and the relay, in order to reset the connection without a goodbye.
+    # A proxy between the client and the relay resets the connection, as the kernel does after a kill.
     writers = []
 
     async def forward(reader, writer):

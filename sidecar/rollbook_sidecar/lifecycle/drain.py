@@ -135,7 +135,7 @@ class Drain:
         return await asyncio.shield(self._start_drain())
 
     async def wait_if_pod_terminates(self) -> DrainResult:
-        """Handle the hook of an auxiliary container, whose restart is no reason to drain the application."""
+        """Handle the hook of an auxiliary container, which can restart without draining the application."""
         if not self._pod_terminating:
             await self._sleep(OWN_HOOK_DELAY)
         if self._pod_terminating:

@@ -42,9 +42,6 @@ _API_FLAGS: Final = {relay.HTTP_SUBPROTOCOL: "--nacos-http", relay.GRPC_SUBPROTO
 
 _MAX_UID_LENGTH: Final = 64
 
-RENEWAL_INTERVAL: Final = 1.0
-"""Seconds between the heartbeats that the registry records for an application whose sidecar is down."""
-
 
 class RelayServer:
     """Owns the relayed connections of one replica.
@@ -69,12 +66,6 @@ class RelayServer:
 
     def routes(self) -> list[web.RouteDef]:
         return [web.get(relay.RELAY_PATH, self._accept_connection, allow_head=False)]
-
-    async def keep_instances_during_restarts(self) -> None:
-        while True:
-            await asyncio.sleep(RENEWAL_INTERVAL)
-            if self._pods.index.by_address:
-                self._registry.apply(lambda c, now: c.registrations.renew_for_restarting_relays(now))
 
     def close(self) -> None:
         for connection in list(self.connections):

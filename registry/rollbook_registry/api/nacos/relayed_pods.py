@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -13,8 +15,10 @@ from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.configs.core.gray_release_matching import make_client_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
+    from rollbook.model import Entry
+    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.model.events import PodsEnded
@@ -22,6 +26,14 @@ if TYPE_CHECKING:
     from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 MAX_DENIALS: Final = 1000
+
+
+@dataclass
+class LostConnection:
+    """The endpoints that an application had registered when the connection to its sidecar was lost."""
+
+    endpoints: list[tuple[str, int]]
+    was_listening: bool = False
 
 
 class RelayedPod(NamedTuple):
@@ -62,6 +74,12 @@ class RelayedPod(NamedTuple):
     def identify_config_client(self, client: ConfigClient) -> ConfigClient:
         return client._replace(ip=self.ip, id=make_client_id(self.uid))
 
+    def note_lost_connection(self, lease: LeaseId, entries: Iterable[Entry]) -> None:
+        addresses = self.addresses
+        if endpoints := sorted({(entry.ip, entry.port) for entry in entries if entry.ip in addresses}):
+            self.pods.lost_connections[lease] = LostConnection(endpoints)
+            self.pods.has_lost_connections.set()
+
     def note_error(self, problem: Problem) -> None:
         """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
         if self.uid and (problem.setting or problem.status == HTTPStatus.FORBIDDEN):
@@ -79,12 +97,15 @@ class RelayedPods:
     Attributes:
         connected: The UIDs of the reported pods whose applications have connected at least once.
         recorded_since: The Unix time at which this replica started to record those connections.
+        lost_connections: The gRPC clients whose instances are waiting for the application to reconnect.
     """
 
     def __init__(self, index: NacosPodIndex, clock: Callable[[], float], *, recorded_since: float) -> None:
         self.index = index
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
+        self.lost_connections: dict[LeaseId, LostConnection] = {}
+        self.has_lost_connections = asyncio.Event()
         self._clock = clock
         self._denials: dict[str, tuple[float, str]] = {}
 

@@ -141,7 +141,8 @@ class RegistrationCommands:
     def renew_for_restarting_relays(self, now: float) -> None:
         """Renew the leases of the applications that are ready, but cannot send heartbeats without a sidecar.
 
-        The kubelet delays repeated restarts of a sidecar by up to five minutes.
+        The kubelet delays repeated restarts of a sidecar by up to five minutes. Without a report from the
+        operator, the leases expire as they do after a restart of the registry.
         """
         for uid in self._groups.nacos_pods.list_pods_without_relay():
             groups = filter(None, map(self._groups.get, self._groups.list_pod_endpoints(uid)))

@@ -139,6 +139,7 @@ class NacosPodIndex:
     def __init__(self) -> None:
         self.by_address: dict[str, list[LeaseEntry]] = {}
         self._by_pod: dict[str, list[LeaseEntry]] = {}
+        self._without_relay: list[LeaseEntry] = []
         self.http_leases: dict[str, LeaseId] = {}
         """The latest lease that a plain HTTP client at each address has registered through this replica."""
 
@@ -150,11 +151,15 @@ class NacosPodIndex:
         self._by_pod.setdefault(get_reported_pod(report.ref), []).append(report)
         if report.kind.is_operator:
             self.by_address.setdefault(report.ref.ip, []).append(report)
+            if report.entry.metadata.get(RELAY_KEY) == RELAY_DOWN:
+                self._without_relay.append(report)
 
     def remove_report(self, report: LeaseEntry) -> None:
         _remove_from(self._by_pod, get_reported_pod(report.ref), report)
         if report.kind.is_operator:
             _remove_from(self.by_address, report.ref.ip, report)
+        if report in self._without_relay:
+            self._without_relay.remove(report)
         if report.ref.ip not in self.by_address:
             self.http_leases.pop(report.ref.ip, None)
 
@@ -172,11 +177,8 @@ class NacosPodIndex:
         """Return the UIDs of the pods that are known to be ready while their relaying sidecar is down."""
         return {
             get_reported_pod(report.ref)
-            for reports in self.by_address.values()
-            for report in reports
-            if report.entry.metadata.get(RELAY_KEY) == RELAY_DOWN
-            and _get_state(report) == ReportedState.READY
-            and not report.silent
+            for report in self._without_relay
+            if _get_state(report) == ReportedState.READY and not report.silent
         }
 
     def list_addresses(self, uid: str) -> list[str]:

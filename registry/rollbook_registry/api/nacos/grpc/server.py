@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 from itertools import product
 from typing import TYPE_CHECKING, Any, Final
@@ -779,6 +780,9 @@ class NacosGrpcServer:
         by_server = self._stopping or stream.reset_requested or self._recently_stalled()
         if stream.transport.has_lost_relay:
             reason, by_server = "the connection to the sidecar was lost", True
+            if connection.peer.pod is not None and connection.lease_id is not None:
+                entries = itertools.chain.from_iterable(connection.published_entries.values())
+                connection.peer.pod.note_lost_connection(connection.lease_id, entries)
         if reason or by_server or self._detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         else:
