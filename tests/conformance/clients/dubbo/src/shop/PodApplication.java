@@ -12,6 +12,7 @@ import java.util.concurrent.atomic.AtomicReference;
 import org.apache.dubbo.config.ReferenceConfig;
 import org.apache.dubbo.config.ServiceConfig;
 import org.apache.dubbo.config.bootstrap.DubboBootstrap;
+import org.apache.dubbo.rpc.RpcContext;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 public class PodApplication {
@@ -29,6 +30,16 @@ public class PodApplication {
         Greeting.serve(() -> String.valueOf(content.get()).replace("greeting: ", ""));
     }
 
+    /** Loads the classes that a call needs, which takes longer than Dubbo's timeout on a busy node. */
+    private static void makeFirstCall(Greeter greeter) {
+        RpcContext.getClientAttachment().setAttachment("timeout", 60_000);
+        try {
+            greeter.who();
+        } catch (IllegalStateException stillStarting) {
+            // A provider that is not ready yet has loaded the classes too.
+        }
+    }
+
     private static void provide() throws Exception {
         Lifecycle lifecycle = new Lifecycle();
         ServiceConfig<Greeter> service = new ServiceConfig<>();
@@ -36,6 +47,10 @@ public class PodApplication {
         service.setRef(new Provider(lifecycle));
         DubboBootstrap.getInstance().service(service).start();
         watchGreeting();
+        ReferenceConfig<Greeter> self = new ReferenceConfig<>();
+        self.setInterface(Greeter.class);
+        self.setUrl("dubbo://127.0.0.1:20880");
+        makeFirstCall(self.get());
         lifecycle.warmUp();
     }
 
@@ -45,6 +60,7 @@ public class PodApplication {
         DubboBootstrap.getInstance().reference(reference).start();
         watchGreeting();
         Greeter greeter = reference.get();
+        makeFirstCall(greeter);
         HttpServer server = HttpServer.create(new InetSocketAddress(8080), 0);
         server.setExecutor(Executors.newCachedThreadPool());
         server.createContext("/who", exchange -> {
