@@ -49,7 +49,7 @@ def test_long_request_lines_do_not_fill_the_cache_of_handlers():
         [],
         None,
         custom=None,
-        availability=SimpleNamespace(unavailable_reason=""),
+        availability=SimpleNamespace(reason=None),
         count_refusal=None,
         record_rejection=None,
     )

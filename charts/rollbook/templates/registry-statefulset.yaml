@@ -148,6 +148,10 @@ spec:
           env:
             - name: ROLLBOOK_DATA_DIR
               value: /var/lib/rollbook
+            {{- if .Values.store.etcd.moved }}
+            - name: ROLLBOOK_STORE_MOVED
+              value: "true"
+            {{- end }}
             {{- if $notifications.existingSecret }}
             - name: ROLLBOOK_NOTIFY_URL_FILE
               value: /etc/rollbook/notifications/url

@@ -28,10 +28,14 @@ def check_security(checks: Sequence[SecurityCheck]) -> Iterator[ClusterFinding]:
 def check_replicas(peers: Sequence[MemberView]) -> ClusterFinding:
     missing = [str(p.ordinal) for p in peers if not p.linked or p.rank not in {"provisional", "ready"}]
     etcd_advice = "Check that they can reach etcd, and that etcd has its data. No restart is needed."
-    if outdated := ", ".join(str(peer.ordinal) for peer in peers if peer.is_outdated):
+    if outdated := ", ".join(f"{p.ordinal} ({p.why or 'behind_store'})" for p in peers if p.is_outdated):
         detail = f"these replicas lack current records and are rejecting clients: {outdated}"
         also = f"; missing or not serving: {', '.join(missing)}" if missing else ""
-        return "error", "replicas", detail + also, etcd_advice
+        advice = (
+            "Check that they can reach etcd, and that they use the same --etcd-endpoints and --etcd-prefix "
+            "as the others. Their logs give the details."
+        )
+        return "error", "replicas", detail + also, advice
     if not missing:
         if failing := ", ".join(f"{p.ordinal} ({p.store_failure})" for p in peers if p.store_failure):
             return "warning", "replicas", f"the store is failing on these replicas: {failing}", etcd_advice

@@ -19,7 +19,8 @@ class MemberView(msgspec.Struct, kw_only=True):
         behind: The number of this replica's writes that the peer was missing at its last ping.
         unsent: The number of bytes queued for the peer.
         store_failure: Why the peer cannot use etcd. Empty if it can, or if it does not report this.
-        is_outdated: Whether the peer rejects clients because it has missed writes to etcd.
+        is_outdated: Whether the peer rejects clients because of a problem with its store.
+        why: A code for that problem, as in the peer's own view. Older replicas leave it empty.
     """
 
     ordinal: int
@@ -32,6 +33,7 @@ class MemberView(msgspec.Struct, kw_only=True):
     unsent: int
     store_failure: str = ""
     is_outdated: bool = False
+    why: str = ""
 
 
 class StreamView(msgspec.Struct, kw_only=True):

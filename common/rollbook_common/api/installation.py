@@ -43,12 +43,15 @@ class BackupStatus(msgspec.Struct, kw_only=True, frozen=True):
         keys: The number of kept backups that each encryption key protects. The ID `none` stands for
             plaintext.
         failure: Why the last attempt failed. Empty if it succeeded.
+        installation: The installation ID in the newest validated backup. It is empty if that backup has no
+            ID, and null if there is no backup with user data.
     """
 
     interval: float
     last_success: float = 0.0
     keys: dict[str, int] = {}
     failure: str = ""
+    installation: str | None = None
 
 
 class InstallationReport(msgspec.Struct, kw_only=True):

@@ -41,6 +41,7 @@ __all__ = [
     "SettingDefinition",
     "SettingsCommand",
     "find_closest_name",
+    "foreign_config_option",
     "list_settings",
     "option_type",
     "setting",
@@ -159,9 +160,9 @@ def check_environment_variables(environment: Mapping[str, str], known_variables:
             )
 
 
-def read_settings_file(path: Path, keys: Collection[str]) -> dict[str, object]:
+def _parse_settings_file(path: Path) -> dict[str, object]:
     try:
-        found = parse_toml(read_text(path))
+        return parse_toml(read_text(path))
     except OSError as error:
         raise Problem("bad_value", f"cannot read {path}: {error.strerror}", field="--config") from None
     except ValueError as error:
@@ -170,6 +171,10 @@ def read_settings_file(path: Path, keys: Collection[str]) -> dict[str, object]:
             f'invalid TOML in {path}: {error}; expected lines such as unhealthy-after = "15s"',
             field="--config",
         ) from None
+
+
+def read_settings_file(path: Path, keys: Collection[str]) -> dict[str, object]:
+    found = _parse_settings_file(path)
     for key in found:
         if key not in keys:
             suggestion = find_closest_name(key.lower().replace("_", "-"), keys)
@@ -184,10 +189,15 @@ def read_settings_file(path: Path, keys: Collection[str]) -> dict[str, object]:
     return found
 
 
-def _read_config_file(path: Path, definitions: list[SettingDefinition]) -> dict[str, Any]:
+def _read_config_file(
+    path: Path, definitions: list[SettingDefinition], *, is_foreign: bool = False
+) -> dict[str, Any]:
     keys = {key: item for item in definitions for key in item.keys}
     result: dict[str, Any] = {}
-    for key, value in read_settings_file(path, list(keys)).items():
+    found = _parse_settings_file(path) if is_foreign else read_settings_file(path, list(keys))
+    for key, value in found.items():
+        if key not in keys:
+            continue
         item = keys[key]
         if item.field in result:
             raise Problem(
@@ -217,6 +227,30 @@ def _make_config_callback(
         return path
 
     return read
+
+
+def foreign_config_option(
+    definitions: list[SettingDefinition], text: str
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return a ``--config`` option that reads only these settings from another program's file."""
+
+    def read(context: click.Context, _: click.Parameter, path: Path | None) -> None:
+        try:
+            if path is not None:
+                context.default_map = _read_config_file(path, definitions, is_foreign=True)
+        except Problem as problem:
+            raise click.UsageError(problem.detail) from None
+
+    return click.option(
+        "--config",
+        type=option_type(Path),
+        envvar=f"{VARIABLE_PREFIX}CONFIG",
+        show_envvar=True,
+        is_eager=True,
+        expose_value=False,
+        callback=read,
+        help=text,
+    )
 
 
 def _find_value_source(context: click.Context, item: SettingDefinition) -> str:

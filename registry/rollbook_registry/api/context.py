@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+from rollbook_registry.runtime.availability import Availability
 
 if TYPE_CHECKING:
     from rollbook_registry.api.metrics import ApiMetrics
@@ -18,5 +20,6 @@ class ApiContext:
     settings: ApiSettings
     metrics: ApiMetrics
     service_access: ServiceAccess
+    availability: Availability = field(default_factory=Availability)
     has_temporary_records: bool = False
     """Whether the durable records are lost when the registry's pod is replaced."""

@@ -13,7 +13,6 @@ from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.http.serving.long_polls import LongPolls
-from rollbook_registry.api.http.serving.middleware import Availability
 from rollbook_registry.api.metrics import ApiMetrics
 from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.api.sessions.connections import SessionServer
@@ -38,6 +37,7 @@ from rollbook_registry.discovery.snapshots.last_ref_time_file import ReservedTim
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
+from rollbook_registry.runtime.availability import Availability
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor
 from rollbook_registry.runtime.metrics import MetricsRegistry, RuntimeMetrics
 from rollbook_registry.storage.encrypted_store import EncryptedStore, read_keys_file
@@ -91,7 +91,8 @@ class RegistryComponents:
         self.encrypted_store = EncryptedStore(
             self.record_store, read_keys_file(settings.encryption_keys_file)
         )
-        self.record_service = RecordService(self.encrypted_store, RECORD_CODEC)
+        self.availability = Availability()
+        self.record_service = RecordService(self.encrypted_store, RECORD_CODEC, self.availability)
         self.record_sync = RecordSync(self.registry, self.record_service)
         self.unfinished_imports = UnfinishedImports()
         self.record_service.listeners.append(self.unfinished_imports.apply_changes)
@@ -109,6 +110,7 @@ class RegistryComponents:
             settings=settings,
             metrics=ApiMetrics(metrics),
             service_access=self.service_access,
+            availability=self.availability,
             has_temporary_records=is_data_dir_temporary and not settings.etcd_endpoints,
         )
         self.configs = ConfigCenter(
@@ -167,7 +169,6 @@ class RegistryComponents:
             else None
         )
         self.nacos_context: NacosContext | None = None
-        self.availability = Availability()
         self.time = HybridClock(time.time)
         self.outage_file = OutageFile(
             settings.data_dir, self.registry.outages, timeout=settings.store_timeout

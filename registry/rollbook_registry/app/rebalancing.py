@@ -67,7 +67,7 @@ class Rebalancer:
         return LoadReport(
             clients=sum(len(server) for server in servers),
             arrivals=sum(server.arrivals for server in servers),
-            accepts_clients=not parts.availability.unavailable_reason,
+            accepts_clients=parts.availability.reason is None,
             is_fit=is_fit,
             is_moving=self._balance.is_moving,
         )

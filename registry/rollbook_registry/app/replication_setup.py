@@ -6,7 +6,7 @@ import dataclasses
 import random
 from typing import TYPE_CHECKING
 
-from rollbook_registry.app.outdated_replica import read_position
+from rollbook_registry.app.out_of_service import read_position
 from rollbook_registry.replication.core.bootstrap import SavedReplicaState
 from rollbook_registry.replication.peer_connections import PeerConnections, PeerTlsConfig
 from rollbook_registry.replication.replicator import Replication
@@ -55,6 +55,8 @@ def make_replication(
         list_rejections=parts.api.metrics.rejections.list_rejections,
         assign_health_checks=parts.instance_checks.assign_health_checks,
         read_store_position=lambda: read_position(parts),
+        availability=parts.availability,
+        is_store_moving=settings.store_moved,
         on_isolated=on_isolated,
     )
 

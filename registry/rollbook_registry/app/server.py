@@ -23,7 +23,9 @@ from rollbook_registry.api.nacos.relay_restarts import (
 )
 from rollbook_registry.api.nacos.relay_server import RelayServer
 from rollbook_registry.app.components import RegistryComponents
+from rollbook_registry.app.out_of_service import probe_store, turn_clients_away
 from rollbook_registry.app.routes import add_console, make_api_routes
+from rollbook_registry.app.store_guard import StoreGuard
 from rollbook_registry.auth.audit import forward_audit_events
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
@@ -33,9 +35,11 @@ from rollbook_registry.discovery.subscriptions.subscriptions import UdpSource
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.reports.record_creators import warn_of_unowned_records
+from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.runtime.essential_tasks import TaskSupervisor, start_essential_task, stop_task
 from rollbook_registry.storage.directory_lock import keep_out_older_versions, lock_directory
 from rollbook_registry.storage.sqlite.local_socket import serve_store_socket, serve_summary_socket
+from rollbook_registry.storage.store_factory import RefusingStore
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.http_ports import SHUTDOWN_TIMEOUT, HttpPorts, name_port_flag
 
@@ -70,7 +74,8 @@ class RegistryServer(RegistryComponents):
     Startup proceeds in this order:
 
     1. Set up authentication, lock the data directory, and load the snapshot.
-    2. Load the durable records and the outages. No TCP port is open yet, so no client sees partial data.
+    2. Load the durable records, check that they are this installation's, and load the outages. No TCP port
+       is open yet, so no client sees partial data.
     3. Start the background tasks. They are essential, so `supervisor` is notified if one of them fails.
     4. Open the session and gRPC ports, and then the HTTP port, which probes treat as a sign of readiness.
     5. On a replica, connect to the peers. Until replication is ready, clients receive 503 responses and the
@@ -149,6 +154,8 @@ class RegistryServer(RegistryComponents):
 
         self._restore_catalog(saved, highest_time)
         await self._load_durable_records()
+        self.availability.set_reason(OutOfService.STARTING, applies=self.replication is not None)
+        await self._guard_store()
         self._stack.enter_context(self.prober)
         # The checker reports to `instance_checks`, which in turn tells it what to check.
         self.instance_checks.start(self.checker)
@@ -277,6 +284,12 @@ class RegistryServer(RegistryComponents):
                 "records without a creator",
             )
 
+    async def _guard_store(self) -> None:
+        if not isinstance(self.record_store, RefusingStore):
+            guard = StoreGuard(self)
+            await guard.check_at_startup()
+            self._start_task(guard.keep_checking(), "store identity")
+
     async def _follow_encryption_keys(self) -> None:
         store = self.encrypted_store
         if self.replication is not None:
@@ -312,8 +325,6 @@ class RegistryServer(RegistryComponents):
         return make_api_routes(self, self.replication)
 
     async def _serve(self, authenticator: Authenticator | None, ref_times: LastRefTimes) -> None:
-        if self.replication is not None:
-            self.availability.unavailable_reason = "has not loaded its data yet"
         nacos_context = self.nacos_context = NacosContext.create_nacos_context(
             self.api, self.record_writer, self.configs, ref_times
         )
@@ -340,13 +351,14 @@ class RegistryServer(RegistryComponents):
         self.session_port = await self._open_session_port(authenticator, relays)
         if self.replication is None:
             await serve_grpc(self._stack)
+        self._start_task(turn_clients_away(self, lambda: self.nacos_grpc), "out of service")
         # Open the HTTP port last, because probes treat it as a sign that the registry is ready.
         self.http_port = await self._open_http_port(application, routes, authenticator)
         if self.replication is not None and self._peers is not None:
             self._start_replication(self.replication, self._peers, serve_grpc)
         self._stack.push_async_callback(self.sessions.stop_sessions, "the registry is stopping")
         self._stack.callback(self.long_polls.end_all)
-        self._stack.callback(setattr, self.availability, "unavailable_reason", "is stopping")
+        self._stack.callback(self.availability.set_reason, OutOfService.STOPPING)
 
     async def _open_http_port(
         self, application: web.Application, routes: list[Route], authenticator: Authenticator | None
@@ -477,14 +489,14 @@ class RegistryServer(RegistryComponents):
         async def serve_when_ready() -> None:
             await replication.ready.wait()
             await serve_grpc(grpc_stack)
-            self.availability.unavailable_reason = ""
+            self.availability.set_reason(OutOfService.STARTING, applies=False)
             log.info("ready", why=replication.readiness().reason.value, grpc=self.grpc_port or "off")
 
         replicating = start_essential_task(replication.run_replication(), "replication")
         connecting = start_essential_task(peers.maintain_peer_connections(), "peers")
         ready = start_essential_task(serve_when_ready(), "ready")
         if self.record_store.is_etcd:
-            self._watch_for_lost_etcd(replication, grpc_stack)
+            self._start_task(probe_store(self, replication.store_lag), "store probes", grpc_stack)
         self._start_rebalancing(replication, grpc_stack)
 
         async def leave_cluster() -> None:
@@ -496,15 +508,6 @@ class RegistryServer(RegistryComponents):
             await stop_task(connecting)
 
         self._stack.push_async_callback(leave_cluster)
-
-    def _watch_for_lost_etcd(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
-        from rollbook_registry.app import outdated_replica  # noqa: PLC0415  # only replicas need it
-
-        lag = replication.store_lag
-        self._start_task(outdated_replica.probe_store(self, lag), "store probes", stack)
-        self._start_task(
-            outdated_replica.turn_clients_away(self, lag, lambda: self.nacos_grpc), "outdated replica", stack
-        )
 
     def _start_rebalancing(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
         from rollbook_registry.app.rebalancing import Rebalancer  # noqa: PLC0415  # only replicas need it

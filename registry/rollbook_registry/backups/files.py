@@ -1,4 +1,4 @@
-"""The names of the files in a backup directory.
+"""The names of the files in a backup directory, and which of those files are good backups.
 
 A file receives its name only after it has been validated, so a listing of the directory is the complete state
 of the schedule. Backups are ordered by their numbers rather than their times, so that a wrong clock cannot
@@ -7,21 +7,40 @@ make a new backup look like the oldest.
 
 from __future__ import annotations
 
-import contextlib
-import os
+import functools
 import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
 from rollbook_common.api.encryption import NO_KEY
+from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES
+from rollbook_registry.storage.generated_records import is_generated
+from rollbook_registry.storage.store_identity import Evidence
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
 _NAME_REGEX: Final = re.compile(r"records-([0-9]{6,15})-([0-9]{8}T[0-9]{6}Z)(?:-key-([0-9a-f]{8}))?\.jsonl")
-_CLOSING_LINE_REGEX: Final = re.compile(rb'"records":[0-9]+\}\s*\Z')
-_TAIL_BYTES: Final = 64
+_MAX_LINE_BYTES: Final = 4 * MAX_BATCH_BYTES
+
+
+class _BackupLine(msgspec.Struct):
+    """The fields of a line that are never encrypted (see `tools.records.export_format`)."""
+
+    key: str = ""
+    installation: str = ""
+    records: int | None = None
+
+
+class BackupContent(NamedTuple):
+    """What a backup contains. ``fault`` completes "the backup ...", and is empty if the backup is good."""
+
+    fault: str
+    has_user_data: bool = False
+    installation: str = ""
 
 
 class BackupFile(NamedTuple):
@@ -50,11 +69,48 @@ def list_backups(directory: Path) -> list[BackupFile]:
     return sorted(backups)
 
 
-def find_newest_complete(backups: Sequence[BackupFile]) -> BackupFile | None:
-    """Skip the backups that have lost their closing line, for example in an incomplete copy of the volume."""
-    for backup in reversed(backups):
-        with contextlib.suppress(FileNotFoundError), backup.path.open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            if _CLOSING_LINE_REGEX.search(file.read()):
-                return backup
-    return None
+def find_newest_good(backups: Sequence[BackupFile]) -> BackupFile | None:
+    """Return the backup that a restore reads, that the status reports, and that a store is compared with."""
+    return next((backup for backup in reversed(backups) if not inspect_backup(backup.path).fault), None)
+
+
+def find_reference_backup(backups: Sequence[BackupFile]) -> BackupFile | None:
+    """Return the newest good backup or, if there is none, the newest that still shows some user data."""
+    damaged = (backup for backup in reversed(backups) if inspect_backup(backup.path).has_user_data)
+    return find_newest_good(backups) or next(damaged, None)
+
+
+def find_backup_evidence(backups: Sequence[BackupFile]) -> Evidence | None:
+    backup = find_reference_backup(backups)
+    if backup is None or not (content := inspect_backup(backup.path)).has_user_data:
+        return None
+    return Evidence(content.installation, str(backup.path))
+
+
+def inspect_backup(path: Path) -> BackupContent:
+    """Check that a backup is complete, which it may not be in a copy of the volume. This needs no key."""
+    try:
+        stat = path.stat()
+        return _read_backup(path, (stat.st_ino, stat.st_size, stat.st_ctime_ns))
+    except FileNotFoundError:
+        return BackupContent("was deleted")
+    except OSError as error:
+        return BackupContent(f"cannot be read ({error.strerror})", has_user_data=True)
+
+
+@functools.lru_cache(maxsize=16)
+def _read_backup(path: Path, _version: object) -> BackupContent:
+    count, has_user_data = 0, False
+    decode = msgspec.json.Decoder(_BackupLine).decode
+    with path.open("rb") as file:
+        while data := file.readline(_MAX_LINE_BYTES):
+            try:
+                line = decode(data)
+            except (msgspec.MsgspecError, UnicodeError, RecursionError):
+                break
+            if line.records is None:
+                count += 1
+                has_user_data = has_user_data or not is_generated(line.key)
+            elif line.records == count and not file.read(_MAX_LINE_BYTES).strip():
+                return BackupContent("", has_user_data, line.installation)
+    return BackupContent("is truncated or corrupted", has_user_data)

@@ -24,6 +24,7 @@ class BackupMonitor(ABC):
 
     def __init__(self, interval: float) -> None:
         self.status = BackupStatus(interval=interval)
+        self.has_status = False
         self._refresh: asyncio.Task[None] | None = None
 
     def add_gauges(self, metrics: MetricsRegistry) -> None:
@@ -74,6 +75,7 @@ class RemoteBackupMonitor(BackupMonitor):
         try:
             async with aiohttp.request("GET", self._url, timeout=timeout, raise_for_status=True) as response:
                 self.status = msgspec.json.decode(await response.read(), type=BackupStatus)
+            self.has_status = True
         except (aiohttp.ClientError, TimeoutError, msgspec.MsgspecError) as error:
             failure = f"the backup pod does not respond at {self._url}: {str(error) or 'timed out'}"
             self.status = msgspec.structs.replace(self.status, failure=failure)

@@ -17,7 +17,7 @@ import structlog
 from rollbook.backoff import compute_backoff
 from rollbook_common.api.installation import BackupStatus
 from rollbook_common.settings.declarations import VARIABLE_PREFIX, list_settings
-from rollbook_registry.backups.files import find_newest_complete, list_backups
+from rollbook_registry.backups.files import find_backup_evidence, find_newest_good, list_backups
 from rollbook_registry.backups.monitor import REFRESH_INTERVAL, BackupMonitor
 from rollbook_registry.storage.settings import StorageSettings
 
@@ -52,9 +52,11 @@ class BackupSchedule(BackupMonitor):
     async def _update_status(self) -> None:
         try:
             backups = await asyncio.to_thread(list_backups, self._directory)
-            newest = await asyncio.to_thread(find_newest_complete, backups)
+            newest = await asyncio.to_thread(find_newest_good, backups)
+            evidence = await asyncio.to_thread(find_backup_evidence, backups)
         except OSError as error:
             self._set_failure(f"cannot read {self._directory}: {error.strerror}")
+            self.has_status = True
             return
         if newest != self._newest:
             # A manual backup also ends a series of failures.
@@ -64,9 +66,13 @@ class BackupSchedule(BackupMonitor):
             last_success=newest.created_at if newest is not None else 0.0,
             keys=dict(Counter(backup.key_id for backup in backups)),
             failure=self.status.failure if self._failures else "",
+            installation=evidence.installation if evidence is not None else None,
         )
+        self.has_status = True
 
     async def _do_due_work(self) -> float:
+        if not self.has_status:
+            return 0.0  # The newest backup is still being read, and `run` waits for that.
         interval, age = self.status.interval, time.time() - self.status.last_success
         # A backup from the future was made with a wrong clock, so it does not postpone the next one.
         until_due = interval - age if age >= 0 else 0.0

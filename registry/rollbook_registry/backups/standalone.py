@@ -35,7 +35,10 @@ async def serve_schedule(
     )
 
     async def describe(_: web.Request) -> web.Response:
-        return web.json_response(body=msgspec.json.encode(await schedule.fetch_status()))
+        status = await schedule.fetch_status()
+        if not schedule.has_status:
+            raise web.HTTPServiceUnavailable(text="the backups have not been read yet\n")
+        return web.json_response(body=msgspec.json.encode(status))
 
     application = web.Application()
     application.router.add_get("/status", describe)

@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
     from rollbook_registry.replication.core.messages import LoadReport, RefusalReason, StreamPosition
     from rollbook_registry.replication.peer_connections import PeerConnections
+    from rollbook_registry.runtime.availability import Availability
     from rollbook_registry.storage.core.interface import StorePosition
 
 log = structlog.get_logger("rollbook.cluster")
@@ -137,6 +138,8 @@ class Replication:
         list_rejections: Callable[[], list[Rejection]],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
         read_store_position: Callable[[], StorePosition | None],
+        availability: Availability,
+        is_store_moving: bool,
         on_isolated: Callable[[], None],
     ) -> None:
         self._registry = registry
@@ -168,6 +171,7 @@ class Replication:
         )
         self.store_lag = self._protocol.store_lag
         self.store_lag.read_position = read_store_position
+        self.store_lag.availability, self.store_lag.is_moving = availability, is_store_moving
         self.membership = self._protocol.membership
         self._protocol.on_peer_time = clock.merge_peer_time
         self._protocol.anti_entropy.hybrid_time = highest_time
@@ -226,12 +230,20 @@ class Replication:
     def serving_replicas(self) -> set[int]:
         return self._protocol.membership.serving_replicas(self._registry.now())
 
+    def _list_checking_replicas(self) -> set[int]:
+        """Omit the replicas that have a problem with their store, which lists the instances to check."""
+        serving = self.serving_replicas()
+        excluded = {n for n, peer in self.membership.peers.items() if peer.store and peer.store.is_outdated}
+        if self.store_lag.availability.store_reason is not None:
+            excluded.add(self.ordinal)
+        return serving - excluded or serving
+
     def _share_health_checks(self) -> Callable[[EntryRef], bool]:
         """Return a predicate that selects the persistent instances that this replica should check.
 
         The predicate is valid until the set of serving replicas changes.
         """
-        serving, ordinal = self.serving_replicas(), self.ordinal
+        serving, ordinal = self._list_checking_replicas(), self.ordinal
         return lambda ref: choose_instance_checker(ref, serving) == ordinal
 
     def positions_to_save(self) -> dict[int, StreamPosition]:
@@ -299,6 +311,7 @@ class Replication:
             unsent=connection.unsent_bytes if connection is not None else 0,
             store_failure=store.failure,
             is_outdated=store.is_outdated,
+            why=store.reason,
         )
 
     # --- local writes ------------------------------------------------------------------------------------
@@ -538,7 +551,7 @@ class Replication:
         while True:
             await asyncio.sleep(pause)
             self._run_protocol_step(self._protocol.run_timers)
-            serving = self.serving_replicas()
+            serving = self._list_checking_replicas()
             if serving != self._serving:
                 self._serving = serving
                 self._assign_health_checks(self._share_health_checks())

@@ -13,7 +13,14 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
 """The record in which an operator claims the registry for its Kubernetes cluster."""
 
-RECREATED_KEYS: Final = frozenset({CLAIM_KEY, *RESERVED_KEYS})
+IDENTITY_KEY: Final = f"logout/{0:032}"
+"""The record that identifies the store (see `store_identity`).
+
+Earlier versions read it as an empty list of logouts. With a kind of its own, they would report it as
+unreadable after a rollback, and would refuse to import their own backups.
+"""
+
+RECREATED_KEYS: Final = frozenset({CLAIM_KEY, IDENTITY_KEY, *RESERVED_KEYS})
 """The records that return with the same value if the store is lost, so their presence proves nothing."""
 
 _GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token", *RECREATED_KEYS})

@@ -26,7 +26,7 @@ from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
-from rollbook_registry.storage.generated_records import are_all_generated
+from rollbook_registry.storage.generated_records import IDENTITY_KEY, are_all_generated
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX
 
 if TYPE_CHECKING:
@@ -118,7 +118,8 @@ def summarize_database(file: Path) -> DatabaseSummary:
         modified_at = max(path.stat().st_mtime_ns for path in (file, log_path(file)) if path.exists())
         with _connect(file) as connection:
             rows = connection.execute("SELECT key FROM records")
-            keys = [key for (key,) in rows if key != ORIGIN_KEY and key not in RESERVED_KEYS]
+            hidden = {ORIGIN_KEY, IDENTITY_KEY, *RESERVED_KEYS}
+            keys = [key for (key,) in rows if key not in hidden]
             origin = connection.execute("SELECT value FROM records WHERE key = ?", (ORIGIN_KEY,)).fetchone()
             is_in_use = _select_in_use(connection)
     except OSError:

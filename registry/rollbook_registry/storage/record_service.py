@@ -14,9 +14,12 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 import structlog
 
 from rollbook.errors import Problem
+from rollbook_registry.runtime.availability import Availability
 from rollbook_registry.storage.core.codec import UnreadableRecord
 from rollbook_registry.storage.core.interface import KeyChange, StoreState
 from rollbook_registry.storage.dry_run import end_dry_run
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
+from rollbook_registry.storage.store_identity import IdentityTracker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -58,8 +61,12 @@ class RecordService:
     records from loading.
     """
 
-    def __init__(self, store: RecordStore, codec: RecordCodec) -> None:
+    def __init__(
+        self, store: RecordStore, codec: RecordCodec, availability: Availability | None = None
+    ) -> None:
         self._store = store
+        self._availability = availability or Availability()
+        self.identity = IdentityTracker()
         self._codec = codec
         self.needs_confirmation = store.needs_confirmation
         """Whether callers need `confirm_current`. They do not with SQLite, which has only one writer."""
@@ -84,8 +91,6 @@ class RecordService:
         self._requested_confirmations = 0
         self.is_unconfirmed = False
         """Whether `confirm_current` has failed since `confirmation_listeners` were last called."""
-        self.is_outdated = False
-        """Whether other replicas are known to have newer records, so that the last known ones are useless."""
 
     async def load_records(self) -> None:
         self._store.on_outdated = self._announce_outdated
@@ -100,7 +105,8 @@ class RecordService:
         await self._store.close()
 
     def _apply_committed_changes(self, changes: Sequence[KeyChange]) -> None:
-        records, unreadable = self._codec.decode_records(changes)
+        records, unreadable = self._codec.decode_records(c for c in changes if c.key != IDENTITY_KEY)
+        self.identity.note_changes(changes, unreadable)
         if self.unreadable_keys:
             self.unreadable_keys -= {change.key for change in changes}
         for record in unreadable:
@@ -145,14 +151,14 @@ class RecordService:
         """Wait until this replica has every committed change. Return ``False`` on a store failure.
 
         Raises:
-            Problem: 503 ``store_unavailable`` if the replica has turned out to be outdated in the meantime.
+            Problem: 503 ``store_unavailable`` if the replica has left service in the meantime.
         """
         try:
             await self.require_current()
         except Problem:
             self.is_unconfirmed = True
             self.request_confirmation()
-            if self.is_outdated:
+            if self._availability.store_reason is not None:
                 raise
             return False
         return True

@@ -43,6 +43,13 @@ class StorageSettings(SettingsGroup):
         "sets it for a registry that has no persistent volume and whose durable records are in etcd.",
         hidden=True,
     )
+    store_moved: bool = setting(
+        default=False,
+        help="Whether the store is being replaced on purpose, so that the registry serves it even if it "
+        "differs from the store of the backups or of the other replicas. The Helm chart sets this for "
+        "store.etcd.moved.",
+        hidden=True,
+    )
     etcd_endpoints: tuple[str, ...] = setting(
         (),
         "Comma-separated URLs of the etcd members in which replicas share their durable records. If empty, "

@@ -58,6 +58,11 @@ class UnfinishedImports:
     def __init__(self) -> None:
         self.start_times: dict[str, float] = {}
 
+    @property
+    def is_refilling(self) -> bool:
+        """Whether an import into an empty store has not finished, so that records are still missing."""
+        return any(id_.startswith(REFILL_PREFIX) for id_ in self.start_times)
+
     def apply_changes(self, changes: Sequence[RecordChange]) -> None:
         for change in changes:
             if type(change) is ImportMarkerChange:

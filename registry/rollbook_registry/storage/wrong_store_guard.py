@@ -3,6 +3,9 @@
 An empty registry is worse than one that is down. Clients keep their cached data during an outage, but they
 take a 404 as proof that a configuration has been deleted.
 
+These checks run before the store opens, so they also protect the local copy of etcd. Once it is open, its
+identity is compared as well (see `store_identity`).
+
 Directories that earlier versions used have no marker and no baseline (see `move_state`). For those, the
 checks rely on the renamed database, the local copy of etcd, and on which of the files was written last.
 """
@@ -18,7 +21,7 @@ import structlog
 from rollbook_registry.storage.core.encryption import RESERVED_KEYS
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome, StoreState
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
-from rollbook_registry.storage.generated_records import is_generated
+from rollbook_registry.storage.generated_records import IDENTITY_KEY, is_generated
 from rollbook_registry.storage.move_state import (
     describe_etcd,
     digest_value,
@@ -174,6 +177,6 @@ async def _read_digests(store: RecordStore) -> dict[str, bytes] | None:
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(store.close)
         await store.open_store(lambda changes: found.update((c.key, digest_value(c.value)) for c in changes))
-        for key in RESERVED_KEYS:
+        for key in (IDENTITY_KEY, *RESERVED_KEYS):
             found.pop(key, None)
         return found if store.state is StoreState.CURRENT else None

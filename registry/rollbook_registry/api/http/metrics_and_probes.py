@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
-    from rollbook_registry.api.http.serving.middleware import Availability
     from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.runtime.availability import Availability
     from rollbook_registry.runtime.metrics import MetricsRegistry
 
 _METRICS: Final = ResponseSpec(
@@ -64,12 +64,14 @@ class MonitoringApi:
 
     async def readyz(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """Check whether the registry has loaded its data and is serving clients (readiness probe)."""
-        if self._replication is not None:
+        availability = self._availability
+        if self._replication is not None and availability.store_reason is None:
             readiness = self._replication.readiness()
             if not readiness.ready:
                 return web.Response(status=503, text=f"not ready: {readiness.reason.value}\n")
-        if self._availability.unavailable_reason:
-            return web.Response(status=503, text=f"the registry {self._availability.unavailable_reason}\n")
+        if availability.reason is not None:
+            text = f"not ready: {availability.reason.value}; the registry {availability.description}\n"
+            return web.Response(status=503, text=text)
         return await self.healthz(request, values)
 
     async def healthz(self, _: ApiRequest, __: ParameterValues) -> web.Response:

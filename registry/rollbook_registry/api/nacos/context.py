@@ -100,6 +100,7 @@ class NacosContext(ApiContext):
             settings=api.settings,
             metrics=api.metrics,
             service_access=api.service_access,
+            availability=api.availability,
             record_writer=record_writer,
             configs=configs,
             ref_times=ref_times,

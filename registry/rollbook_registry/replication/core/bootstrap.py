@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from rollbook_registry.replication.core.outbox import Outbox
     from rollbook_registry.replication.core.quorum_and_lost_replicas import OrphanedLeases
     from rollbook_registry.replication.core.write_stream import ReplicationStream
+    from rollbook_registry.runtime.availability import OutOfService
 
 
 class ReadinessReason(StrEnum):
@@ -57,12 +58,11 @@ class ReadinessReason(StrEnum):
     WAITING_FOR_DISK = "waiting_for_disk"  # a peer is about to load its snapshot
     LEAVING = "leaving"  # shutting down
     REPLACED = "replaced"  # another process is using this ordinal
-    BEHIND_STORE = "behind_store"  # the peers have records that this replica cannot get from etcd
 
 
 class Readiness(NamedTuple):
     ready: bool
-    reason: ReadinessReason
+    reason: ReadinessReason | OutOfService
 
 
 class SavedReplicaState(NamedTuple):

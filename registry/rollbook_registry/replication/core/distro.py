@@ -152,8 +152,8 @@ class DistroProtocol:
             return Readiness(ready=False, reason=ReadinessReason.LEAVING)
         if self._ordinal_taken_at is not None and now - self._ordinal_taken_at < self._config.peer_timeout:
             return Readiness(ready=False, reason=ReadinessReason.REPLACED)
-        if self.store_lag.must_not_serve(now):
-            return Readiness(ready=False, reason=ReadinessReason.BEHIND_STORE)
+        if reason := self.store_lag.find_reason_not_to_serve(now):
+            return Readiness(ready=False, reason=reason)
         return Readiness(self.rank.serves, self.bootstrap.reason)
 
     # --- connections -----------------------------------------------------------------------------------

@@ -108,11 +108,14 @@ class Refusal(PeerMessage, frozen=True, kw_only=True):
 class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A replica's position in etcd, and its part in the exchange that `store_lag` describes.
 
-    `StorePosition` describes the first six fields.
+    `StorePosition` describes the fields up to ``installations``.
 
     Attributes:
         request: A random number if the sender lags and is asking for a witness, and otherwise 0.
         witnessed: The requests that the sender had received before it last reached etcd.
+        is_outdated: Whether the sender is out of service because of its store.
+        reason: The `OutOfService` value for that. Older replicas omit it, and always mean ``behind_store``.
+        has_agreed: Whether the sender has ever seen a peer that uses the same store.
         outdated_peers: The replicas that were outdated and have not caught up, even if they have restarted.
     """
 
@@ -122,9 +125,14 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     failure: str = ""
     has_records: bool = False
     is_lost: bool = False
+    prefix: str = ""
+    is_unknown: bool = False
+    installations: tuple[str, ...] = ()
     request: int = 0
     witnessed: list[int] = []
     is_outdated: bool = False
+    reason: str = ""
+    has_agreed: bool = False
     outdated_peers: list[int] = []
 
 

@@ -13,6 +13,9 @@ The opposite case also occurs. If etcd has lost its data, a replica that starts 
 current but empty. It counts as outdated for as long as a peer has the records, because it would tell clients
 that their configurations are gone, and its first write would make the peers discard their copies too.
 
+A replica that has no records at all, because it started without a local copy during an outage, leaves service
+only if a peer has records. Otherwise, service discovery would stop along with etcd.
+
 The requests and their answers travel in pings. Older replicas send neither, so they are never witnesses.
 """
 
@@ -22,6 +25,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from rollbook_registry.replication.core.messages import StoreReport
+from rollbook_registry.replication.core.store_comparison import StoreComparison
+from rollbook_registry.runtime.availability import Availability, OutOfService
 
 if TYPE_CHECKING:
     import random
@@ -52,16 +57,17 @@ class StoreLag:
 
     Attributes:
         read_position: Returns this replica's position in etcd, or ``None`` if it does not use etcd.
-        is_outdated: Whether this replica is known to have missed writes that its peers have.
-        listeners: Functions to call as soon as ``is_outdated`` has changed.
+        availability: Receives the conclusions.
+        is_moving: Whether this replica uses a different store from its peers on purpose.
     """
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
         self.read_position: Callable[[], StorePosition | None] = lambda: None
-        self.is_outdated = False
-        self.listeners: list[Callable[[], None]] = []
+        self.availability = Availability()
+        self.is_moving = False
+        self._comparison = StoreComparison()
         self._has_missed_writes = False
         self._lacks_records = False
         self._lag: _Lag | None = None
@@ -69,33 +75,42 @@ class StoreLag:
         self._outdated_peers: set[int] = set()
         self._has_loaded = False
 
-    def must_not_serve(self, now: float) -> bool:
+    def find_reason_not_to_serve(self, now: float) -> OutOfService | None:
         # A replica that has started from its local copy may be arbitrarily far behind. It waits for a
         # possible witness before it serves anyone.
         is_waiting = self._lag is not None and not self._has_loaded and now - self._lag.since < CATCH_UP_TIME
-        return self.is_outdated or is_waiting
+        return self.availability.store_reason or (OutOfService.BEHIND_STORE if is_waiting else None)
 
     def make_report(self) -> StoreReport | None:
-        if (position := self.read_position()) is None:
+        position = self.read_position()
+        if position is None and self.availability.store_reason is None:
             return None
         return StoreReport(
-            **position._asdict(),
+            **(position._asdict() if position is not None else {"is_unknown": True}),
             request=self._lag.request if self._lag is not None else 0,
             witnessed=self._witnessed,
-            is_outdated=self.is_outdated,
+            is_outdated=self.availability.store_reason is not None,
+            reason=self.availability.store_reason or "",
+            has_agreed=self._comparison.has_agreed,
             outdated_peers=sorted(self._outdated_peers),
         )
 
     def update_lag(self, now: float) -> None:
         """Compare this replica with its peers. Call this after each ping, and periodically."""
-        if (own := self.read_position()) is None:
+        own, reports = self.read_position(), self._collect_reports(now)
+        must_yield = self._comparison.must_yield(own, reports.values(), now) and not self.is_moving
+        self.availability.set_reason(OutOfService.OTHER_STORE, applies=must_yield)
+        if own is None:
             return
         self._has_loaded |= bool(own.cluster)
-        reports = self._collect_reports(now)
+        # Revisions under another prefix say nothing about this replica's records.
+        reports = {ordinal: r for ordinal, r in reports.items() if r.prefix in {"", own.prefix}}
+        has_no_records = own.is_unknown and any(not report.is_unknown for report in reports.values())
+        self.availability.set_reason(OutOfService.NO_RECORDS, applies=has_no_records)
 
         # An outdated replica forgets its state when it restarts, so its peers remember it.
         for ordinal, report in reports.items():
-            if report.is_outdated:
+            if report.is_outdated and report.reason in {"", OutOfService.BEHIND_STORE}:
                 self._outdated_peers.add(ordinal)
             elif report.cluster and not report.failure:
                 self._outdated_peers.discard(ordinal)
@@ -156,10 +171,7 @@ class StoreLag:
 
     def _announce_change(self) -> None:
         is_outdated = self._has_missed_writes or self._lacks_records
-        if is_outdated != self.is_outdated:
-            self.is_outdated = is_outdated
-            for listener in self.listeners:
-                listener()
+        self.availability.set_reason(OutOfService.BEHIND_STORE, applies=is_outdated)
 
     def _collect_reports(self, now: float) -> dict[int, StoreReport]:
         membership = self._membership

@@ -92,6 +92,9 @@ class StorePosition(NamedTuple):
         failure: Why the store is failing, or an empty string.
         has_records: Whether the sink has records other than generated ones.
         is_lost: Whether etcd has lost the records that the sink has.
+        prefix: The prefix of the keys in etcd.
+        is_unknown: Whether the sink has received nothing, from either etcd or the local copy.
+        installations: The store's identity (see `store_identity`).
     """
 
     cluster: str
@@ -100,6 +103,9 @@ class StorePosition(NamedTuple):
     failure: str = ""
     has_records: bool = True
     is_lost: bool = False
+    prefix: str = ""
+    is_unknown: bool = False
+    installations: tuple[str, ...] = ()
 
 
 class StoreOpenError(OSError):

@@ -181,6 +181,8 @@ class EtcdStore(RecordStore):
             failure=self.failure or "",
             has_records=not self.summarize_known_records().is_unused,
             is_lost=self._watcher.has_lost_records,
+            prefix=self._prefix.decode(),
+            is_unknown=self.state is StoreState.UNKNOWN,
         )
 
     def summarize_known_records(self) -> KnownRecords:
@@ -188,7 +190,7 @@ class EtcdStore(RecordStore):
             return KnownRecords()
         synced = self._watcher.synced_records
         is_unused = are_all_generated(key.decode(errors="replace") for key in synced)
-        return KnownRecords(self._prefix.decode(), len(synced), is_unused)
+        return KnownRecords(self._prefix.decode(), synced.count_records(), is_unused)
 
     async def check_etcd_quorum(self) -> EtcdQuorum | None:
         return None if self._space_monitor is None else await self._space_monitor.check_quorum()

@@ -308,8 +308,8 @@ class EtcdWatcher:
             raise EtcdError(
                 StoreOutcome.NOT_LOADED,
                 f"etcd has no records under {self._prefix.decode()}, but this registry knows of "
-                f"{len(self.synced_records)} and keeps serving them; restore etcd with `rollbook-records "
-                "import`, as described in docs/guides/repair-storage.md",
+                f"{self.synced_records.count_records()} and keeps serving them; restore etcd with "
+                "`rollbook-records import`, as described in docs/guides/repair-storage.md",
             )
 
     async def _is_being_refilled(self, url: str) -> bool:

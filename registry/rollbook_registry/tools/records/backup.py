@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
 import time
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import sync_directory
 from rollbook_common.program.wording import format_count
-from rollbook_registry.backups.files import list_backups, name_backup
+from rollbook_registry.backups.files import find_reference_backup, list_backups, name_backup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,12 +29,9 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
     with _lock_directory(directory):
         backups = list_backups(directory)
 
-        # Compare the store with the newest backup that is still readable.
         earlier, earlier_name = None, ""
-        for backup in [] if exporter.accepts_loss else reversed(backups):
-            earlier, earlier_name = exporter.read_earlier_export(backup.path), backup.path.name
-            if earlier is not None:
-                break
+        if not exporter.accepts_loss and (reference := find_reference_backup(backups)):
+            earlier, earlier_name = exporter.read_earlier_export(reference.path), reference.path.name
 
         # The final name contains the ID of the key, which is known only once the store is open.
         created_at, unnamed = time.time(), directory / UNNAMED_FILE
@@ -55,7 +53,10 @@ def _lock_directory(directory: Path) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            fcntl.flock(stack.enter_context((directory / LOCK_FILE).open("a")), fcntl.LOCK_EX)
+            # Reading is enough to lock a file that a command of root has left behind.
+            path = directory / LOCK_FILE
+            mode = "r" if path.exists() and not os.access(path, os.W_OK) else "a"
+            fcntl.flock(stack.enter_context(path.open(mode)), fcntl.LOCK_EX)
         except OSError as error:
             text = f"cannot use --backup-dir {directory} ({error.strerror}): must be a writable directory"
             raise Problem("bad_value", text, field="--backup-dir") from None

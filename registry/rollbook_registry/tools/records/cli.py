@@ -7,6 +7,7 @@ is running.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,24 +19,29 @@ from rollbook.model.identifiers import MAX_PORT
 from rollbook_common.program import logs
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.command_group import CommandGroup
-from rollbook_common.settings.declarations import list_settings, option_type
+from rollbook_common.settings.declarations import foreign_config_option, list_settings, option_type
 from rollbook_common.settings.password_input import read_password
 from rollbook_registry.auth.core.password_rules import check_new_password
 from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.backups.settings import BackupSettings
 from rollbook_registry.storage.core.encryption import KEYS_FLAG
 from rollbook_registry.storage.encrypted_store import find_leftover_files, read_keys_file
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
+from rollbook_registry.storage.move_state import moved_path
 from rollbook_registry.storage.settings import StorageSettings
-from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX
+from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE
 from rollbook_registry.storage.wrong_store_guard import find_other_place
+from rollbook_registry.tools.records.accept_store import accept_store
 from rollbook_registry.tools.records.backup import create_backup
 from rollbook_registry.tools.records.exporter import Exporter
+from rollbook_registry.tools.records.file_owner import keep_service_owner
 from rollbook_registry.tools.records.importer import Importer, open_input
 from rollbook_registry.tools.records.move import Mover, check_copy_complete
 from rollbook_registry.tools.records.password_reset import replace_password
 from rollbook_registry.tools.records.places import (
     ETCD_PLACE,
     check_place_exists,
+    check_place_is_intended,
     describe_place,
     find_data_directory,
     find_missing_file,
@@ -53,6 +59,8 @@ if TYPE_CHECKING:
     from rollbook_registry.tools.records.move_plan import Side
 
 NO_PLACE: Final = "none"
+
+_DATABASE_NAMES: Final = (RECORDS_FILE, ETCD_COPY_FILE)
 
 _PREFER_OPTION: Final = click.option(
     "--prefer",
@@ -81,9 +89,13 @@ def _make_option(item: SettingDefinition, **overrides: Any) -> Callable[..., Any
 
 def _add_store_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for item in reversed(list_settings(StorageSettings)):
-        if item.field != "records_moved_notice":
+        if item.field not in {"records_moved_notice", "store_moved"}:
             function = _make_option(item)(function)
-    return function
+    add_config = foreign_config_option(
+        [*list_settings(StorageSettings), *_BACKUP_SETTINGS.values()],
+        "The registry's settings file. Flags and environment variables take precedence over it.",
+    )
+    return add_config(function)
 
 
 def _report(text: str) -> None:
@@ -93,8 +105,14 @@ def _report(text: str) -> None:
 def _run_records_command(
     work: Callable[[StorageSettings], Coroutine[Any, Any, str]], values: Mapping[str, Any]
 ) -> str:
+    given = click.get_current_context().params
+    databases = [Path(given[name]) for name in ("place", "file") if given.get(name)]
+    directories = [path.parent for path in databases if path.name in _DATABASE_NAMES]
+    directories += filter(None, [given.get("backup_dir")])
     try:
-        return asyncio.run(work(StorageSettings(**values)))
+        settings = StorageSettings(**values)
+        with keep_service_owner(settings.data_dir, directories):
+            return asyncio.run(work(settings))
     except Problem as problem:
         raise click.ClickException(problem.detail) from None
     except OSError as error:
@@ -109,6 +127,8 @@ def main() -> None:
     Durable records include configurations, persistent instances, overrides, service settings, namespaces,
     roles, users, and signing keys. You can export and import them while registries are running, and imported
     records take effect immediately.
+
+    To work on the right store, pass the registry's settings file to --config.
     """
     logs.configure_logging("warning", "console")
 
@@ -160,7 +180,8 @@ def export(place: str, *, output: Path | None, plaintext: bool, force: bool, **v
 @click.option(
     "--force",
     is_flag=True,
-    help="Back up the store even if it is empty or lacks most of the records in the previous backup.",
+    help="Back up the store even if it is empty, lacks most of the records in the previous backup, "
+    "or belongs to another installation.",
 )
 @_add_store_options
 def backup(
@@ -181,6 +202,19 @@ def backup(
         return await create_backup(exporter, backup_dir, keep=backup_keep)
 
     _report(_run_records_command(work, values))
+
+
+@main.command("accept-store", epilog=_PLACE_HELP)
+@click.argument("place", default="")
+@_make_option(_BACKUP_SETTINGS["backup_dir"], help="Directory that contains the registry's backups, if any.")
+@_add_store_options
+def accept_store_(place: str, *, backup_dir: Path | None, **values: Any) -> None:
+    """Let the registry serve PLACE although it is empty or belongs to another installation.
+
+    The registry returns to service without a restart. Clients then delete their copies of any configurations
+    that are not in PLACE, so restore a backup instead if you have one.
+    """
+    _report(_run_records_command(lambda settings: accept_store(place, settings, backup_dir), values))
 
 
 @main.command("schedule-backups", hidden=True)
@@ -212,7 +246,8 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
     "-i",
     "source",
     type=option_type(Path),
-    help="Read this file instead of standard input. For a directory of scheduled backups, read the newest.",
+    help="Read this file instead of standard input. For a directory of scheduled backups, read the newest "
+    "complete one.",
 )
 @click.option("--overwrite", is_flag=True, help="Overwrite existing records that have the same key.")
 @click.option(
@@ -234,8 +269,8 @@ def schedule_backups(*, host: str, port: int, log_format: str, **values: Any) ->
 @click.option(
     "--force",
     is_flag=True,
-    help="Import even if the input appears to be an empty or incomplete backup, or if --etcd-prefix appears "
-    "to be wrong.",
+    help="Import even if the input appears to be an empty or incomplete backup, or if PLACE appears to be "
+    "the wrong store.",
 )
 @_add_store_options
 def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) -> None:
@@ -267,19 +302,26 @@ def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) ->
 def move(file: Path, place: str, *, prefer: Side | None, if_empty: bool, **values: Any) -> None:
     """Move the records in the SQLite database FILE into PLACE.
 
-    FILE must not be in use by a registry, and is renamed to FILE.moved afterward. If FILE does not exist, the
-    command does nothing, so you can run it before every start of the registry.
+    FILE must not be in use by a registry, and is renamed to FILE.moved afterward. If the data directory has
+    no such file, the command does nothing, so you can run it before every start of the registry.
 
     If the records have been moved before, the changes and deletions that either side has made since then are
     merged. It is safe to repeat a move that was interrupted.
     """
     if not file.exists():
+        if not file.parent.is_dir() or not (file.name in _DATABASE_NAMES or moved_path(file).exists()):
+            raise click.UsageError(
+                f"{file} does not exist: FILE must be {RECORDS_FILE} in the data directory"
+            )
         click.echo(f"{file} does not exist; nothing to move", err=True)
         return
 
     async def work(settings: StorageSettings) -> str:
         mover = _make_mover(file, place, settings, prefer=prefer)
-        plan = await mover.move_out(open_records(place, settings, is_moving=True), if_empty=if_empty)
+        check_place_is_intended(place, settings)
+        # The move compares the target with FILE, which need not be in the data directory.
+        target = open_records(place, settings, is_moving=True, force=True)
+        plan = await mover.move_out(target, if_empty=if_empty)
         if plan is None:
             return f"{mover.place} already contains records; nothing to move"
         return f"{plan.summarize()}; renamed {file} to {file.name}{MOVED_SUFFIX}"
@@ -308,7 +350,9 @@ def move_back(file: Path, place: str, *, prefer: Side | None, **values: Any) -> 
         if place != NO_PLACE and find_missing_file(place, settings) and not find_other_place(file):
             return f"{place} does not exist, and the records have not left {file}; nothing to move"
         check_copy_complete(Path(place))
-        count = await mover.move_back(None if place == NO_PLACE else open_existing_records(place, settings))
+        in_directory = dataclasses.replace(settings, data_dir=file.parent)
+        source = None if place == NO_PLACE else open_existing_records(place, in_directory, force=bool(prefer))
+        count = await mover.move_back(source)
         if count is None:
             return f"the records are already in {file}; nothing to move"
         return f"{file} now contains {format_count(count, 'record')}"
@@ -337,7 +381,7 @@ def reset_password(place: str, *, username: str, password_file: Path | None, **v
     async def work(settings: StorageSettings) -> str:
         check_username(username, "--username")
         checked = check_new_password(password)
-        async with open_existing_records(place, settings) as records:
+        async with open_existing_records(place, settings, needs_records=True) as records:
             await replace_password(records, username=username, password=checked)
         return f"The password of user {username} has been reset"
 
@@ -363,7 +407,9 @@ def reencrypt(place: str, **values: Any) -> None:
                 f"{KEYS_FLAG} is required (with Helm, set store.encryption.existingSecret)"
             )
         check_place_exists(place, settings)
-        summary = await reencrypt_records(lambda: open_place(place, settings, sink=lambda _: None), _report)
+        summary = await reencrypt_records(
+            lambda: open_place(place, settings, sink=lambda _: None, needs_records=True), _report
+        )
         directory = find_data_directory(place, settings)
         rewritten = resolve_place(place, settings)
         leftovers = find_leftover_files(directory, is_etcd=rewritten == ETCD_PLACE)
@@ -386,7 +432,7 @@ def _make_mover(file: Path, place: str, settings: StorageSettings, *, prefer: Si
         file=file,
         place=describe_place(place, settings),
         prefer=prefer,
-        open_file=lambda path: open_records(str(path.absolute()), settings, use_socket=False),
+        open_file=lambda path: open_records(str(path.absolute()), settings, use_socket=False, force=True),
         report=_report,
         keys=read_keys_file(settings.encryption_keys_file),
     )

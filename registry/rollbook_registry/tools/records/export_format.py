@@ -5,7 +5,7 @@ JSON ``value`` or, if the value cannot be embedded as JSON, its ``base64`` encod
 the same form as in a store.
 
 To make truncation detectable, the first line also contains ``"records":null``, and a closing line contains
-the number of records. Handwritten files can omit both.
+the number of records and the installation ID. Handwritten files can omit both.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding
 from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.encryption import NO_KEYS, RESERVED_KEYS, MissingKeyError, read_key_id
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
+from rollbook_registry.storage.store_identity import decode_installations
 from rollbook_registry.tools.records.record_validation import check_imported_record
 
 if TYPE_CHECKING:
@@ -48,6 +50,7 @@ class _ExportLine(msgspec.Struct, omit_defaults=True):
     key: str | None = None
     value: Raw = Raw()
     base64: str | None = None
+    installation: str = ""
     records: int | UnsetType | None = UNSET
 
 
@@ -58,6 +61,7 @@ class ExportEncoder:
         self._key_ring = keys
         self.key_id = key_id or keys.first_id
         self.count = 0
+        self.installation = ""
 
     def encode_record(self, key: str, value: bytes) -> bytes:
         line = _make_export_line(key, self._key_ring.encrypt(key, value, self.key_id))
@@ -68,6 +72,7 @@ class ExportEncoder:
     def encode_closing_line(self) -> bytes:
         # The format version goes in ``key`` and ``value``, which older parsers ignore in the closing line.
         line = _ExportLine(key="format", value=Raw(b"%d" % EXPORT_FORMAT), records=self.count)
+        line.installation = self.installation
         return msgspec.json.encode(line) + b"\n"
 
 
@@ -93,6 +98,7 @@ class ExportReader:
         self._is_export = False
         self._count: int | None = None  # record count from the closing line
         self.notes: list[str] = []
+        self.installation = ""
 
     def read_records(self) -> Iterator[tuple[str, bytes, tuple[int, int]]]:
         """Yield the key, value, and position of each record. Do not use them until the iteration has ended.
@@ -181,6 +187,7 @@ class ExportReader:
         line = _parse_export_line(text)
         if isinstance(line.records, int):
             self._count = _parse_record_count(line)
+            self.installation = line.installation or self.installation
             return None
         self._is_export |= line.records is None
         if line.key is None:
@@ -191,6 +198,9 @@ class ExportReader:
             raise Problem("bad_value", f"duplicate key {line.key}: each key must appear only once")
         key, value = sys.intern(line.key), self._read_line_value(line)
         self._keys.add(key)
+        if key == IDENTITY_KEY:  # After a rollback, an earlier version exports it as an ordinary record.
+            self.installation = next(iter(decode_installations(value)), "")
+            return None
         if not self._keep_unreadable:
             self.notes += [f"line {number}: {note}" for note in check_imported_record(key, value)]
         if (size := measure_batch([KeyChange(key, value)], {key: None})) > MAX_BATCH_BYTES:

@@ -24,12 +24,11 @@ from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.program.progress import Progress
 from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.encryption import NO_KEYS
-from rollbook_registry.storage.core.interface import KnownRecords
 from rollbook_registry.storage.core.record_kind import UnreadableReason
 from rollbook_registry.storage.encrypted_store import read_keys_file
-from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE, ORIGIN_KEY
-from rollbook_registry.storage.move_state import summarize_database
-from rollbook_registry.storage.sqlite.local_socket import fetch_summary
+from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
+from rollbook_registry.storage.store_identity import Evidence, decode_installations
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.export_format import ExportEncoder, ExportReader
 from rollbook_registry.tools.records.inventory import (
@@ -40,8 +39,11 @@ from rollbook_registry.tools.records.inventory import (
 )
 from rollbook_registry.tools.records.places import (
     ETCD_PLACE,
+    check_identity,
     check_place_exists,
     describe_place,
+    find_directory_evidence,
+    find_known_records,
     open_place,
     resolve_place,
 )
@@ -92,6 +94,7 @@ class Exporter:
         self._encoder = ExportEncoder(NO_KEYS if self.plaintext else self._keys)
         self._inventory = Inventory()
         self._checksum = _Checksum()
+        self._installations: tuple[str, ...] = ()
 
     @property
     def key_id(self) -> str:
@@ -146,13 +149,13 @@ class Exporter:
             for key, value, _ in reader.read_records():
                 inventory.add_record(key, value)
                 is_export = True
-            is_export = True
+            is_export, inventory.installation = True, reader.installation
         return inventory if is_export else None
 
     async def _write_records(self, write: Callable[[bytes], object], *, shows_progress: bool) -> None:
         check_place_exists(self.place, self.settings)
         async with (
-            open_place(self.place, self.settings) as store,
+            open_place(self.place, self.settings, force=self.accepts_loss) as store,
             contextlib.aclosing(store.read_pages()) as pages,
         ):
             if self.uses_store_key and store.write_key != NO_KEY:
@@ -165,6 +168,7 @@ class Exporter:
                         progress.advance(len(page))
         if not self.accepts_loss and resolve_place(self.place, self.settings) == ETCD_PLACE:
             await self._check_etcd_has_the_records()
+        self._check_identity(find_directory_evidence(self.place, self.settings))
         self._check_usable()
         unreadable = self._inventory.unreadable
         for record in unreadable[:MAX_LISTED]:
@@ -176,7 +180,10 @@ class Exporter:
     def _write_page(self, page: Sequence[KeyChange], write: Callable[[bytes], object]) -> None:
         lines = []
         for key, value in page:
-            if key == ORIGIN_KEY or value is None:
+            if key == IDENTITY_KEY:
+                self._installations = decode_installations(value)
+                self._encoder.installation = next(iter(self._installations), "")
+            if key in {ORIGIN_KEY, IDENTITY_KEY} or value is None:
                 continue
             self._inventory.add_record(key, value)
             if not is_import_marker(key):
@@ -194,7 +201,7 @@ class Exporter:
             cause = f"it has records under {prefix}{extension}, so set --etcd-prefix to that"
         elif not inventory.is_unused:
             return
-        elif not (known := await _find_known_records(self.settings.data_dir)).is_unused:
+        elif not (known := await find_known_records(self.settings.data_dir)).is_unused:
             cause = f"the registry in {self.settings.data_dir} has {format_count(known.records, 'record')}"
             if known.prefix == prefix:
                 cause += (
@@ -256,6 +263,13 @@ class Exporter:
                 "If the change is intended, run `rollbook-records backup` or `export` once with "
                 f"--force{format_list(lost)}",
             )
+        if not earlier.is_unused:
+            self._check_identity(Evidence(earlier.installation, name))
+
+    def _check_identity(self, evidence: Evidence | None) -> None:
+        if not self.accepts_loss:
+            place, has_user_data = describe_place(self.place, self.settings), not self._inventory.is_unused
+            check_identity(place, self._installations, evidence, has_user_data=has_user_data)
 
     def _read_back(self, file: AtomicFile) -> None:
         """Parse and decrypt the file as an import does, and compare the result with the store's records."""
@@ -274,13 +288,3 @@ class Exporter:
             f"{file.temporary_path} differed from the export when it was read back; check the volume, and "
             "make sure that no other export writes to the same file",
         )
-
-
-async def _find_known_records(data_dir: Path) -> KnownRecords:
-    """Ask the registry in a data directory about its records or, if it is stopped, read its local copy."""
-    if (known := await fetch_summary(data_dir)) is not None:
-        return known
-    copy = summarize_database(data_dir / ETCD_COPY_FILE)
-    if not copy.origin:
-        return KnownRecords()  # The copy is missing or incomplete.
-    return KnownRecords(copy.origin.removeprefix("etcd "), copy.records, copy.is_unused)

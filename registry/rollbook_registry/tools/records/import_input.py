@@ -72,6 +72,7 @@ class ImportInput:
                 stored = await read_stored_digests()
             if stored is None or stored.get(key) != digest:
                 self._spool.add_value(key, value)
+        self.inventory.installation = self._reader.installation
 
     def check_available(self, key: str) -> None:
         """Fail if a value was not spooled because the store had it, but the store has changed since."""

@@ -21,13 +21,14 @@ import xxhash
 from rollbook.errors import Problem, bad_value
 from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.core.user_records import USERS
-from rollbook_registry.backups.files import list_backups
+from rollbook_registry.backups.files import find_newest_good, inspect_backup, list_backups
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.move_state import remove_marker
 from rollbook_registry.storage.sqlite.local_socket import fetch_summary
+from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_installations
 from rollbook_registry.storage.unfinished_imports import (
     IMPORT_MARKERS,
     REFILL_PREFIX,
@@ -35,22 +36,28 @@ from rollbook_registry.storage.unfinished_imports import (
     ImportMarkerChange,
     is_import_marker,
 )
+from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.digests import find_equivalent_keys, list_differing_keys
 from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.import_plan import plan_import
 from rollbook_registry.tools.records.inventory import find_prefix_extension, format_list
 from rollbook_registry.tools.records.places import (
+    CHECK_SETTINGS,
     ETCD_PLACE,
+    check_place_is_intended,
     describe_place,
     find_data_directory,
+    find_directory_evidence,
+    find_known_records,
     find_missing_file,
+    is_default_place,
     open_records,
     resolve_place,
 )
 from rollbook_registry.tools.records.write_order import Step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from rollbook_registry.storage.settings import StorageSettings
     from rollbook_registry.tools.records.digests import IndexedStore
@@ -75,11 +82,18 @@ def open_input(
             if not newest.name.startswith(source.name):
                 text = f"{newest} is newer but has an unexpected name; pass a single file to --input"
                 raise Problem("bad_value", text, field="--input")
+            # If there is no good backup, the import explains what is wrong with the newest.
+            chosen = find_newest_good(backups) or backups[-1]
+            for skipped in backups[backups.index(chosen) + 1 :]:
+                skipped.path.open("rb").close()  # A lack of permissions must not select an older backup.
+                report(f"warning: skipping {skipped.path}, which {inspect_backup(skipped.path).fault}")
+            source = chosen.path
             report(f"reading {source}")
         return source.open("rb")
     except OSError as error:
         raise Problem(
-            "bad_value", f"cannot read --input {source} ({error.strerror}): must be {accepted}"
+            "bad_value",
+            f"cannot read --input {error.filename or source} ({error.strerror}): must be {accepted}",
         ) from None
 
 
@@ -98,6 +112,7 @@ class Importer:
 
     async def run(self, stream: IO[bytes], *, dry_run: bool) -> str:
         """Import the records in a stream, and return a summary."""
+        await self._check_place_is_the_registrys()
         wanted = ImportInput(
             stream,
             spool_directory=self._choose_spool_directory(),
@@ -108,26 +123,32 @@ class Importer:
             await wanted.validate(self._peek_at_digests)
             for note in wanted.notes:
                 self.report(note)
-            await self._check_place_is_the_registrys()
             if (file := find_missing_file(self.place, self.settings)) is not None:
                 # Check the input first, because opening the store creates the database.
                 self._check_input(wanted)
+                self._check_installations(wanted, ())
                 if dry_run:
                     return _print_plan(plan_import(wanted.digests, {}), {})
                 # An explicit import puts this database back in use, even if its records were moved earlier.
                 remove_marker(file)
                 file.parent.mkdir(parents=True, exist_ok=True)
-            async with open_records(self.place, self.settings) as target:
+            async with self._open_target() as target:
                 existing = {key: value for key, value in target.digests.items() if not is_import_marker(key)}
                 if file is None:
                     await self._add_stored_counterparts(wanted, target)
                     self._check_input(wanted)
+                    self._check_installations(wanted, await read_installations(target.store))
                 self._check_target(wanted, existing)
                 plan = await self._plan(wanted, target, existing)
                 if dry_run:
                     return _print_plan(plan, existing)
                 await self._write(wanted, target, plan)
                 return plan.summarize()
+
+    def _open_target(self) -> contextlib.AbstractAsyncContextManager[IndexedStore]:
+        # A database in the data directory cannot be in use by another installation, whatever it contains.
+        is_local = resolve_place(self.place, self.settings) != ETCD_PLACE
+        return open_records(self.place, self.settings, force=self.force or is_local)
 
     def _choose_spool_directory(self) -> Path:
         """Prefer the data directory, which is the only writable directory in the registry's pod."""
@@ -144,7 +165,7 @@ class Importer:
         """
         if find_missing_file(self.place, self.settings) is None:
             try:
-                async with open_records(self.place, self.settings) as opened:
+                async with self._open_target() as opened:
                     return opened.digests
             except StoreOpenError as error:
                 if error.outcome is not StoreOutcome.LOCKED:
@@ -152,20 +173,60 @@ class Importer:
         return {}
 
     async def _check_place_is_the_registrys(self) -> None:
-        """Reject a default location that the registry in the data directory does not use."""
-        if self.force or self.place not in {"", ETCD_PLACE}:
+        """Reject a location where no registry would read the records."""
+        if self.force:
             return
-        known = await fetch_summary(self.settings.data_dir)
-        if known is None:
+        check_place_is_intended(self.place, self.settings)
+        file = find_missing_file(self.place, self.settings)
+        if self.replace and file is not None and not file.parent.is_dir():
+            raise Problem(
+                "conflict",
+                f"nothing was imported, because there is no directory {file.parent.absolute()} whose records "
+                f"could be replaced; {CHECK_SETTINGS}. On a new server, first create the directory for the "
+                "registry's user",
+            )
+        if self.place not in {"", ETCD_PLACE}:
             return
-        is_etcd = resolve_place(self.place, self.settings) == ETCD_PLACE
-        if not is_etcd or known.prefix not in {"", self.settings.etcd_prefix}:
+        known = await find_known_records(self.settings.data_dir)
+        if resolve_place(self.place, self.settings) == ETCD_PLACE:
+            is_elsewhere = known.prefix not in {"", self.settings.etcd_prefix}
+        else:
+            is_running_on_etcd = await fetch_summary(self.settings.data_dir) is not None
+            is_elsewhere = is_running_on_etcd or (file is not None and bool(find_other_place(file)))
+        if is_elsewhere:
             raise Problem(
                 "conflict",
                 f"nothing was imported, because the registry in {self.settings.data_dir} does not use "
                 f"{describe_place(self.place, self.settings)}; pass its --etcd-endpoints and --etcd-prefix "
                 f"({known.prefix or 'unknown'}), or use --force to import anyway",
             )
+
+    def _check_installations(self, wanted: ImportInput, stored: Sequence[str]) -> None:
+        """Compare the identities of the input, the store, and the data directory."""
+        if self.force:
+            return
+        given, place = wanted.inventory.installation, describe_place(self.place, self.settings)
+        evidence = find_directory_evidence(self.place, self.settings)
+        resulting = [*stored, given] if given else stored
+        if find_mismatch(resulting, evidence, has_user_data=True):
+            raise Problem(
+                "conflict",
+                f"nothing was imported, because the registry that uses {place} belongs to another "
+                "installation, and would not serve these records; use one of its own backups, or --force to "
+                "import anyway",
+            )
+        if not (self.replace and given and stored) or given in stored:
+            return
+        # Copying one installation over another is legitimate, but not if a forgotten option chose the target.
+        fault = f"the input belongs to installation {given}, but {place} belongs to {stored[0]}"
+        has_registry = evidence is not None and resolve_place(self.place, self.settings) == ETCD_PLACE
+        if is_default_place(self.place, self.settings) and not has_registry:
+            raise Problem(
+                "conflict",
+                f"nothing was imported, because {fault}; {CHECK_SETTINGS}, or use --force to replace the "
+                "records of that installation",
+            )
+        self.report(f"warning: {fault}")
 
     async def _add_stored_counterparts(self, wanted: ImportInput, target: IndexedStore) -> None:
         """Where the input has only metadata or only content, check it against the record that will remain."""
@@ -248,6 +309,7 @@ class Importer:
         others = [key for key in target.digests if is_import_marker(key) and key != marker.key]
         # --replace also supersedes every other unfinished import, because it determines all records.
         finished = [marker.key, *others] if self.replace else [marker.key]
+        evidence = find_directory_evidence(self.place, self.settings)
         try:
             await target.write_records(
                 keys,
@@ -256,6 +318,11 @@ class Importer:
                 first=[Step([marker], {marker.key: await target.read_value(marker.key)})],
                 last=[Step([KeyChange(key, None)], {}) for key in finished],
             )
+            # The store now continues the installation that the input comes from.
+            if wanted.inventory.installation:
+                await add_installations(target.store, [wanted.inventory.installation])
+            if self.force and evidence is not None:
+                await add_installations(target.store, [evidence.installation])
         except BaseException as error:
             self.report(
                 "The import did not finish, so the store may mix old and new records. Each configuration is "

@@ -51,9 +51,11 @@ class Inventory:
         has_readable: Whether this version can parse at least one record.
         has_unfinished_import: Whether the records include the marker of an unfinished import.
         unreadable: The records that this version cannot parse.
+        installation: The ID of the installation that the records come from, if it is known.
     """
 
     def __init__(self) -> None:
+        self.installation = ""
         self.is_unused = True
         self.has_readable = False
         self.has_unfinished_import = False

@@ -36,6 +36,11 @@ from rollbook_registry.storage.move_state import (
     write_marker,
 )
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE
+from rollbook_registry.storage.store_identity import (
+    add_installations,
+    read_directory_evidence,
+    read_installations,
+)
 from rollbook_registry.tools.records.digests import (
     IndexedStore,
     find_equivalent_keys,
@@ -79,7 +84,7 @@ class Mover(NamedTuple):
         """Move the records out of the file. Return ``None`` if ``if_empty`` prevented the move."""
         file = self.file
         with self._lock_out_registries():
-            records = await self._read_file(file)
+            records, installations = await self._read_file_and_identity(file)
             baseline = read_baseline(file)
             async with target as other:
                 existing = other.digests
@@ -89,6 +94,7 @@ class Mover(NamedTuple):
                 check_copy_complete(file)
                 if baseline is None:
                     self._check_not_lost(existing, records)
+                await self._check_same_installation(installations, other)
                 plan = await self._plan(records, other, baseline)
                 pending = make_pending_digests(file=records, etcd=existing, plan=plan)
                 write_baseline(file, Baseline(pending, is_in_use=baseline is not None and baseline.is_in_use))
@@ -98,6 +104,8 @@ class Mover(NamedTuple):
                     keys = [key for key, _ in plan.changes]
                     async with self.open_file(file) as own:
                         await other.write_records(keys, own.read_value, deleted=done.deleted_keys)
+                if installations:
+                    await add_installations(other.store, installations)
             write_baseline(file, Baseline(make_digests(records), is_in_use=False))
             if log_path(file).exists():
                 raise StoreOpenError(
@@ -119,17 +127,21 @@ class Mover(NamedTuple):
                 raise StoreOpenError(
                     StoreOutcome.DAMAGED, f"{file} is missing, but its write-ahead log exists; move it away"
                 )
-            records = await self._read_file(file) if exists else {}
+            records, installations = await self._read_file_and_identity(file) if exists else ({}, ())
             baseline = read_baseline(file) if exists else None
             if baseline and baseline.is_in_use:
                 return None
             async with source or contextlib.nullcontext() as other:
                 if other is not None:
                     self._check_not_lost(other.digests, records)
+                    await self._check_same_installation(installations, other)
+                    installations = (*await read_installations(other.store), *installations)
+                elif evidence := read_directory_evidence(file.parent):
+                    installations = (*installations, evidence.installation)  # The loss is intended.
                 changes = (await self._plan(records, other, baseline)).changes if exists else []
                 if other is not None:
                     self._make_room_for_database()
-                new, count = await self._write_new_file(other, changes)
+                new, count = await self._write_new_file(other, changes, installations)
             previous = _keep_database(file) if records else None
             new.replace(file)
             if previous is not None:
@@ -162,6 +174,20 @@ class Mover(NamedTuple):
     async def _read_file(self, file: Path) -> Mapping[str, bytes]:
         async with self.open_file(file) as opened:
             return opened.digests
+
+    async def _read_file_and_identity(self, file: Path) -> tuple[Mapping[str, bytes], tuple[str, ...]]:
+        async with self.open_file(file) as opened:
+            return opened.digests, await read_installations(opened.store)
+
+    async def _check_same_installation(self, installations: Sequence[str], other: IndexedStore) -> None:
+        stored = await read_installations(other.store)
+        if installations and stored and set(stored).isdisjoint(installations) and self.prefer is None:
+            raise Problem(
+                "conflict",
+                f"nothing was moved, because {self.file} belongs to installation {installations[0]}, but "
+                f"{self.place} belongs to {stored[0]}; check --etcd-endpoints and --etcd-prefix. To merge "
+                "the two, use --prefer sqlite or --prefer etcd (with Helm, set store.etcd.prefer)",
+            )
 
     async def _plan(
         self, records: Mapping[str, bytes], other: IndexedStore | None, baseline: Baseline | None
@@ -245,7 +271,7 @@ class Mover(NamedTuple):
             _remove_database(copy)
 
     async def _write_new_file(
-        self, other: IndexedStore | None, changes: Sequence[KeyChange]
+        self, other: IndexedStore | None, changes: Sequence[KeyChange], installations: Sequence[str]
     ) -> tuple[Path, int]:
         """Merge the other place's records with the file's ``changes``. Return the result and its count."""
         new = self.file.with_name(self.file.name + ".incoming")
@@ -263,6 +289,8 @@ class Mover(NamedTuple):
                 if kept:
                     async with self.open_file(self.file) as own:
                         await target.write_records(kept, own.read_value)
+                if installations:
+                    await add_installations(target.store, installations)
             write_baseline(new, Baseline(make_digests(existing), is_in_use=True))
             if log_path(new).exists():
                 raise StoreOpenError(  # noqa: TRY301  # needs the same cleanup

@@ -13,14 +13,24 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook.errors import Problem
 from rollbook_common.api.encryption import NO_KEY
-from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome, StoreState
+from rollbook_registry.runtime.availability import OutOfService
+from rollbook_registry.storage.core.interface import KnownRecords, StoreOpenError, StoreOutcome, StoreState
+from rollbook_registry.storage.directory_lock import LOCK_FILE_NAME
 from rollbook_registry.storage.encrypted_store import EncryptedStore, read_keys_file
-from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
-from rollbook_registry.storage.move_state import describe_etcd, digest_value, read_marker
-from rollbook_registry.storage.sqlite.local_socket import SocketStore, store_socket_path
+from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE, ORIGIN_KEY
+from rollbook_registry.storage.generated_records import IDENTITY_KEY, are_all_generated
+from rollbook_registry.storage.move_state import describe_etcd, digest_value, read_marker, summarize_database
+from rollbook_registry.storage.sqlite.local_socket import SocketStore, fetch_summary, store_socket_path
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore
 from rollbook_registry.storage.store_factory import make_etcd_store_without_copy
+from rollbook_registry.storage.store_identity import (
+    Evidence,
+    find_mismatch,
+    read_directory_evidence,
+    read_installations,
+)
 from rollbook_registry.tools.records.digests import IndexedStore
 
 if TYPE_CHECKING:
@@ -31,6 +41,8 @@ if TYPE_CHECKING:
 
 ETCD_PLACE: Final = "etcd"
 
+CHECK_SETTINGS: Final = "pass the registry's --config file, or its --data-dir and --etcd-* options"
+
 
 @contextlib.asynccontextmanager
 async def open_place(
@@ -40,8 +52,13 @@ async def open_place(
     sink: Callable[[Sequence[KeyChange]], None] | None = None,
     use_socket: bool = True,
     is_moving: bool = False,
+    force: bool = False,
+    needs_records: bool = False,
 ) -> AsyncIterator[EncryptedStore]:
     """Open a store, using the socket of a running registry if there is one.
+
+    Unless ``force`` is set, the store must not belong to another installation than its data directory. With
+    ``needs_records``, it must not be empty either if that directory shows that there were records.
 
     Registries decide which key is used for writing. The command decides only if no registry can be using
     the store: it has locked the file, or it is moving the records that the registries will start with. A move
@@ -65,16 +82,18 @@ async def open_place(
             await store.open_store(sink)
         if store.state is not StoreState.CURRENT:
             raise StoreOpenError(StoreOutcome.NOT_LOADED, "etcd did not respond; check --etcd-endpoints")
+        if not force and (evidence := find_directory_evidence(place, settings)):
+            installations = await read_installations(store)
+            is_used = bool(installations) or not needs_records or await has_user_data(store)
+            check_identity(describe_place(place, settings), installations, evidence, has_user_data=is_used)
         yield store
     finally:
         await store.close()
 
 
 @contextlib.asynccontextmanager
-async def open_records(
-    place: str, settings: StorageSettings, *, use_socket: bool = True, is_moving: bool = False
-) -> AsyncIterator[IndexedStore]:
-    """Open a store and compute the digests of its records."""
+async def open_records(place: str, settings: StorageSettings, **options: bool) -> AsyncIterator[IndexedStore]:
+    """Open a store and compute the digests of its records. The options are those of `open_place`."""
     digests: dict[str, bytes] = {}
     is_loading = True
 
@@ -82,10 +101,10 @@ async def open_records(
         for key, value in changes if is_loading else ():
             if value is None:
                 digests.pop(key, None)
-            elif key != ORIGIN_KEY:
+            elif key not in {ORIGIN_KEY, IDENTITY_KEY}:
                 digests[sys.intern(key)] = digest_value(value)
 
-    async with open_place(place, settings, sink=sink, use_socket=use_socket, is_moving=is_moving) as store:
+    async with open_place(place, settings, sink=sink, **options) as store:
         is_loading = False
         yield IndexedStore(store, digests)
 
@@ -121,6 +140,7 @@ def find_data_directory(place: str, settings: StorageSettings) -> Path:
 
 
 def check_place_exists(place: str, settings: StorageSettings) -> None:
+    check_place_is_intended(place, settings)
     if (file := find_missing_file(place, settings)) is not None:
         moved_to = read_marker(file)
         raise click.UsageError(
@@ -129,7 +149,74 @@ def check_place_exists(place: str, settings: StorageSettings) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_existing_records(place: str, settings: StorageSettings) -> AsyncIterator[IndexedStore]:
+async def open_existing_records(
+    place: str, settings: StorageSettings, **options: bool
+) -> AsyncIterator[IndexedStore]:
     check_place_exists(place, settings)
-    async with open_records(place, settings) as opened:
+    async with open_records(place, settings, **options) as opened:
         yield opened
+
+
+async def find_known_records(data_dir: Path) -> KnownRecords:
+    """Ask the registry in a data directory about its records or, if it is stopped, read its local copy."""
+    if (known := await fetch_summary(data_dir)) is not None:
+        return known
+    copy = summarize_database(data_dir / ETCD_COPY_FILE)
+    if not copy.origin:
+        return KnownRecords()  # The copy is missing or incomplete.
+    return KnownRecords(copy.origin.removeprefix("etcd "), copy.records, copy.is_unused)
+
+
+def find_directory_evidence(place: str, settings: StorageSettings) -> Evidence | None:
+    """Return the evidence that applies to a place. A database with another name is not a registry's store."""
+    place = resolve_place(place, settings)
+    if place != ETCD_PLACE and Path(place).name != RECORDS_FILE:
+        return None
+    return read_directory_evidence(find_data_directory(place, settings))
+
+
+def check_identity(
+    place: str, installations: Sequence[str], evidence: Evidence | None, *, has_user_data: bool
+) -> None:
+    """Raise 409 ``conflict`` if the store at ``place`` is not the one that the evidence describes."""
+    reason = find_mismatch(installations, evidence, has_user_data=has_user_data)
+    if evidence is None or reason is None:
+        return
+    if reason is OutOfService.EMPTY_STORE:
+        fault = f"{place} has no user data, but {evidence.source} shows that this installation had some"
+    else:
+        fault = (
+            f"{place} belongs to installation {installations[0]}, but {evidence.source} belongs to "
+            f"installation {evidence.installation}"
+        )
+    raise Problem(
+        "conflict",
+        f"{fault}; {CHECK_SETTINGS}. If this is the right store, restore a backup or run "
+        "`rollbook-records accept-store`",
+    )
+
+
+async def has_user_data(store: RecordStore) -> bool:
+    async with contextlib.aclosing(store.read_pages()) as pages:
+        async for page in pages:
+            if not are_all_generated(key for key, _ in page):
+                return True
+    return False
+
+
+def is_default_place(place: str, settings: StorageSettings) -> bool:
+    """Return whether no argument, variable, or settings file has chosen the directory or the prefix."""
+    if place not in {"", ETCD_PLACE} or (context := click.get_current_context(silent=True)) is None:
+        return False
+    name = "etcd_prefix" if resolve_place(place, settings) == ETCD_PLACE else "data_dir"
+    return context.get_parameter_source(name) is click.core.ParameterSource.DEFAULT
+
+
+def check_place_is_intended(place: str, settings: StorageSettings) -> None:
+    """Reject the default database unless a registry uses it, because it depends on the working directory."""
+    is_default = resolve_place(place, settings) != ETCD_PLACE and is_default_place(place, settings)
+    if is_default and not (settings.data_dir / LOCK_FILE_NAME).exists():
+        raise click.UsageError(
+            f"the default data directory, {settings.data_dir.absolute()}, does not exist or has never been "
+            f"used by a registry; {CHECK_SETTINGS}"
+        )

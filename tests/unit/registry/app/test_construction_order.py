@@ -10,7 +10,7 @@ import pytest
 from rollbook_registry import app
 from rollbook_registry.app.server import RegistryServer
 
-RUNTIME_STATE = {"is_outdated", "remaining_allowance", "unavailable_reason", "unlimited_addresses"}
+RUNTIME_STATE = {"remaining_allowance", "unlimited_addresses"}
 """Attributes that change while the registry runs, as opposed to dependencies."""
 
 

@@ -332,7 +332,7 @@ async def test_only_the_replica_that_served_a_change_sends_it(receiver, tmp_path
     settings = {"notify_actions": ("*",), **receiver.settings}
     async with replicas(tmp_path, 2, **settings) as group:
         first, second = await group.ready(0, 1)
-        await until(lambda: not second.server.availability.unavailable_reason)
+        await until(lambda: not second.server.availability.reason)
         assert (
             await write(second, "PUT /nacos/v1/ns/operator/switches?entry=lightBeatEnabled&value=false", None)
             < 300

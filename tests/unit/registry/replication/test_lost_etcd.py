@@ -24,6 +24,7 @@ from rollbook.model import Entry
 from rollbook_registry.replication.core import store_lag
 from rollbook_registry.replication.core.membership import Membership
 from rollbook_registry.replication.core.store_lag import ASK_AFTER, CATCH_UP_TIME, StoreLag
+from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.core.interface import StorePosition, StoreState
 
 WAIT = 60
@@ -67,7 +68,7 @@ class Trio:
                     if self.reaches_etcd[n]:
                         self.positions[n] = max(itertools.compress(self.positions, self.reaches_etcd))
                         lag.record_success(lag.list_requests(self.now))
-        return [n for n, lag in enumerate(self.lags) if lag.must_not_serve(self.now)]
+        return [n for n, lag in enumerate(self.lags) if lag.find_reason_not_to_serve(self.now)]
 
 
 def position(revision, *, cluster="c", **fields):
@@ -215,7 +216,7 @@ async def get_status(replica, path):
 
 
 def is_outdated(replica):
-    return bool(replica.server.availability.unavailable_reason)
+    return bool(replica.server.availability.reason)
 
 
 @pytest.mark.slow
@@ -261,7 +262,7 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         status, found = await run_doctor(healthy)
         assert (status, found["replicas"]) == (
             1,
-            ("error", "these replicas lack current records and are rejecting clients: 0"),
+            ("error", "these replicas lack current records and are rejecting clients: 0 (behind_store)"),
         )
         status, found = await run_doctor(cut)
         assert (status, "cannot get the records" in found[cut.url][1], found["store"][0]) == (
@@ -298,7 +299,7 @@ async def test_a_replica_that_starts_on_an_emptied_etcd_waits_for_the_restore(tm
         assert failed["detail"].startswith("nothing was written (not_loaded): etcd has no records")
 
         empty = await cluster.start(2, data_dir=tmp_path / "new")
-        await until(lambda: empty.replication.store_lag.is_outdated, WAIT)
+        await until(lambda: OutOfService.BEHIND_STORE in empty.server.availability, WAIT)
         assert not empty.replication.ready.is_set()
         assert [await get_status(one, "/configs/a") for one in (first, second, empty)] == [200, 200, 503]
         await site.run("import", "--replace", given=backup)
@@ -341,7 +342,7 @@ async def test_a_client_never_goes_back_when_it_moves_to_a_replica_that_lags(
             await publish(ahead, "padding", f"{number}" * 400_000)
         await (publish(ahead, "a", last) if last else ahead.exchange("DELETE", "/configs/a"))
 
-        lagging.server.availability.unavailable_reason = "is not to be chosen first"
+        lagging.server.availability.set_reason(OutOfService.STARTING)  # so that it is not chosen first
         client = await stack.enter_async_context(Client(lagging.address, ahead.address))
         watched = await stack.enter_async_context(client.config("a"))
         assert watched.text == last
@@ -354,7 +355,7 @@ async def test_a_client_never_goes_back_when_it_moves_to_a_replica_that_lags(
         stack.callback(asyncio.create_task(record()).cancel)
         for link in links[1:]:
             await link.cut()
-        lagging.server.availability.unavailable_reason = ""
+        lagging.server.availability.set_reason(OutOfService.STARTING, applies=False)
         await ahead.stop()
         await until(
             lambda: (

@@ -166,7 +166,7 @@ async def main():
     async with RegistryServer(settings) as server:
         loaded = set(sys.modules)
         server.replication.ready.set()
-        while server.availability.unavailable_reason:
+        while server.availability.reason:
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.01)
         print(server.grpc_port > 0, len(set(sys.modules) - loaded))

@@ -348,12 +348,12 @@ class DiagnosticsApi:
         if self._replication is not None:
             view = self._replication.describe_cluster()
         else:
-            catalog = self._registry.catalog
+            catalog, reason = self._registry.catalog, self._context.availability.store_reason
             view = ClusterView(
                 ordinal=catalog.ordinal,
                 boot=self._registry.boot,
-                ready=True,
-                why="alone",
+                ready=reason is None,
+                why=reason.value if reason else "alone",
                 rank="ready",
                 replicas=1,
                 majority=True,

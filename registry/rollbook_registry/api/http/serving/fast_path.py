@@ -22,7 +22,7 @@ from rollbook.errors import Problem
 from rollbook_common.net.aiohttp_internals import SERVER_HEADER
 from rollbook_common.net.http_fast_path import ResponseEncoder
 from rollbook_registry.api.http.declarations.route_types import HttpReply
-from rollbook_registry.api.http.serving.middleware import Availability, make_problem_reply
+from rollbook_registry.api.http.serving.middleware import make_problem_reply
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, UNRESTRICTED_CLIENT
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import FastPathReply, ImmediateHandler, Route
     from rollbook_registry.auth.authenticator import Authenticator
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.runtime.availability import Availability
 
 log = structlog.get_logger("rollbook.api")
 
@@ -108,7 +109,7 @@ class FastPath:
         logged and aiohttp processes the request again.
         """
         line = request.request_line
-        if self._availability.unavailable_reason:
+        if self._availability.reason:
             return None
         try:
             if self._custom is not None and line.startswith(self._uncached_prefixes):

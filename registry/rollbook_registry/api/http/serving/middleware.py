@@ -31,6 +31,7 @@ from rollbook_registry.auth.core.identity import (
     UNRESTRICTED_CLIENT,
     ClientIdentity,
 )
+from rollbook_registry.runtime.availability import Availability
 from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
 
 if TYPE_CHECKING:
@@ -43,18 +44,6 @@ log = structlog.get_logger("rollbook.api")
 dump_json: Final = msgspec.json.Encoder().encode
 
 ALWAYS_AVAILABLE_PATHS: Final = frozenset({"/healthz", "/readyz", "/metrics", "/cluster", "/peers"})
-
-
-class Availability:
-    """Whether the registry is serving clients. All ports share one instance.
-
-    Attributes:
-        unavailable_reason: A phrase that completes "the registry ...", such as "is stopping". While it is
-            set, requests fail with 503, except for :data:`ALWAYS_AVAILABLE_PATHS`.
-    """
-
-    def __init__(self) -> None:
-        self.unavailable_reason = ""
 
 
 CONTEXT_KEY: Final = web.AppKey("context", ApiContext)
@@ -214,7 +203,7 @@ def _check_request(request: web.Request, connection: RegistryHttpConnection | No
     if "Origin" in request.headers:
         headers = {name.lower(): value for name, value in request.raw_headers}
         check_browser_origin(headers, request.app[KNOWN_HOSTS_KEY])
-    reason = request.app[AVAILABILITY_KEY].unavailable_reason
+    reason = request.app[AVAILABILITY_KEY].description
     if reason and request.path not in ALWAYS_AVAILABLE_PATHS:
         raise Problem("not_ready", f"this registry {reason}; retry later or use another replica")
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import xxhash
 
 from rollbook_registry.storage.etcd.core.json_codec import decode_key_change
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -44,6 +45,10 @@ class SyncedRecords:
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._digests)
+
+    def count_records(self) -> int:
+        """Return the number of records to show in messages, which omits the store's identity."""
+        return len(self._digests) - (IDENTITY_KEY.encode() in self._digests)
 
     @property
     def has_partial_commit(self) -> bool:

@@ -276,7 +276,8 @@ async def test_an_interrupted_import_is_reported_until_it_is_repeated(site, tmp_
         await registry.server.record_service.require_current()
         status, found = await run_doctor(registry)
         assert (status, found["store"]) == (0, ("ok", "healthy"))
-        assert await site.export() == old.read_bytes()
+        # The closing line also contains the ID that the registry has given to the store.
+        assert (await site.export()).splitlines()[:-1] == old.read_bytes().splitlines()[:-1]
 
 
 @pytest.mark.slow

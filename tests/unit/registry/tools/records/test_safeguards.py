@@ -69,7 +69,9 @@ async def test_a_wrong_etcd_prefix_fails_the_import(etcd_site, mode):
     etcd_site.settings["etcd_prefix"] = "/rollbook/shop/main/"
     backup = await fill(etcd_site)
     stored = etcd_site.etcd.at()
-    failed = await etcd_site.run("import", mode, "--etcd-prefix=/rollbook/", given=backup, status=1)
+    # On another host, no data directory names the right prefix.
+    mistakes = ("--etcd-prefix=/rollbook/", f"--data-dir={etcd_site.backups}")
+    failed = await etcd_site.run("import", mode, *mistakes, given=backup, status=1)
     assert "whose prefix is /rollbook/shop/main/" in failed.stderr
     assert etcd_site.etcd.at() == stored
 

@@ -1,0 +1,73 @@
+"""Detects a replica that uses a different store from its peers, and decides which side leaves service.
+
+The identity of a store is not enough for this, because a store that the records were moved away from keeps
+it. Replicas therefore also compare the location. The location alone is not enough either, because separate
+etcd servers with the same settings have the same cluster ID.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from rollbook_registry.replication.core.messages import StoreReport
+    from rollbook_registry.storage.core.interface import StorePosition
+
+GRACE_PERIOD: Final = 10.0
+"""Seconds for which running replicas can differ, because each notices a restore separately."""
+
+
+class StoreComparison:
+    """One replica's view.
+
+    The side that has records stays in service. If that does not decide, the larger side stays, and then the
+    side that has agreed with a peer before. If nothing distinguishes them, two new replicas both wait.
+    """
+
+    def __init__(self) -> None:
+        self.has_agreed = False
+        self._differs_since: float | None = None
+
+    def must_yield(self, own: StorePosition | None, reports: Collection[StoreReport], now: float) -> bool:
+        if own is None:
+            return any(report.has_records for report in reports)  # This replica does not use etcd at all.
+        reports = [report for report in reports if report.cluster or report.prefix or report.has_records]
+        others = [report for report in reports if self._uses_other_store(own, report)]
+        same = [report for report in reports if report not in others]
+        # Two replicas that have made the same mistake agree too, so a dispute must be settled first.
+        if own.cluster and (not others or own.has_records) and any(r.cluster == own.cluster for r in same):
+            self.has_agreed = True
+
+        own_rank = own.has_records, 1 + len(same), self.has_agreed
+        sizes = Counter(map(_locate_store, others))
+        ranks = [(report.has_records, sizes[_locate_store(report)], report.has_agreed) for report in others]
+        if not any(rank > own_rank or (rank == own_rank and not self.has_agreed) for rank in ranks):
+            self._differs_since = None
+            return False
+        if self._differs_since is None:
+            self._differs_since = now
+        return not self.has_agreed or now - self._differs_since >= GRACE_PERIOD
+
+    def _uses_other_store(self, own: StorePosition, peer: StoreReport) -> bool:
+        if peer.prefix and peer.prefix != own.prefix:
+            return True
+        if not _is_current(own) or peer.is_lost:
+            return False  # `StoreLag` handles a replica that cannot compare its records with etcd.
+        if not _is_current(peer):
+            # The peer's records may have been deleted since, but a new replica must not assume that.
+            return peer.has_records and not own.has_records and not self.has_agreed
+        if peer.cluster != own.cluster or peer.has_records != own.has_records:
+            return True
+        has_identities = bool(own.installations and peer.installations)
+        return has_identities and set(own.installations).isdisjoint(peer.installations)
+
+
+def _is_current(store: StorePosition | StoreReport) -> bool:
+    return bool(store.cluster) and not store.failure
+
+
+def _locate_store(report: StoreReport) -> tuple[object, ...]:
+    return report.prefix, report.cluster, report.installations[:1]

@@ -1,0 +1,50 @@
+"""Confirms that a store is this installation's, although it is empty or has the ID of another one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.errors import Problem
+from rollbook_registry.backups.files import find_backup_evidence, list_backups
+from rollbook_registry.storage.generated_records import are_all_generated
+from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_installations
+from rollbook_registry.storage.unfinished_imports import is_import_marker
+from rollbook_registry.tools.records.places import (
+    CHECK_SETTINGS,
+    check_place_exists,
+    describe_place,
+    find_directory_evidence,
+    open_records,
+)
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from rollbook_registry.storage.settings import StorageSettings
+
+
+async def accept_store(place: str, settings: StorageSettings, backup_dir: Path | None) -> str:
+    """Make the store match the evidence in the data directory and the backups, and return a summary."""
+    check_place_exists(place, settings)
+    backups = list_backups(backup_dir) if backup_dir is not None else []
+    evidence = list(filter(None, (find_directory_evidence(place, settings), find_backup_evidence(backups))))
+    if not evidence:
+        raise Problem(
+            "conflict",
+            "nothing was changed, because neither the data directory nor a backup names an installation; "
+            f"{CHECK_SETTINGS}, and its --backup-dir (with Helm, run the command in service/RELEASE-backups)",
+        )
+    name = describe_place(place, settings)
+    async with open_records(place, settings, force=True) as opened:
+        if any(map(is_import_marker, opened.digests)):
+            raise Problem(
+                "conflict", f"nothing was changed, because an import into {name} is unfinished; repeat it"
+            )
+        installations, is_used = await read_installations(opened.store), not are_all_generated(opened.digests)
+        if not any(find_mismatch(installations, each, has_user_data=is_used) for each in evidence):
+            return f"{name} is already the store of this installation"
+        await add_installations(opened.store, [each.installation for each in evidence])
+    return (
+        f"{name} is now the store of this installation. To resume scheduled backups, which replace the "
+        "earlier ones over time, run `rollbook-records backup --force`"
+    )

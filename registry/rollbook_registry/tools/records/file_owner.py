@@ -1,0 +1,69 @@
+"""Gives the files that root has created in a registry's directories to the user that runs the registry."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from typing import TYPE_CHECKING, Final
+
+from rollbook_registry.storage.directory_lock import LOCK_FILE_NAME
+from rollbook_registry.storage.store_identity import EVIDENCE_FILE
+from rollbook_registry.tools.records.backup import LOCK_FILE as BACKUP_LOCK_FILE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+_LOCK_FILES: Final = (LOCK_FILE_NAME, BACKUP_LOCK_FILE)
+_REGISTRY_FILES: Final = ("*.db", "*.db-wal", "*.db.*", "records-*.jsonl", EVIDENCE_FILE, *_LOCK_FILES)
+
+
+@contextlib.contextmanager
+def keep_service_owner(data_dir: Path, directories: Sequence[Path]) -> Iterator[None]:
+    """Change the owner after the block, which also repairs the files that earlier commands have left.
+
+    Switching to the service user instead would keep root from reading its own input and key files.
+    """
+    if os.geteuid() != 0:
+        yield
+        return
+    missing = [directory for directory in directories if not directory.exists()]
+    try:
+        yield
+    finally:
+        for directory in filter(os.path.isdir, {data_dir, *directories}):
+            owner = _find_service_user(directory)
+            # The registry can also write to a directory of root through its group.
+            if owner is None and (directory in missing or directory.stat().st_mode & stat.S_IWGRP):
+                owner = _find_service_user(data_dir)
+            if owner is not None:
+                files = [path for pattern in _REGISTRY_FILES for path in directory.glob(pattern)]
+                for path in (*files, directory) if directory in missing else files:
+                    _change_owner(path, owner)
+
+
+def _find_service_user(directory: Path) -> os.stat_result | None:
+    for path in (*(directory / name for name in _LOCK_FILES), directory):
+        with contextlib.suppress(OSError):
+            status = path.stat() if path == directory else path.lstat()
+            if status.st_uid != 0:
+                return status
+    return None
+
+
+def _change_owner(path: Path, owner: os.stat_result) -> None:
+    """Leave links alone, because the service user could have pointed them at any file of root."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    except OSError:
+        return  # It is a symbolic link or a socket, or the registry has just deleted it.
+    try:
+        status = os.fstat(descriptor)
+        is_hard_link = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
+        if status.st_uid == 0 and not is_hard_link:
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
+    except OSError as error:
+        raise OSError(f"cannot give {path} to the registry's user {owner.st_uid}: {error.strerror}") from None
+    finally:
+        os.close(descriptor)
