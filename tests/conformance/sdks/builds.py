@@ -135,8 +135,11 @@ def _make_grpc_node(sources: Path, home: Path) -> None:
     shutil.copy(sources / "driver.js", home)
 
 
-def _make_go(sources: Path, home: Path) -> None:
-    _make(["go", "build", "-mod=readonly", "-o", str(home / "driver"), "."], sources)
+def _make_go(modfile: str) -> Callable[[Path, Path], None]:
+    def make(sources: Path, home: Path) -> None:
+        _make(["go", "build", "-mod=readonly", "-modfile", modfile, "-o", str(home / "driver"), "."], sources)
+
+    return make
 
 
 def _make_java(source: str, *properties: str) -> Callable[[Path, Path], None]:
@@ -170,13 +173,13 @@ def _start_java(main: str) -> Callable[[Path, Path], list[str]]:
     return command
 
 
-def _go(name: str) -> Build:
+def _go(name: str, sources: str = "", module: str = "go") -> Build:
     return Build(
         name=name,
-        sources=name,
-        inputs=("go.mod", "go.sum", "main.go"),
+        sources=sources or name,
+        inputs=(f"{module}.mod", f"{module}.sum", "main.go"),
         programs=("go",),
-        make=_make_go,
+        make=_make_go(f"{module}.mod"),
         command=lambda home, _directory: [str(home / "driver")],
         options=lambda _: {},
     )
@@ -260,6 +263,7 @@ BUILDS = {
             options=lambda home: {"modules": str(home / "node_modules")},
         ),
         _go("go"),
+        _go("go-old", "go", "old-sdk"),
         _java("java", "2.5.1"),
         _java("java1", "1.4.8"),
         _java("java3", "3.1.1"),

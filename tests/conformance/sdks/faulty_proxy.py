@@ -40,6 +40,9 @@ class FaultyProxy:
         self._flowing = asyncio.Event()
         self._flowing.set()
         self._cut = False
+        self.connect_delay = 0.0
+        """Seconds for which each new connection is held up."""
+        self._delayed = 0
         self.polls = 0
         """The number of instance list requests forwarded."""
         self.config_reads = 0
@@ -67,6 +70,10 @@ class FaultyProxy:
         for relay in self._relays.values():
             relay.close()
 
+    def count_connections(self) -> int:
+        """Return the number of open connections, including those that are being held up."""
+        return self._delayed + len(self._writers) // 2
+
     def cut(self) -> None:
         """Reset all connections, and accept no new ones."""
         self._cut = True
@@ -92,6 +99,10 @@ class FaultyProxy:
         return not self._flowing.is_set()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: int) -> None:
+        if self.connect_delay:
+            self._delayed += 1
+            await asyncio.sleep(self.connect_delay)
+            self._delayed -= 1
         if self._cut:
             writer.transport.abort()
             return
