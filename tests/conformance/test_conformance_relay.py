@@ -143,3 +143,18 @@ async def test_instance_outlives_a_killed_sidecar_but_not_a_killed_client(pod, c
 
     await client.kill()
     await until(lambda: pod.healthy_ports() == [NEIGHBOR_PORT], REMOVAL_TIMEOUT)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["go", "java"])
+async def test_moving_a_relayed_client_removes_no_instance(pod, client):
+    version = pod.get_service().version
+    server = pod.registry.server.nacos_grpc
+    (old,) = [stream for stream in server.list_streams() if stream.connection.published_entries]
+    assert old.is_movable
+    old.ask_to_move()
+    await until(lambda: old.connection is None and pod.has_connected_publisher(), RECOVERY_TIMEOUT)
+    assert (pod.healthy_ports(), pod.get_service().version) == ([PORT], version)
+
+    await client.kill()
+    await until(lambda: pod.get_service() is None or not pod.healthy_ports(), REMOVAL_TIMEOUT)

@@ -253,12 +253,11 @@ async def test_a_replica_without_etcd_sends_its_clients_away_and_returns(tmp_pat
         assert (await cut.exchange("GET", "/configs/a"))[2]["Connection"] == "close"
         assert (await cut.view())["why"] == "behind_store"
         await until(lambda: not watched.confirmed and not len(cut.server.sessions), WAIT)
-        await nacos.hear("ConnectResetRequest")
+        await nacos.over()
         assert (
             "cannot get the records"
             in (await nacos.ask("ConfigQueryRequest", dataId="a", group="DEFAULT_GROUP"))[1]["message"]
         )
-        await nacos.over()
         status, found = await run_doctor(healthy)
         assert (status, found["replicas"]) == (
             1,

@@ -8,6 +8,7 @@ import contextlib
 import pytest
 import structlog.testing
 from aiohttp import web
+from tests.support.kubernetes.rollbook_processes import Sidecar
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.network.ports import free_port
 from tests.support.registry.catalog import an_entry, key_of
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.slow
 
 WAIT = 60
 JAVA = "Nacos-Java-Client:v2.5.1"
+GO = "Nacos-Go-Client:v2.2.7"
 RELOAD = "/nacos/v2/core/loader/reloadCurrent"
 
 
@@ -175,7 +177,7 @@ async def test_a_nacos_client_keeps_its_instance_and_holds_up_drains(three, stac
 
     allow_moves()
     await old.hear("ConnectResetRequest")
-    await old.over()  # the client ignores the request, so the replica insists
+    await old.close()
     await stack.enter_async_context(pod.register(an_entry(2)))
     assert not await pod.barrier(key_of("orders"), timeout=1)
     await until(lambda: three[1].ports() == [1, 2], WAIT)
@@ -185,6 +187,35 @@ async def test_a_nacos_client_keeps_its_instance_and_holds_up_drains(three, stac
     await new.close()
     assert faults == []
     assert await pod.barrier(key_of("orders"), timeout=30)
+
+
+@pytest.mark.parametrize("agent", [JAVA, pytest.param(GO, marks=pytest.mark.thorough)], ids=["java", "go"])
+async def test_a_relayed_nacos_client_keeps_its_instance(three, stack, allow_moves, agent):
+    async def connect_through_relay(replica):
+        """Each relay knows only one replica, so that the test chooses where the client arrives."""
+        port = free_port(1000)
+        sidecar = Sidecar(replica.address, None, NACOS_PORT=str(port), OWNER="pod", IP="10.0.0.1")
+        await (await stack.enter_async_context(sidecar)).wait_for_log_event("serving")
+        client = await stack.enter_async_context(connected(port + 1000, clientVersion=agent))
+        assert (await client.register(1))[1]["success"]
+        return client
+
+    await add_idle_clients(three[2], stack)
+    old = await connect_through_relay(three[2])
+    await until(lambda: all(replica.ports() == [1] for replica in three), WAIT)
+    faults = watch_health(three, [1])
+
+    allow_moves()
+    await (old.hear("ConnectResetRequest") if agent == JAVA else old.over())
+    await old.close()
+    await until(lambda: len(three[2].server.nacos_grpc) == 2, WAIT)
+    new = await connect_through_relay(three[1])
+    (connection,) = three[1].server.nacos_grpc
+    assert connection.peer.pod is not None
+    await until(lambda: all(replica.catalog.get_lease(connection.lease_id) for replica in three), WAIT)
+    assert faults == []
+    await new.close()
+    await until(lambda: not any(replica.ports() for replica in three), 10)
 
 
 async def test_risky_clients_stay_and_a_pinned_client_is_left_alone(three, stack, allow_moves):
@@ -229,6 +260,6 @@ async def test_reload_current_keeps_the_given_number_of_connections(start, stack
     assert await registry.text(f"{RELOAD}?count=-1") == "success"
     assert not any(stream.reset_requested for stream in registry.server.nacos_grpc.list_streams())
     assert await registry.text(f"{RELOAD}?count=1") == "success"
-    await leaves.hear("ConnectResetRequest")
+    await leaves.over()
     await until(lambda: len(registry.server.nacos_grpc) == 1, WAIT)
     assert len(registry.catalog.get_service(key_of("orders")).instances) == 1

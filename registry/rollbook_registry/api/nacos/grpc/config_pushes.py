@@ -159,6 +159,15 @@ class GrpcConfigListener(ConfigListener):
         self._schedule_repeat(key, 0)
         self._queue_push(key, config.record.md5 if config is not None else "")
 
+    def prompt_to_listen_again(self) -> None:
+        """Announce a change to every configuration, immediately before the stream is terminated.
+
+        The Go SDK before 2.3.0 does not restore its listeners when it reconnects. After a push, however, it
+        retries its listen request until one succeeds, which can only happen on the new connection.
+        """
+        for key, state in self.configs.items():
+            self._push_change(key, state.notified)
+
     def _schedule_repeat(self, key: ConfigKey, retries: int) -> None:
         delay = compute_backoff(retries, MIN_REPEAT_DELAY, MAX_REPEAT_DELAY)
         self._repeats[key] = _Repeat(self._clock() + delay, retries)

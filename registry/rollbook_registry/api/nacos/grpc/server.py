@@ -30,7 +30,6 @@ from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_common.program.pacing import paced, run_paced
-from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.audit_events import audit_grpc_request, track_grpc_request
@@ -84,14 +83,11 @@ MAX_UNREAD_PUSH_BYTES: Final = 16 * 1024 * 1024
 _QUEUED_MESSAGE_OVERHEAD: Final = 256
 _QUEUE_CHECK_BYTES: Final = 256 * 1024
 
-DRAIN_TIMEOUT: Final = 2.0
-"""Seconds to wait for clients to disconnect during shutdown."""
+RECONNECT_TIME: Final = 2.0
+"""Seconds that drains allow for a client to connect again after `NacosGrpcServer.shed_connections`."""
 
-RESET_TIMEOUT: Final = 1.0
-"""Seconds after which the stream of a client that was asked to move is terminated, if it is still open."""
-
-_MOVABLE_SDKS: Final = ("Nacos-Java-Client", "Nacos-Go-Client")
-"""The SDKs that are known to register and subscribe again promptly. The Python SDK takes up to 30 seconds."""
+_JAVA_SDK: Final = "Nacos-Java-Client"
+_GO_SDK: Final = "Nacos-Go-Client"
 
 SILENCE_CHECK_INTERVAL: Final = 1.0
 
@@ -140,6 +136,10 @@ class NacosStream:
     later streams are secondary and receive copies of its messages. A stream from another process is
     rejected (see `shared_connections`).
 
+    A client that is moved must receive either a ``ConnectResetRequest`` or the end of its stream, never both.
+    The Java SDK queues a reconnection for each, and the second one closes the connection on which it has just
+    registered. That looks like a shutdown, so its instances would be removed.
+
     Attributes:
         transport: The underlying HTTP/2 connection.
         ip: The address of the client that opened the stream.
@@ -167,6 +167,7 @@ class NacosStream:
         self.identity: ClientIdentity | None = None
         self.watches: dict[tuple[Role, str, tuple[str, ...]], CredentialWatch | None] = {}
         self._unchecked_bytes = 0
+        self._checks_since_reset = 0
 
     @property
     def is_writing(self) -> bool:
@@ -210,13 +211,13 @@ class NacosStream:
     def send_server_request(self, message: msgspec.Struct) -> None:
         self.send_payload(messages.encode_message(message))
 
-    def terminate_stream(self, reason: str) -> None:
+    def terminate_stream(self, reason: str, *, drop_unsent: bool = True) -> None:
         """End the stream with an error status, so that the client sees a broken connection.
 
         A normal close is not enough for nacos-sdk-python. It ignores the close, and its health check on the
         same channel mistakes the "unregistered" error for success.
         """
-        self._call.finish_call(GrpcStatus.UNAVAILABLE, reason, drop_unsent=True)
+        self._call.finish_call(GrpcStatus.UNAVAILABLE, reason, drop_unsent=drop_unsent)
         # Defer the cleanup, because this method can be called while the subscriptions are sending pushes.
         asyncio.get_running_loop().call_soon(self.handle_end, reason)
 
@@ -228,9 +229,17 @@ class NacosStream:
 
     @property
     def is_movable(self) -> bool:
+        """Whether the client is known to restore its state promptly after a move.
+
+        The Python SDK takes up to 30 seconds. The Go SDK before 2.3.0 takes up to five minutes to restore its
+        configuration listeners, and it reports the same version as later releases.
+        """
         if self.connection is None or self.reset_requested or self.secondary_streams:
             return False
-        return self.connection.peer.user_agent.startswith(_MOVABLE_SDKS)
+        agent = self.connection.peer.user_agent
+        if agent.startswith(_GO_SDK):
+            return not self.connection.config_listener.configs
+        return agent.startswith(_JAVA_SDK)
 
     def list_subscribers(self) -> list[Subscriber]:
         return self.connection.list_subscribers() if self.connection is not None else []
@@ -239,14 +248,41 @@ class NacosStream:
         return [self.connection.config_listener] if self.connection is not None else []
 
     def ask_to_move(self) -> None:
-        """Ask the client to reconnect, and terminate its stream if it stays. Its instances are kept."""
+        """Make the client reconnect while this replica continues to serve. Its instances are kept.
 
-        def terminate_if_open() -> None:
-            if self.connection is not None:
-                self.terminate_stream("the client was asked to reconnect")
+        Only the Java SDK acts on a request to reconnect. It uses this connection until the new one is ready,
+        so there is no deadline.
+        """
+        if self.connection is None or self.reset_requested:
+            return
+        if self.connection.peer.user_agent.startswith(_JAVA_SDK):
+            self.reset_requested = True
+            request_id = self._server.next_request_id()
+            self.send_server_request(
+                messages.ConnectReset(request_id=request_id, connection_id=self.connection.id)
+            )
+        else:
+            self.force_to_move("the client was asked to reconnect")
 
-        self._server.send_connect_reset(self)
-        asyncio.get_running_loop().call_later(RESET_TIMEOUT, terminate_if_open)
+    def force_to_move(self, reason: str) -> None:
+        """Terminate the stream, and keep the client's instances while it reconnects."""
+        if self.connection is None:
+            return
+        self.reset_requested = True
+        needs_prompt = self.connection.peer.user_agent.startswith(_GO_SDK)
+        if needs_prompt:
+            self.connection.config_listener.prompt_to_listen_again()
+        self.terminate_stream(reason, drop_unsent=not needs_prompt)
+
+    def note_health_check(self) -> None:
+        """Disconnect a client that has ignored the request to reconnect.
+
+        The Java SDK sends no health checks while it is reconnecting, but one can cross the request.
+        """
+        if self.reset_requested:
+            self._checks_since_reset += 1
+            if self._checks_since_reset > 1:
+                self.force_to_move("the client ignored the request to reconnect")
 
     def refuse_setup(self) -> None:
         self._call.finish_call(GrpcStatus.OK)
@@ -346,7 +382,6 @@ class NacosGrpcServer:
         self._last_request_id = 0
         self._stopping = False
         self._unavailable_reason = ""
-        self._all_disconnected = asyncio.Event()
         context.subscription_sources.append(self.iter_subscriptions)
         context.client_sources.append(self.iter_connected_clients)
         context.shed_connections = self.shed_connections
@@ -397,31 +432,28 @@ class NacosGrpcServer:
         return await self._port.load_connection_factory()
 
     async def drain_connections(self) -> None:
-        """Ask all clients to reconnect elsewhere and wait for them to leave. Their instances are kept."""
+        """Send all clients elsewhere, and accept no new ones. Their instances are kept."""
         self._stopping = True
-        await self._wait_for_clients_to_leave()
+        await self._disconnect_clients("the registry is stopping")
 
     async def turn_clients_away(self, reason: str) -> None:
         """Reject all requests until `accept_clients` is called, and send the clients elsewhere."""
         self._unavailable_reason = reason
-        await self._wait_for_clients_to_leave()
-        # A client that ignores the request must not keep its instances alive through this replica.
-        for stream in list(self._streams.values()):
-            stream.terminate_stream(reason)
+        await self._disconnect_clients(reason)
 
     def accept_clients(self) -> None:
         self._unavailable_reason = ""
 
-    async def _wait_for_clients_to_leave(self) -> None:
-        self.reset_connections()
-        if self._streams:
-            self._all_disconnected.clear()
-            await wait_for_event(self._all_disconnected, DRAIN_TIMEOUT)
+    async def _disconnect_clients(self, reason: str) -> None:
+        # This replica cannot wait for a slow client, so it must not ask first (see `NacosStream`).
+        for stream in self._streams.values():
+            stream.force_to_move(reason)
+        await asyncio.sleep(0)  # lets the deferred cleanup detach the leases
 
     def reset_connections(self) -> None:
         """Ask all clients to reconnect, which may move them to another replica."""
         for stream in self._streams.values():
-            self.send_connect_reset(stream)
+            stream.ask_to_move()
 
     async def shed_connections(self, keep: int) -> None:
         """Ask all but ``keep`` clients to reconnect, and hold up drains while they do."""
@@ -434,22 +466,13 @@ class NacosGrpcServer:
                 stream.ask_to_move()
                 note_effect()
         finally:
-            asyncio.get_running_loop().call_later(RESET_TIMEOUT + NacosStream.resubscribe_time, stack.close)
+            asyncio.get_running_loop().call_later(RECONNECT_TIME + NacosStream.resubscribe_time, stack.close)
 
     async def close(self) -> None:
-        self._stopping = True
-        for stream in list(self._streams.values()):
-            stream.terminate_stream("the registry is stopping")
+        await self.drain_connections()
         await self._port.close()
 
-    def send_connect_reset(self, stream: NacosStream) -> None:
-        if stream.connection is not None:
-            stream.reset_requested = True
-            stream.send_server_request(
-                messages.ConnectReset(request_id=self._next_request_id(), connection_id=stream.connection.id)
-            )
-
-    def _next_request_id(self) -> str:
+    def next_request_id(self) -> str:
         self._last_request_id += 1
         return str(self._last_request_id)
 
@@ -483,7 +506,7 @@ class NacosGrpcServer:
             sent_at = previous.get(transport)
             if sent_at is None or sent_at < connection.last_active_at:
                 self._detections_sent_at[transport] = now
-                stream.send_server_request(messages.ClientDetection(request_id=self._next_request_id()))
+                stream.send_server_request(messages.ClientDetection(request_id=self.next_request_id()))
             elif now - sent_at < settings.nacos_detect_timeout:
                 self._detections_sent_at[transport] = sent_at
             else:
@@ -514,6 +537,7 @@ class NacosGrpcServer:
             return make_error_response(problem, None)
         stream.connection.record_activity(self._clock())
         if request.type == "HealthCheckRequest":
+            stream.note_health_check()
             return messages.HealthCheckResponse()
         return await self._dispatch_request(request, stream, stream.connection)
 
@@ -792,8 +816,6 @@ class NacosGrpcServer:
         self._secondary_count -= len(secondary_streams)
         for secondary in secondary_streams:
             secondary.terminate_stream("the client's primary stream has ended")
-        if not self._streams:
-            self._all_disconnected.set()
 
 
 def _decode_stream_message(data: bytes) -> Payload:

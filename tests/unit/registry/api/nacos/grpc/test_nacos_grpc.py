@@ -718,15 +718,10 @@ async def test_instances_survive_a_registry_restart(start):
     async with connected(registry.server.grpc_port) as stays, connected(registry.server.grpc_port) as leaves:
         await stays.register(1)
         await leaves.register(2)
-        ending = asyncio.create_task(registry.server.nacos_grpc.drain_connections())
-        _, body = await leaves.hear("ConnectResetRequest")
-        (own,) = {c.id for c in registry.server.nacos_grpc} & {body["connectionId"]}
-        assert own
+        await registry.server.nacos_grpc.drain_connections()
         await leaves.close()
-        await until(lambda: len(registry.server.nacos_grpc) == 1)
         kind, body = await stays.ask("ServerCheckRequest")
         assert (kind, body["errorCode"]) == ("ErrorResponse", 300)
-        await ending
         await registry.server.__aexit__(None, None, None)
         assert await stays.over() is grpc.StatusCode.UNAVAILABLE
     assert registered_ports(registry) == [1, 2]
@@ -846,14 +841,6 @@ async def test_client_is_registered_again_after_its_lease_expired(registry, conn
     connection._last_renewed_at -= 5
     await raw.ask("HealthCheckRequest")
     assert registered_ports(registry) == [1]
-
-
-async def test_reset_asks_a_client_to_reconnect(registry, connect):
-    raw = await connect()
-    (connection,) = registry.server.nacos_grpc
-    registry.server.nacos_grpc.reset_connections()
-    _, body = await raw.hear("ConnectResetRequest")
-    assert body["connectionId"] == connection.id
 
 
 async def test_rejected_registration_after_expiry_is_retried(start):

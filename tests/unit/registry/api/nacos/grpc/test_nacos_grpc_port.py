@@ -147,7 +147,7 @@ async def test_unused_port_is_released_at_shutdown(start):
 
 
 @pytest.mark.slow
-async def test_command_logs_no_goaway_text_and_asks_clients_to_reconnect_when_it_stops(run):
+async def test_command_logs_no_goaway_text_and_disconnects_clients_when_it_stops(run):
     process, serving = await run("--grpc-port", "0")
     _, writer = await asyncio.open_connection("127.0.0.1", serving["grpc"])
     payload = b"I am not a line of a log"
@@ -160,7 +160,7 @@ async def test_command_logs_no_goaway_text_and_asks_clients_to_reconnect_when_it
     async with connected(serving["grpc"]) as raw:
         silent = await raw.stream()
         process.send_signal(signal.SIGTERM)
-        await raw.hear("ConnectResetRequest")
+        await raw.over()
         await raw.close()
         async with asyncio.timeout(TIMEOUT):
             logged = (await process.stderr.read()).splitlines()

@@ -1,0 +1,130 @@
+"""Every way of moving a Nacos client makes it reconnect exactly once, and keeps its instances."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+import pytest
+from tests.support.nacos.grpc_client import connected
+from tests.support.registry.catalog import ORDERS
+from tests.support.registry.servers import until
+
+pytestmark = pytest.mark.slow
+
+JAVA, GO, PYTHON = "Nacos-Java-Client:v2.5.1", "Nacos-Go-Client:v2.2.7", "Nacos-Python-Client:v3.0"
+
+
+async def rebalance(server):
+    for stream in server.list_streams():
+        stream.ask_to_move()
+
+
+async def reload(server):
+    await server.shed_connections(0)
+
+
+async def lose_quorum(server):
+    server.reset_connections()
+
+
+async def become_outdated(server):
+    await server.turn_clients_away("this registry is outdated")
+
+
+async def shut_down(server):
+    await server.drain_connections()
+
+
+WHILE_SERVING = [rebalance, reload, lose_quorum]
+OUT_OF_SERVICE = [become_outdated, shut_down]
+
+
+@pytest.fixture
+async def registry(start):
+    return await start(nacos_grpc=True, grpc_port=0, check_type="none")
+
+
+@pytest.fixture
+def server(registry):
+    return registry.server.nacos_grpc
+
+
+def count_instances(registry):
+    return len(registry.catalog.get_service(ORDERS).instances)
+
+
+async def expect_broken_stream(client):
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await client.hear()
+    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def listen(client, data_ids):
+    contexts = [{"dataId": name, "group": "DEFAULT_GROUP", "tenant": "", "md5": ""} for name in data_ids]
+    _, body = await client.ask("ConfigBatchListenRequest", listen=True, configListenContexts=contexts)
+    assert body["success"]
+
+
+@pytest.mark.parametrize("move", WHILE_SERVING)
+async def test_a_java_client_is_asked_once_and_can_take_its_time(registry, server, move):
+    async with connected(registry.server.grpc_port, clientVersion=JAVA) as client:
+        await client.register(1)
+        (connection,) = server
+        await move(server)
+        await asyncio.sleep(1.5)  # No event marks the absence of a timeout.
+        server.reset_connections()
+        assert (await client.hear("ConnectResetRequest"))[1]["connectionId"] == connection.id
+        # The next message is the push for this subscription, rather than a second request or an error.
+        assert (await client.subscribe())[0] == "SubscribeServiceResponse"
+    await until(lambda: not len(server))
+    assert count_instances(registry) == 1
+
+
+async def test_a_java_client_that_ignores_the_request_is_disconnected(registry, server):
+    async with connected(registry.server.grpc_port, clientVersion=JAVA) as client:
+        await client.register(1)
+        server.reset_connections()
+        await client.hear("ConnectResetRequest")
+        await client.ask("HealthCheckRequest")  # This one may have crossed the request.
+        assert (await client.subscribe())[0] == "SubscribeServiceResponse"
+        await client.ask("HealthCheckRequest")
+        await expect_broken_stream(client)
+    assert count_instances(registry) == 1
+
+
+@pytest.mark.parametrize(
+    ("agent", "move"),
+    [(JAVA, move) for move in OUT_OF_SERVICE]
+    + [(agent, move) for agent in (GO, PYTHON) for move in WHILE_SERVING + OUT_OF_SERVICE],
+)
+async def test_a_stream_is_terminated_without_a_request_to_reconnect(registry, server, agent, move):
+    async with connected(registry.server.grpc_port, clientVersion=agent) as client:
+        await client.register(1)
+        (connection,) = server
+        lease = registry.catalog.get_lease(connection.lease_id)
+        last_heartbeat = lease.last_heartbeat
+        await move(server)
+        await expect_broken_stream(client)
+        assert len(server) == 0
+    assert count_instances(registry) == 1
+    assert lease.last_heartbeat >= last_heartbeat + registry.server.settings.nacos_reconnection - 0.001
+
+
+@pytest.mark.parametrize(("agent", "is_movable"), [(JAVA, True), (GO, False)])
+async def test_rebalancing_spares_a_go_client_with_listeners(registry, server, agent, is_movable):
+    async with connected(registry.server.grpc_port, clientVersion=agent) as client:
+        (stream,) = server.list_streams()
+        assert stream.is_movable
+        await listen(client, ["a"])
+        assert stream.is_movable == is_movable
+
+
+@pytest.mark.parametrize("move", [reload, lose_quorum, *OUT_OF_SERVICE])
+async def test_a_go_client_that_must_leave_is_prompted_to_listen_again(registry, server, move):
+    data_ids = {f"config-{number}" for number in range(500)}  # more than fit into a flow control window
+    async with connected(registry.server.grpc_port, clientVersion=GO) as client:
+        await listen(client, data_ids)
+        await move(server)
+        assert {(await client.hear("ConfigChangeNotifyRequest"))[1]["dataId"] for _ in data_ids} == data_ids
+        await expect_broken_stream(client)
