@@ -7,7 +7,7 @@ every replica that it can reach and compares the digests.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -20,6 +20,8 @@ from rollbook_common.program.tables import format_table
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+_SERVING_RANKS: Final = ("provisional", "ready")
+
 
 @api_command("cluster")
 @output_option
@@ -29,6 +31,8 @@ async def show_cluster(api: ApiClient, output: str) -> None:
     The command gets the list of replicas from the registry that it connects to, and then queries each replica
     on the same port. If a replica is unreachable, for example because you are using port forwarding, its row
     shows what the first registry reports about it.
+
+    Exits with 1 if any replica is out of service.
     """
     first = await api.fetch_json("/cluster", ClusterView, scoped=False)
     statuses = await fetch_replica_views(api, first)
@@ -37,6 +41,22 @@ async def show_cluster(api: ApiClient, output: str) -> None:
         [_select_status_fields(status) for _, status in sorted(statuses.items())],
         lambda: format_cluster_status(statuses, first.ordinal),
     )
+    if states := _find_replicas_out_of_service(statuses, first):
+        raise click.ClickException(
+            "; ".join(f"replica {n} is out of service: {state}" for n, state in sorted(states.items()))
+        )
+
+
+def _find_replicas_out_of_service(statuses: Mapping[int, ClusterView], first: ClusterView) -> dict[int, str]:
+    """Return the state of each replica that is not serving, using ``first`` for any that did not respond."""
+    states = {n: _format_replica_state(status) for n, status in statuses.items() if not status.ready}
+    # After a scale-down, a replica still lists the removed peers, which had the highest ordinals.
+    configured = sorted([first.ordinal, *(peer.ordinal for peer in first.members)])[: first.replicas]
+    for peer in first.members:
+        is_serving = peer.heard and peer.rank in _SERVING_RANKS and not peer.is_outdated
+        if peer.ordinal in configured and peer.ordinal not in statuses and not is_serving:
+            states[peer.ordinal] = _format_peer_state(peer, first.streams.get(peer.ordinal))
+    return states
 
 
 async def fetch_replica_views(api: ApiClient, first: ClusterView) -> dict[int, ClusterView]:
@@ -106,6 +126,8 @@ def _format_peer_state(peer: MemberView, owned: StreamView | None) -> str:
         return f"unreachable for {owned.orphaned:.0f} s"
     if peer.is_outdated:
         return "not ready (behind_store)"
+    if peer.heard and peer.rank not in _SERVING_RANKS:
+        return "not ready (starting)"
     return "connected" if peer.linked else "one-way connection" if peer.heard else "unreachable"
 
 

@@ -306,10 +306,12 @@ async def test_replicas_are_shown_side_by_side(tmp_path):
         assert verdict == "The replicas' instance lists are in sync.\n"
 
         await three[0].stop()
+        await until(lambda: not three[2].replication.describe_cluster().members[0].heard)
         output = await asyncio.to_thread(
             CliRunner().invoke, main, ["--at", f"{hosts[2]}:{port}", "cluster"], catch_exceptions=False
         )
         assert "Replicas that are unreachable from this machine: 0." in output.output
+        assert (output.exit_code, "replica 0 is out of service" in output.stderr) == (1, True)
 
 
 async def test_cluster_command_reports_standalone_mode(registry):
