@@ -579,7 +579,8 @@ class Client:
             group: Group of the configuration.
             tag: Tag that selects a gray release.
             known: A version that the caller has cached. If it is still current, the registry does not resend
-                the content.
+                the content. A replica that may have missed changes cannot replace it, so also pass a cached
+                version of a configuration that does not exist.
 
         Raises:
             Problem: 400 ``bad_value`` if an argument is invalid, or 503 ``client_closed`` if the client is

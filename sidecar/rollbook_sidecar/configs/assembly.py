@@ -13,7 +13,7 @@ from rollbook_sidecar.configs.cache import ConfigCache
 from rollbook_sidecar.configs.delivery_status import StatusReporter
 from rollbook_sidecar.configs.disk_cache import ConfigCopies
 from rollbook_sidecar.configs.file_writer import ConfigDirectory
-from rollbook_sidecar.configs.mounted_files import ConfigFiles
+from rollbook_sidecar.configs.mounted_files import ConfigFiles, read_mounted_versions
 from rollbook_sidecar.configs.reload import ApplicationReloader, make_reload_function
 
 if TYPE_CHECKING:
@@ -35,6 +35,13 @@ class ConfigService:
     def __init__(self, settings: SidecarSettings, client: Client, metrics: SidecarMetrics) -> None:
         self._client = client
         self._restored_contact = 0.0
+        directory = None
+        if settings.config_files and settings.configs_dir is not None:
+            directory = ConfigDirectory(
+                settings.configs_dir,
+                int(settings.configs_mode, 8),
+                mount_points=[unquote(point) for point in settings.configs_mount_points],
+            )
         self.cache = ConfigCache(
             client,
             max_configs=settings.max_configs,
@@ -42,23 +49,19 @@ class ConfigService:
             first_answer_timeout=settings.first_lookup_timeout,
             clock=time.monotonic,
             default_tag=settings.configs_tag,
+            mounted=read_mounted_versions(settings.config_files, directory) if directory else None,
         )
         client.listen(self.cache.handle_client_event)
         self._copies = self._open_copies(settings.copies_dir, settings) if settings.copies_dir else None
         self._reloader: ApplicationReloader | None = None
         self.files: ConfigFiles | None = None
-        if settings.config_files and settings.configs_dir is not None:
-            directory = ConfigDirectory(
-                settings.configs_dir,
-                int(settings.configs_mode, 8),
-                mount_points=[unquote(point) for point in settings.configs_mount_points],
-            )
+        if directory is not None:
             if settings.configs_reload:
                 target = parse_reload_target(
                     settings.configs_reload, "--configs-reload", allows_pid_file=True
                 )
                 self._reloader = ApplicationReloader(
-                    make_reload_function(target, settings.configs_dir), directory.note_reload_done
+                    make_reload_function(target, directory.path), directory.note_reload_done
                 )
             self.files = ConfigFiles(
                 settings.config_files,

@@ -13,14 +13,14 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING
 
 from rollbook import events
-from rollbook.configs import ConfigRef
+from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem, copy_problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from rollbook.client import Client
-    from rollbook.configs import ConfigSubscription, ConfigVersion
+    from rollbook.configs import ConfigSubscription
     from rollbook.model.configs import ConfigKey
 
 
@@ -76,6 +76,21 @@ def _count_bytes(version: ConfigVersion | None) -> int:
     return len(version.content or b"") if version is not None else 0
 
 
+def _choose_known_version(saved: ConfigVersion | None, mounted: ConfigVersion | None) -> ConfigVersion | None:
+    """Return the version with which to resume a watch after a restart.
+
+    A replica that cannot reach its store can confirm the version that a client knows, but cannot replace it.
+    The known version must therefore not be older than either the saved copy or the mounted file.
+    """
+    if saved is None or mounted is None:
+        return saved or mounted
+    if saved.md5 == mounted.md5:
+        return saved
+    # Either can be the newer version, depending on when the sidecar stopped. A client that knows of a
+    # deletion accepts a response only from a replica that is current, so let such a replica decide.
+    return ConfigVersion()
+
+
 class ConfigCache:
     """An LRU cache of watched configurations.
 
@@ -85,6 +100,8 @@ class ConfigCache:
             exceeds this limit.
         first_answer_timeout: how long the first read of a configuration waits for the registry.
         default_tag: the gray release tag for requests that do not specify one.
+        mounted: the versions in the files that an earlier process wrote. They are not served unless the
+            registry confirms them, because someone may have edited the files.
     """
 
     def __init__(
@@ -96,6 +113,7 @@ class ConfigCache:
         first_answer_timeout: float,
         clock: Callable[[], float],
         default_tag: str = "",
+        mounted: Mapping[ConfigKey, ConfigVersion] | None = None,
     ) -> None:
         self._client = client
         self._max_configs = max_configs
@@ -104,6 +122,7 @@ class ConfigCache:
         self._clock = clock
         self._start = clock()
         self._default_tag = default_tag
+        self._mounted = {self.make_ref(key): version for key, version in (mounted or {}).items()}
         self._configs: OrderedDict[ConfigRef, CachedConfig] = OrderedDict()
         self._size = 0  # total size of all cached content
         self._unanswered: set[ConfigRef] = set()
@@ -236,7 +255,7 @@ class ConfigCache:
             listener(cached.ref)
 
     def _follow(
-        self, ref: ConfigRef, known: ConfigVersion | None = None, last_confirmed: float = 0.0
+        self, ref: ConfigRef, saved: ConfigVersion | None = None, last_confirmed: float = 0.0
     ) -> CachedConfig:
         if len(self._configs) >= self._max_configs and not self._drop_oldest():
             raise Problem(
@@ -245,10 +264,11 @@ class ConfigCache:
                 "are in use",
                 accepted="fewer configurations in use at the same time, or a higher --max-configs",
             )
-        cached = self._configs[ref] = CachedConfig(ref, known)
+        cached = self._configs[ref] = CachedConfig(ref, saved)
         cached.last_confirmed = last_confirmed
         self._size += cached.size
         namespace, group, data_id = ref.key
+        known = _choose_known_version(saved, self._mounted.pop(ref, None))
         cached.subscription = self._client.follow_config(
             data_id, namespace=namespace, group=group, tag=ref.tag, known=known
         )

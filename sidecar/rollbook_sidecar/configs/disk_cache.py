@@ -39,13 +39,18 @@ MAX_COPY_BYTES: Final = 8 * 1024 * 1024
 
 
 class ConfigCopy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A configuration as it is stored on disk."""
+    """A configuration as it is stored on disk.
+
+    ``text`` is ``None`` if the configuration does not exist, which keeps a lagging replica from bringing it
+    back after a restart. Earlier releases cannot decode such a copy and skip it, whereas they would mistake
+    an empty string for content.
+    """
 
     namespace: str
     group: str
     data_id: str
     tag: str = ""
-    text: str
+    text: str | None
     md5: str
     version: int
     format: str = ""
@@ -73,7 +78,7 @@ def encode_copy(ref: ConfigRef, version: ConfigVersion) -> bytes:
         group=group,
         data_id=data_id,
         tag=tag,
-        text=version.text or "",
+        text=version.text,
         md5=version.md5,
         version=version.version,
         format=version.format,
@@ -227,7 +232,7 @@ class ConfigCopies:
 
     def _replace_copy(self, ref: ConfigRef, version: ConfigVersion | None, room: float) -> None:
         path = self._directory / self._get_file_name(ref)
-        if version is None or not version.exists:
+        if version is None:
             self._saved.pop(ref, None)
             path.unlink(missing_ok=True)
             return

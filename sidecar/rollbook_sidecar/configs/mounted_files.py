@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from rollbook.configs import ConfigVersion
+from rollbook.model.configs import compute_md5
 from rollbook_sidecar.configs.core.unavailable_configs import KnownConfig, plan_files
 from rollbook_sidecar.configs.file_writer import DATA_LINK
 from rollbook_sidecar.discovery.cache_file import describe_os_error
@@ -35,6 +37,23 @@ WAITING_INTERVAL: Final = 1.0
 """Seconds between checks while files are missing. Connection errors emit no event, so they are polled."""
 
 MAX_LOGGED_REASONS: Final = 20
+
+
+def read_mounted_versions(
+    files: tuple[ConfigFile, ...], directory: ConfigDirectory
+) -> dict[ConfigKey, ConfigVersion]:
+    """Return the versions that an earlier process wrote. A missing optional file stands for a deletion."""
+    written = directory.read_files({file.path: str(file.config) for file in files})
+    if written is None:
+        return {}
+    versions = {file.config: ConfigVersion() for file in files if file.optional}
+    for file in files:
+        content = written.get(file.path)
+        if content is not None:
+            # An edited file may not be valid UTF-8, but then no registry confirms its hash either.
+            text = content.decode(errors="replace")
+            versions[file.config] = ConfigVersion(text=text, md5=compute_md5(content))
+    return versions
 
 
 class ConfigFiles:
@@ -89,7 +108,8 @@ class ConfigFiles:
         """Whether the files on disk differ from the last write."""
         self._logged_reasons: set[str] = set()
         self._changed = asyncio.Event()
-        self._may_be_in_use = any(self._find_config(config).is_restored for config in self._configs)
+        known = [self._find_config(config) for config in self._configs]
+        self._may_be_in_use = any(c.is_restored and c.version is not None and c.version.exists for c in known)
         """Whether an application may have read earlier files, even if they have been deleted since."""
         cache.listeners.append(self._note_change)
         cache.pin(cache.make_ref(config) for config in self._configs)

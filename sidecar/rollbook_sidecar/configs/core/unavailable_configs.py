@@ -66,12 +66,16 @@ def plan_files(
     for file in files:
         version, problem, is_restored = find_config(file.config)
         old = written.get(file.path) if written is not None else None
+        is_omitted = file.optional and written is not None and old is None
+        # A restored version may be older than the files, so it cannot replace, remove, or bring back a file.
+        may_restore = old is None and not is_omitted and (accepts_restored or problem is not None)
+        if is_restored and not may_restore:
+            version = None
         content = version.content if version is not None else None
         is_absent = version is not None and content is None
-        may_restore = old is None and (accepts_restored or problem is not None)
-        if content is not None and (not is_restored or may_restore):
+        if content is not None:
             plan.contents[file.path] = content
-        elif file.optional and (is_absent or (written is not None and old is None)):
+        elif is_omitted or (file.optional and is_absent):
             continue
         elif old is not None:
             plan.contents[file.path] = old

@@ -1,10 +1,11 @@
 """Tests for the sidecar's on-disk configuration cache."""
 
+import msgspec
 import pytest
 
 from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.model.configs import make_config_key
-from rollbook_sidecar.configs.disk_cache import ConfigCopies, decode_copy, encode_copy
+from rollbook_sidecar.configs.disk_cache import ENVELOPE, ConfigCopies, decode_copy, encode_copy
 
 SECRET = "password: hunter2"
 APP, OTHER = (ConfigRef(make_config_key(name)) for name in ("app.yaml", "other.yaml"))
@@ -49,12 +50,12 @@ async def test_versions_survive_a_restart(copies, versions, tmp_path):
     assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
 
 
-async def test_copy_is_removed_after_deletion_or_unsubscription(copies, versions):
+async def test_deletion_is_saved_and_unsubscription_removes_the_copy(copies, versions):
     await save(copies, APP, OTHER)
     versions[APP] = ConfigVersion(version=4)  # deleted
     del versions[OTHER]  # unsubscribed
     await save(copies, APP, OTHER)
-    assert load(copies).versions == {}
+    assert load(copies).versions == {APP: versions[APP]}
 
 
 async def test_copies_are_written_only_if_they_differ(copies, versions, tmp_path):
@@ -105,6 +106,16 @@ def test_format_stays_byte_identical():
     version = ConfigVersion(text="a", md5="0cc175b9c0f1b6a831c399e269772661", version=1)
     assert decode_copy(data) == (OTHER, version)
     assert encode_copy(OTHER, version) == data
+
+
+def test_earlier_releases_do_not_mistake_a_deletion_for_content():
+    class EarlierCopy(msgspec.Struct):
+        text: str
+
+    data = encode_copy(OTHER, ConfigVersion())
+    assert decode_copy(data) == (OTHER, ConfigVersion())
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.msgpack.decode(ENVELOPE.unwrap(data), type=EarlierCopy)
 
 
 async def test_failed_save_is_retried(copies, tmp_path):

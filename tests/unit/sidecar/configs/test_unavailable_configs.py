@@ -72,3 +72,15 @@ def test_content_from_the_disk_cache_never_replaces_a_file():
     refused = old._replace(problem=Problem("store_unavailable", "not now"))
     assert plan("a", None, a=refused).contents == {"a": b"old"}
     assert plan("a", {"a": b"new"}, a=refused).contents == {"a": b"new"}
+
+
+def test_disk_cache_neither_removes_nor_brings_back_an_optional_file():
+    deleted, old = ABSENT._replace(is_restored=True), known_config("old", is_restored=True)
+    assert plan("a?", {"a": b"new"}, a=deleted, accepts_restored=True) == ({"a": b"new"}, [], [])
+    assert plan("a?", {}, a=old, accepts_restored=True) == ({}, [], [])
+
+
+def test_saved_deletion_lets_the_application_start_only_if_the_registry_is_unavailable():
+    deleted = ABSENT._replace(is_restored=True)
+    assert plan("a?", None, a=deleted).missing
+    assert plan("a?", None, a=deleted, accepts_restored=True) == ({}, [], [])
