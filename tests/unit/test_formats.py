@@ -26,6 +26,7 @@ from tests.support.storage.format_samples import (
 )
 from tests.support.storage.record_exports import parse_export
 
+from rollbook.configs import ConfigRef, ConfigVersion
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef
 from rollbook.model.records import Check
@@ -44,6 +45,7 @@ from rollbook_registry.replication.core import digest_encoding, messages, peer_h
 from rollbook_registry.storage.core import codec
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.sqlite.store import SqliteStore
+from rollbook_sidecar.configs.disk_cache import decode_copy
 from rollbook_sidecar.discovery import cache_file
 
 
@@ -67,6 +69,7 @@ def test_files_from_the_first_release_are_decoded_completely():
     sent = msgspec.msgpack.decode(golden("peer-messages"), type=list[bytes])
     assert [messages.decode_peer_message(data) for data in sent] == MESSAGES
     assert cache_file.decode_cache_file(golden("lists")) == LISTS
+    assert decode_copy(golden("deleted-config")) == (ConfigRef(CONFIG), ConfigVersion())
     exported = parse_export(golden("records.jsonl")).records
     assert RECORD_CODEC.decode_records(
         [KeyChange(key, exported[key]) for key, _ in format_samples.changes()]

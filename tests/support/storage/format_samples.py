@@ -2,7 +2,7 @@
 
 ``python -m tests.support.storage.format_samples DIRECTORY`` writes the samples using the version of Rollbook
 on the Python path. The files in ``tests/fixtures/format-1`` were written this way by the first release,
-except for ``configs.jsonl``, which comes from the first version that supported configurations.
+except for ``configs.jsonl`` and ``deleted-config``, which come from the first versions that wrote them.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from tests.support.storage.record_exports import encode_export
 
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.balancing_settings import Balancing
+from rollbook.model.config_versions import ConfigRef, ConfigVersion
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook.model.records import Check, PersistentInstance, ServiceSettings
@@ -55,6 +56,7 @@ from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.core import messages
 from rollbook_registry.replication.core.messages import RefusalReason, ReplicaRank
 from rollbook_registry.storage.sqlite.store import SqliteStore
+from rollbook_sidecar.configs.disk_cache import encode_copy
 from rollbook_sidecar.discovery import cache_file
 from rollbook_sidecar.discovery.cache_file import SavedList
 
@@ -310,6 +312,7 @@ def files() -> dict[str, bytes]:
         "records.jsonl": b"".join(encode_export({change.key: change.value for change in changes()})),
         "configs.jsonl": b"".join(encode_export({change.key: change.value for change in config_changes()})),
         "lists": cache_file.encode_cache_file(LISTS),
+        "deleted-config": encode_copy(ConfigRef(CONFIG), ConfigVersion()),
     }
 
 
