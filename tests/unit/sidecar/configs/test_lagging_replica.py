@@ -47,6 +47,8 @@ class Site:
             await until(lambda: is_confirmed(caller, "app"), WAIT)
             await self.flush(self.ahead, "flushed")
             await self.flush(self.ahead, "initial")
+            # Stopping the sidecar does not stop the thread that writes the files, so let it finish.
+            await until(lambda: caller.sidecar.configs.files.written.get("marker") == b"initial", WAIT)
 
     async def flush(self, registry, marker):
         """Wait until the files reflect everything that the registry has sent so far."""
