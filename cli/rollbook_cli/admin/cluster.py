@@ -125,7 +125,7 @@ def _format_peer_state(peer: MemberView, owned: StreamView | None) -> str:
     if owned is not None and owned.orphaned is not None:
         return f"unreachable for {owned.orphaned:.0f} s"
     if peer.is_outdated:
-        return "not ready (behind_store)"
+        return f"not ready ({peer.why or 'behind_store'})"
     if peer.heard and peer.rank not in _SERVING_RANKS:
         return "not ready (starting)"
     return "connected" if peer.linked else "one-way connection" if peer.heard else "unreachable"

@@ -74,10 +74,7 @@ async def turn_clients_away(
             _log_reason(reason, message)
             parts.long_polls.end_all()
             parts.sessions.redirect_sessions(message)
-        if (grpc := get_grpc_server()) is not None:
-            if reason is None:
-                grpc.accept_clients()
-            else:
+            if (grpc := get_grpc_server()) is not None:
                 await grpc.turn_clients_away(message)
         handled = reason
 

@@ -470,7 +470,9 @@ class RegistryServer(RegistryComponents):
             port = await server.open_grpc_port(self.settings.host, self.settings.grpc_port, self.certificates)
         stack.push_async_callback(server.close)
         self._start_task(server.monitor_silent_clients(), "Nacos gRPC", stack)
-        stack.push_async_callback(server.drain_connections)
+        stack.push_async_callback(
+            lambda: server.drain_connections(has_other_replicas=self._has_serving_peer())
+        )
         self.api.metrics.nacos_connections.set_function(lambda: len(server))
         relays.apis[GRPC_SUBPROTOCOL] = server.load_connection_factory
         self.nacos_grpc, self.grpc_port = server, port
@@ -508,6 +510,10 @@ class RegistryServer(RegistryComponents):
             await stop_task(connecting)
 
         self._stack.push_async_callback(leave_cluster)
+
+    def _has_serving_peer(self) -> bool:
+        replication = self.replication
+        return replication is not None and bool(replication.serving_replicas() - {replication.ordinal})
 
     def _start_rebalancing(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
         from rollbook_registry.app.rebalancing import Rebalancer  # noqa: PLC0415  # only replicas need it

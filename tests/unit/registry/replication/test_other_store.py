@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import structlog.testing
 from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import until
@@ -18,6 +19,12 @@ WAIT = 60
 RIGHT = StorePosition("c", 5, 5, prefix="/shop/", installations=("1a",))
 EMPTY = RIGHT._replace(has_records=False, installations=())
 OLDER = RIGHT._replace(prefix="", installations=())
+
+
+@pytest.fixture(autouse=True)
+def capture_logs():
+    with structlog.testing.capture_logs():
+        yield
 
 
 def find_yielding(positions, comparisons=None, now=0.0):

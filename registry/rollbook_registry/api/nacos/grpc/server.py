@@ -30,6 +30,7 @@ from rollbook_common.nacos import messages
 from rollbook_common.nacos.messages import ErrorCode
 from rollbook_common.nacos.payload import PROTO_MODULE, InvalidPayload, Payload, decode_payload
 from rollbook_common.program.pacing import paced, run_paced
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.api.json_size import MAX_JSON_VALUES, MAX_UNCHECKED_BYTES
 from rollbook_registry.api.nacos import lenient_json
 from rollbook_registry.api.nacos.audit_events import audit_grpc_request, track_grpc_request
@@ -82,6 +83,9 @@ MAX_UNREAD_PUSH_BYTES: Final = 16 * 1024 * 1024
 
 _QUEUED_MESSAGE_OVERHEAD: Final = 256
 _QUEUE_CHECK_BYTES: Final = 256 * 1024
+
+DRAIN_TIMEOUT: Final = 8.0
+"""Seconds that a stopping replica waits for Java clients, whose connection attempts can take 6 seconds."""
 
 RECONNECT_TIME: Final = 2.0
 """Seconds that drains allow for a client to connect again after `NacosGrpcServer.shed_connections`."""
@@ -381,7 +385,7 @@ class NacosGrpcServer:
         self._started_at_ms = int(time.time() * 1000)
         self._last_request_id = 0
         self._stopping = False
-        self._unavailable_reason = ""
+        self._all_disconnected = asyncio.Event()
         context.subscription_sources.append(self.iter_subscriptions)
         context.client_sources.append(self.iter_connected_clients)
         context.shed_connections = self.shed_connections
@@ -431,21 +435,21 @@ class NacosGrpcServer:
     async def load_connection_factory(self) -> Callable[[], GrpcServerConnection]:
         return await self._port.load_connection_factory()
 
-    async def drain_connections(self) -> None:
-        """Send all clients elsewhere, and accept no new ones. Their instances are kept."""
+    async def drain_connections(self, *, has_other_replicas: bool = False) -> None:
+        """Send all clients elsewhere, and accept no new ones. Their instances are kept.
+
+        If there is another replica to move to, Java clients are asked first, because their calls would fail
+        while they have no connection.
+        """
         self._stopping = True
-        await self._disconnect_clients("the registry is stopping")
+        if has_other_replicas and self._streams:
+            self._all_disconnected.clear()
+            self.reset_connections()
+            await wait_for_event(self._all_disconnected, DRAIN_TIMEOUT)
+        await self.turn_clients_away("the registry is stopping")
 
     async def turn_clients_away(self, reason: str) -> None:
-        """Reject all requests until `accept_clients` is called, and send the clients elsewhere."""
-        self._unavailable_reason = reason
-        await self._disconnect_clients(reason)
-
-    def accept_clients(self) -> None:
-        self._unavailable_reason = ""
-
-    async def _disconnect_clients(self, reason: str) -> None:
-        # This replica cannot wait for a slow client, so it must not ask first (see `NacosStream`).
+        """Terminate every stream without asking first (see `NacosStream`), and keep the instances."""
         for stream in self._streams.values():
             stream.force_to_move(reason)
         await asyncio.sleep(0)  # lets the deferred cleanup detach the leases
@@ -515,7 +519,8 @@ class NacosGrpcServer:
     # --- unary calls -----------------------------------------------------------------------------------
 
     async def _handle_unary_call(self, transport: GrpcServerConnection, call: GrpcCall, data: bytes) -> bytes:
-        if reason := self._unavailable_reason:
+        if self._context.availability.store_reason is not None:
+            reason = f"this registry {self._context.availability.description}"
             rejection = self._reject_request("not_ready", ErrorCode.INVALID_SERVER_STATUS, reason)
             return messages.encode_message(rejection)
         return messages.encode_message(await self._process_request(data, transport, call.client_ip))
@@ -718,7 +723,7 @@ class NacosGrpcServer:
         connection.record_activity(self._clock())
 
     def _set_up_connection(self, stream: NacosStream, data: bytes) -> bool:
-        if self._stopping or self._unavailable_reason:
+        if self._stopping or self._context.availability.store_reason is not None:
             return False
         transport = stream.transport
         found = self._decode_connection_setup(stream.ip, data)
@@ -816,6 +821,8 @@ class NacosGrpcServer:
         self._secondary_count -= len(secondary_streams)
         for secondary in secondary_streams:
             secondary.terminate_stream("the client's primary stream has ended")
+        if not self._streams:
+            self._all_disconnected.set()
 
 
 def _decode_stream_message(data: bytes) -> Payload:

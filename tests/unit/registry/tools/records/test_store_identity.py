@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import shutil
 from pathlib import Path
 
 import pytest
+import structlog.testing
 from click.testing import CliRunner
-from tests.support.nacos.grpc_client import connected
+from tests.support.nacos.grpc_client import RawGrpcClient
 from tests.support.network.ports import free_port
 from tests.support.registry.servers import until
 from tests.support.storage.backup_sites import BackupSite, publish, run_doctor, site
@@ -28,6 +28,12 @@ __all__ = ["site"]
 pytestmark = pytest.mark.slow
 
 NAMESPACE = b'{"key":"namespace/shop","value":{}}'
+
+
+@pytest.fixture(autouse=True)
+def capture_logs():
+    with structlog.testing.capture_logs():
+        yield
 
 
 @pytest.fixture
@@ -98,9 +104,9 @@ async def test_an_empty_store_is_not_served_until_the_backup_is_restored(site, e
             ("GET", "/nacos/v1/cs/configs?dataId=a&group=DEFAULT_GROUP"),
         ):
             assert (await registry.exchange(method, path))[0] == 503
-        with pytest.raises(AssertionError):  # the helper expects the server check to succeed
-            async with connected(registry.server.grpc_port):
-                pass
+        nacos = RawGrpcClient(registry.server.grpc_port)
+        assert "is missing its records" in (await nacos.ask("ServerCheckRequest"))[1]["message"]
+        await nacos.close()
         assert (await run_doctor(registry))[0] == 1
         await site.back_up("--backup-keep=1", status=1)
 

@@ -81,6 +81,18 @@ async def test_a_java_client_is_asked_once_and_can_take_its_time(registry, serve
     assert count_instances(registry) == 1
 
 
+async def test_a_stopping_replica_serves_a_java_client_until_it_has_moved_to_a_peer(registry, server):
+    async with connected(registry.server.grpc_port, clientVersion=JAVA) as client:
+        await client.register(1)
+        draining = asyncio.create_task(server.drain_connections(has_other_replicas=True))
+        await client.hear("ConnectResetRequest")
+        await asyncio.sleep(2.5)  # No event marks the absence of a timeout.
+        assert (await client.subscribe())[0] == "SubscribeServiceResponse"
+        assert not draining.done()
+    await asyncio.wait_for(draining, 5)
+    assert count_instances(registry) == 1
+
+
 async def test_a_java_client_that_ignores_the_request_is_disconnected(registry, server):
     async with connected(registry.server.grpc_port, clientVersion=JAVA) as client:
         await client.register(1)
