@@ -78,6 +78,9 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
     def fetch_status():
         return json.loads(registry.call("GET", "/installation"))["backups"]
 
+    def has_logged(target, text):
+        return text in kubectl("logs", target, check=False)
+
     with installed(helm, *options):
         registry = connect()
         store_data(registry)
@@ -98,12 +101,22 @@ def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, ku
         kubectl("delete", "pvc", "--selector", "app.kubernetes.io/instance=rollbook", "--timeout=120s")
         assert kubectl("get", "pvc", "-o", "name").split() == ["persistentvolumeclaim/rollbook-backups"]
 
-        upgrade(helm, *scheduled)
-        registry = connect()
-        assert registry.request("GET", STORED[0])[0] == 404
-        wait_until(lambda: "lost its data" in fetch_status()["failure"], what="a refused backup", seconds=120)
+        upgrade(helm, *scheduled, wait=False)
+        wait_until(
+            lambda: has_logged("rollbook-registry-0", "empty_store"), what="a refusal", seconds=240, every=1
+        )
+        assert InstalledRegistry(kubectl).replica(0).request("GET", STORED[0])[0] == 503
+        wait_until(
+            lambda: has_logged("service/rollbook-backups", "lost its data"),
+            what="a refused backup",
+            seconds=120,
+            every=1,
+        )
 
         assert "add user/alice" in follow("--input /backups")
+        kubectl("rollout", "status", "statefulset/rollbook-registry", "--timeout=120s", timeout=150)
+        kubectl("rollout", "status", "deployment/rollbook-operator", "--timeout=120s", timeout=150)
+        registry = connect()
         wait_until(
             lambda: registry.nacos("POST", "/auth/login", **ALICE)[0] == 200, what="a login", seconds=30
         )

@@ -15,6 +15,7 @@ import time
 import pytest
 
 from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS
 from scenes import etcd
 from scenes.callers import count_successes, failed_requests, start_traffic
@@ -196,7 +197,8 @@ def assert_every_replica_returns(registry, responses):
 def export_settled_records(registry):
     """Return the exported records, without their count and the publisher's configurations."""
     records = map(json.loads, registry.records("export").splitlines())
-    return [record for record in records if "/" in record["key"] and ".txt/" not in record["key"]]
+    # After a rollback, the previous version exports the store's identity as a record.
+    return [r for r in records if "/" in r["key"] and ".txt/" not in r["key"] and r["key"] != IDENTITY_KEY]
 
 
 def has_settled(kubectl, tag):

@@ -37,6 +37,10 @@ CASES = {
         {"rollbook_cluster_ready{%s}": "0x20"},
         {"rollbook_cluster_ready{%s}": "0 1x20"},
     ),
+    "RollbookOutOfService": (
+        {"rollbook_store_out_of_service{%s}": "1x20"},
+        {"rollbook_store_out_of_service{%s}": "1 0x20"},
+    ),
     "RollbookNoMajority": (
         {"rollbook_cluster_majority{%s}": "0x20"},
         {"rollbook_cluster_majority{%s}": "1x20"},

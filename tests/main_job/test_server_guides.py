@@ -94,8 +94,9 @@ async def server():
 @pytest.mark.parametrize("remedy", ["restore", "restore before the start", "accept"])
 async def test_a_corrupted_database_is_repaired_while_clients_keep_their_configurations(server, remedy):
     async def request(method, path="/configs/app.yaml", data=None):
-        url, login = f"http://127.0.0.1:{server.ports['http']}{path}", aiohttp.BasicAuth("nacos", PASSWORD)
-        async with http.request(method, url, data=data, auth=login) as response:
+        url = f"http://127.0.0.1:{server.ports['http']}{path}"
+        headers = {"Authorization": aiohttp.encode_basic_auth("nacos", PASSWORD)}
+        async with http.request(method, url, data=data, headers=headers) as response:
             return response.status
 
     async def read_file():

@@ -79,6 +79,14 @@ groups:
         annotations:
           summary: A registry replica cannot update its local copy of etcd
           description: If {{ $labels.instance }} restarts while etcd is down, its records will be stale or missing. Check its data volume.
+      - alert: RollbookOutOfService
+        expr: min by (job, namespace) (rollbook_store_out_of_service{job="rollbook"}) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The registry rejects all clients because of its store
+          description: The store is empty or belongs to another installation, so every request fails with status 503. Look for the out_of_service event in the registry's logs, and then correct its settings or restore a backup.
       - alert: RollbookStoreFails
         expr: increase(rollbook_store_operations_total{job="rollbook",outcome!~"committed|conflict|closed"}[5m]) > 0
         for: 1m

@@ -214,6 +214,11 @@ class RegistryComponents:
             "Number of runs of `rollbook-records import` that are in progress or were interrupted",
             lambda: len(self.unfinished_imports.start_times),
         )
+        metrics.add_gauge(
+            "rollbook_store_out_of_service",
+            "1 if the registry rejects all clients because its store is outdated, empty, or the wrong one",
+            lambda: self.availability.store_reason is not None,
+        )
         if self.backups is not None:
             self.backups.add_gauges(metrics)
         metrics.add_labelled_gauge(

@@ -20,7 +20,7 @@ Earlier versions read it as an empty list of logouts. With a kind of its own, th
 unreadable after a rollback, and would refuse to import their own backups.
 """
 
-RECREATED_KEYS: Final = frozenset({CLAIM_KEY, IDENTITY_KEY, *RESERVED_KEYS})
+RECREATED_KEYS: Final = frozenset({CLAIM_KEY, *RESERVED_KEYS})
 """The records that return with the same value if the store is lost, so their presence proves nothing."""
 
 _GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token", *RECREATED_KEYS})

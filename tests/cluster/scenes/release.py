@@ -27,8 +27,8 @@ WITHOUT_RESOURCES = ROOT / "tests/cluster/released/rollbook-0.1.0.tgz"
 """An older chart, whose operator has no permissions for custom resources."""
 
 
-def upgrade(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> None:
-    """Install or upgrade Rollbook with images built from this checkout, and wait until it is ready."""
+def upgrade(helm: Callable[..., Any], *more: str, chart: Path = CHART, wait: bool = True) -> None:
+    """Install or upgrade Rollbook with images built from this checkout, and by default wait for it."""
     helm(
         *(
             "upgrade",
@@ -40,7 +40,7 @@ def upgrade(helm: Callable[..., Any], *more: str, chart: Path = CHART) -> None:
             "--create-namespace",
         ),
         *("--set", "image.tag=dev", "--set", "image.pullPolicy=IfNotPresent", *more),
-        *("--wait", "--timeout", "240s"),
+        *(("--wait", "--timeout", "240s") if wait else ()),
         timeout=300,
     )
 

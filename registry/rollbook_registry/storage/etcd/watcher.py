@@ -36,7 +36,12 @@ from rollbook_registry.storage.etcd.core import json_codec
 from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
 from rollbook_registry.storage.etcd.loader import RecordLoader
 from rollbook_registry.storage.etcd.paging import RecordPages
-from rollbook_registry.storage.generated_records import RECREATED_KEYS, are_all_generated, is_generated
+from rollbook_registry.storage.generated_records import (
+    IDENTITY_KEY,
+    RECREATED_KEYS,
+    are_all_generated,
+    is_generated,
+)
 from rollbook_registry.storage.unfinished_imports import IMPORT_MARKERS, REFILL_PREFIX
 
 if TYPE_CHECKING:
@@ -330,6 +335,9 @@ class EtcdWatcher:
             for key, value in page:
                 if key in recreated:
                     continue
+                # Only `rollbook-records` gives an identity to a store without records, to accept the loss.
+                if key == IDENTITY_KEY.encode():
+                    return False
                 # If a known generated record has survived, the other records were deleted deliberately.
                 if not is_generated(key.decode(errors="replace")) or synced.has_value(key, value):
                     return False

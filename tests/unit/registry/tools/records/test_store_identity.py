@@ -108,6 +108,7 @@ async def test_an_empty_store_is_not_served_until_the_backup_is_restored(site, e
         assert "is missing its records" in (await nacos.ask("ServerCheckRequest"))[1]["message"]
         await nacos.close()
         assert (await run_doctor(registry))[0] == 1
+        assert "rollbook_store_out_of_service 1" in await registry.text("/metrics")
         await site.back_up("--backup-keep=1", status=1)
 
         await site.run("import", "--replace", given=complete)
@@ -132,6 +133,20 @@ async def test_an_empty_store_is_served_once_it_is_accepted(site, keeps_director
     async with site.registry(backup_dir=site.backups) as registry:
         assert await find_reason(registry) is None
     assert len(site.list_backups()) == 1
+
+
+async def test_a_running_registry_gives_up_the_records_that_etcd_has_lost_once_that_is_accepted(etcd_site):
+    await fill(etcd_site)
+    async with etcd_site.registry() as registry:
+        etcd, store = etcd_site.etcd, registry.server.record_store
+        etcd.cluster, etcd.revision, etcd.history = "78", 1, []
+        etcd.cut_watches()
+        await until(lambda: store.read_position().is_lost)
+        assert await registry.text("/configs/a") == "mine"
+        await etcd_site.run("accept-store")
+        await until(lambda: store.failure is None)
+        assert (await registry.exchange("GET", "/configs/a"))[0] == 404
+        await publish(registry, "a", "new")
 
 
 async def test_a_new_installation_needs_no_extra_step_and_has_no_identity_until_it_is_used(site):
