@@ -60,7 +60,10 @@ def _decode_body(message: bytes) -> Any:
 
 
 class _Application:
-    """A client under test. It subscribes to its own service, which ``publisher`` changes directly."""
+    """A client under test. It subscribes to its own service.
+
+    ``publisher`` updates that service over a direct connection to the registry.
+    """
 
     def __init__(self, client: GrpcClient, publisher: GrpcClient, service: str) -> None:
         self._client = client

@@ -579,8 +579,8 @@ class Client:
             group: Group of the configuration.
             tag: Tag that selects a gray release.
             known: A version that the caller has cached. If it is still current, the registry does not resend
-                the content. A replica that may have missed changes cannot replace it, so also pass a cached
-                version of a configuration that does not exist.
+                the content. A replica that may have missed changes cannot replace this version. Pass it even
+                if it records a deletion, so that such a replica cannot bring the configuration back.
 
         Raises:
             Problem: 400 ``bad_value`` if an argument is invalid, or 503 ``client_closed`` if the client is

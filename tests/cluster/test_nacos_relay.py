@@ -196,7 +196,7 @@ def test_only_the_annotation_is_needed(
 def test_instance_of_an_http_client_stays_healthy_while_its_sidecar_crashes_repeatedly(
     release, cluster, kubectl, namespace
 ):
-    """The test sends no heartbeats, and the kubelet's growing delays add up to more than --remove-after."""
+    """The test sends no heartbeats, and the kubelet's restart backoff adds up to more than --remove-after."""
 
     def call(method, path):
         query = f"namespaceId={namespace}&serviceName=orders&ip={ip}&port=8080"

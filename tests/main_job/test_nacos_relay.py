@@ -184,7 +184,7 @@ async def test_http_client_changes_only_the_instances_at_its_own_address(scene):
     assert scene.instances() == [(POD_IP, True)]
     assert await call("DELETE") == 200
     assert scene.instances() == []
-    # The relay does not lead to the console or the native API.
+    # The relay does not expose the console or the native API.
     assert [(await scene.http("GET", path))[0] for path in ("/console", "/metrics")] == [404, 404]
 
 

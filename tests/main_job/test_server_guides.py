@@ -1,4 +1,4 @@
-"""Follows the guides that set up, back up, and repair a registry on a server, with their own commands."""
+"""Runs the commands from the guides for setting up, backing up, and repairing a registry on a server."""
 
 from __future__ import annotations
 

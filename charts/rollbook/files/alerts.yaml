@@ -86,7 +86,7 @@ groups:
           severity: critical
         annotations:
           summary: The registry rejects all clients because of its store
-          description: The store is empty or belongs to another installation, so every request fails with status 503. Look for the out_of_service event in the registry's logs, and then correct its settings or restore a backup.
+          description: No replica has a usable store, usually because it is empty or belongs to another installation, so every request fails with status 503. Look for the out_of_service event in the registry's logs, and then correct its settings or restore a backup.
       - alert: RollbookStoreFails
         expr: increase(rollbook_store_operations_total{job="rollbook",outcome!~"committed|conflict|closed"}[5m]) > 0
         for: 1m

@@ -32,7 +32,7 @@ async def show_cluster(api: ApiClient, output: str) -> None:
     on the same port. If a replica is unreachable, for example because you are using port forwarding, its row
     shows what the first registry reports about it.
 
-    Exits with 1 if any replica is out of service.
+    Exits with code 1 if any replica is out of service.
     """
     first = await api.fetch_json("/cluster", ClusterView, scoped=False)
     statuses = await fetch_replica_views(api, first)

@@ -56,7 +56,7 @@ async def probe_store(parts: RegistryComponents, lag: StoreLag) -> None:
 async def turn_clients_away(
     parts: RegistryComponents, get_grpc_server: Callable[[], NacosGrpcServer | None]
 ) -> None:
-    """End the existing connections. New requests are rejected wherever they arrive."""
+    """Disconnect clients whenever the store has a problem. Each API rejects new requests on its own."""
     availability, changed = parts.availability, asyncio.Event()
     availability.listeners.append(changed.set)
     handled: OutOfService | None = None

@@ -34,8 +34,8 @@ _REASONS: Final = (OutOfService.WRONG_STORE, OutOfService.EMPTY_STORE, OutOfServ
 class StoreGuard:
     """Compares the store with the evidence that `store_identity` describes, and keeps that evidence current.
 
-    The backups count only if the data directory has no evidence, and only until the store has passed once.
-    A foreign file in the backup directory therefore cannot stop a working registry.
+    The backups are consulted only if the data directory has no evidence, and only until the store first
+    passes the check. A backup from another installation therefore cannot stop a working registry.
     """
 
     def __init__(self, parts: RegistryComponents) -> None:

@@ -88,7 +88,7 @@ def find_backup_evidence(backups: Sequence[BackupFile]) -> Evidence | None:
 
 
 def inspect_backup(path: Path) -> BackupContent:
-    """Check that a backup is complete, which it may not be in a copy of the volume. This needs no key."""
+    """Check that a backup is complete, because copying the volume can truncate it. No key is needed."""
     try:
         stat = path.stat()
         return _read_backup(path, (stat.st_ino, stat.st_size, stat.st_ctime_ns))

@@ -231,7 +231,11 @@ class Replication:
         return self._protocol.membership.serving_replicas(self._registry.now())
 
     def _list_checking_replicas(self) -> set[int]:
-        """Omit the replicas that have a problem with their store, which lists the instances to check."""
+        """Return the replicas that share the health checks.
+
+        The instances to check come from the store, so replicas with a store problem are excluded, unless that
+        would exclude every replica.
+        """
         serving = self.serving_replicas()
         excluded = {n for n, peer in self.membership.peers.items() if peer.store and peer.store.is_outdated}
         if self.store_lag.availability.store_reason is not None:

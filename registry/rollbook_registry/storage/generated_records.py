@@ -16,8 +16,8 @@ CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
 IDENTITY_KEY: Final = f"logout/{0:032}"
 """The record that identifies the store (see `store_identity`).
 
-Earlier versions read it as an empty list of logouts. With a kind of its own, they would report it as
-unreadable after a rollback, and would refuse to import their own backups.
+Earlier versions read it as an empty list of logouts. If it had its own record kind, they would report it as
+unreadable after a rollback and would refuse to import their own backups.
 """
 
 RECREATED_KEYS: Final = frozenset({CLAIM_KEY, *RESERVED_KEYS})

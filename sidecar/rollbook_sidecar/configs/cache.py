@@ -86,8 +86,8 @@ def _choose_known_version(saved: ConfigVersion | None, mounted: ConfigVersion | 
         return saved or mounted
     if saved.md5 == mounted.md5:
         return saved
-    # Either can be the newer version, depending on when the sidecar stopped. A client that knows of a
-    # deletion accepts a response only from a replica that is current, so let such a replica decide.
+    # Either can be the newer version, depending on when the sidecar stopped. Resume as if the configuration
+    # had been deleted, because the client then accepts content only from a replica that is up to date.
     return ConfigVersion()
 
 

@@ -41,9 +41,9 @@ MAX_COPY_BYTES: Final = 8 * 1024 * 1024
 class ConfigCopy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A configuration as it is stored on disk.
 
-    ``text`` is ``None`` if the configuration does not exist, which keeps a lagging replica from bringing it
-    back after a restart. Earlier releases cannot decode such a copy and skip it, whereas they would mistake
-    an empty string for content.
+    ``text`` is ``None`` if the configuration does not exist. Saving this keeps a lagging replica from
+    bringing the configuration back after a restart. Earlier releases skip such a copy because they cannot
+    decode it, whereas they would mistake an empty string for content.
     """
 
     namespace: str

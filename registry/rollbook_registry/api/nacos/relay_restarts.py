@@ -37,8 +37,8 @@ async def remove_exited_applications(registry: Registry, pods: RelayedPods, prob
     """Remove the instances of an application that exits before it has reconnected through its sidecar.
 
     The operator reports such an exit only if the container stops being ready, so the registry also connects
-    to the application's ports. A refused connection is evidence only after an earlier one was accepted,
-    because some network policies refuse connections too.
+    to the application's ports. Some network policies also refuse connections, so a refused probe indicates
+    an exit only if an earlier probe succeeded.
     """
 
     async def check_application(lease_id: LeaseId) -> None:

@@ -114,7 +114,8 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         request: A random number if the sender lags and is asking for a witness, and otherwise 0.
         witnessed: The requests that the sender had received before it last reached etcd.
         is_outdated: Whether the sender is out of service because of its store.
-        reason: The `OutOfService` value for that. Older replicas omit it, and always mean ``behind_store``.
+        reason: Why the sender is out of service, as an `OutOfService` value. Older replicas omit this field,
+            because their only reason is ``behind_store``.
         has_agreed: Whether the sender has ever seen a peer that uses the same store.
         outdated_peers: The replicas that were outdated and have not caught up, even if they have restarted.
     """

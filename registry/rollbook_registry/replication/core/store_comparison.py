@@ -1,8 +1,8 @@
 """Detects a replica that uses a different store from its peers, and decides which side leaves service.
 
-The identity of a store is not enough for this, because a store that the records were moved away from keeps
-it. Replicas therefore also compare the location. The location alone is not enough either, because separate
-etcd servers with the same settings have the same cluster ID.
+Replicas compare both the installation ID and the location (the etcd cluster ID and prefix). The installation
+ID alone is not enough, because the old store keeps it after a move. The location alone is not enough either,
+because separate etcd servers with the same settings have the same cluster ID.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ GRACE_PERIOD: Final = 10.0
 
 
 class StoreComparison:
-    """One replica's view.
+    """Decides whether this replica must leave service because its peers use a different store.
 
-    The side that has records stays in service. If that does not decide, the larger side stays, and then the
-    side that has agreed with a peer before. If nothing distinguishes them, two new replicas both wait.
+    The side that has records stays in service. Ties go to the larger side, and then to the side that has
+    previously seen a peer with the same store. If two new replicas are still tied, both stay out of service.
     """
 
     def __init__(self) -> None:

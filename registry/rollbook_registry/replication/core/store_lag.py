@@ -57,7 +57,7 @@ class StoreLag:
 
     Attributes:
         read_position: Returns this replica's position in etcd, or ``None`` if it does not use etcd.
-        availability: Receives the conclusions.
+        availability: Where this class records its reasons for taking the replica out of service.
         is_moving: Whether this replica uses a different store from its peers on purpose.
     """
 

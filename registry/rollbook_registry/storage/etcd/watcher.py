@@ -335,7 +335,7 @@ class EtcdWatcher:
             for key, value in page:
                 if key in recreated:
                     continue
-                # Only `rollbook-records` gives an identity to a store without records, to accept the loss.
+                # An ID in a store without records means that the loss was accepted with `rollbook-records`.
                 if key == IDENTITY_KEY.encode():
                     return False
                 # If a known generated record has survived, the other records were deleted deliberately.

@@ -1,4 +1,4 @@
-"""Confirms that a store is this installation's, although it is empty or has the ID of another one."""
+"""Accepts a store for this installation, even though it is empty or has another installation's ID."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def accept_store(place: str, settings: StorageSettings, backup_dir: Path |
     if not evidence:
         raise Problem(
             "conflict",
-            "nothing was changed, because neither the data directory nor a backup names an installation; "
+            "nothing was changed, because no installation ID was found in the data directory or in a backup; "
             f"{CHECK_SETTINGS}, and its --backup-dir (with Helm, run the command in service/RELEASE-backups)",
         )
     name = describe_place(place, settings)

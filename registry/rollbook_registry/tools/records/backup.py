@@ -53,7 +53,7 @@ def _lock_directory(directory: Path) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # Reading is enough to lock a file that a command of root has left behind.
+            # The lock file may be owned by root after a run with sudo. Read access is enough to lock it.
             path = directory / LOCK_FILE
             mode = "r" if path.exists() and not os.access(path, os.W_OK) else "a"
             fcntl.flock(stack.enter_context(path.open(mode)), fcntl.LOCK_EX)

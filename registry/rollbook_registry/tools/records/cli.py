@@ -209,7 +209,7 @@ def backup(
 @_make_option(_BACKUP_SETTINGS["backup_dir"], help="Directory that contains the registry's backups, if any.")
 @_add_store_options
 def accept_store_(place: str, *, backup_dir: Path | None, **values: Any) -> None:
-    """Let the registry serve PLACE although it is empty or belongs to another installation.
+    """Let the registry serve PLACE even though it is empty or belongs to another installation.
 
     The registry returns to service without a restart. Clients then delete their copies of any configurations
     that are not in PLACE, so restore a backup instead if you have one.

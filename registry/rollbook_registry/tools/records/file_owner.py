@@ -21,7 +21,7 @@ _REGISTRY_FILES: Final = ("*.db", "*.db-wal", "*.db.*", "records-*.jsonl", EVIDE
 
 @contextlib.contextmanager
 def keep_service_owner(data_dir: Path, directories: Sequence[Path]) -> Iterator[None]:
-    """Change the owner after the block, which also repairs the files that earlier commands have left.
+    """Change the files' owner when the block exits, including any files that earlier commands left behind.
 
     Switching to the service user instead would keep root from reading its own input and key files.
     """
@@ -34,7 +34,7 @@ def keep_service_owner(data_dir: Path, directories: Sequence[Path]) -> Iterator[
     finally:
         for directory in filter(os.path.isdir, {data_dir, *directories}):
             owner = _find_service_user(directory)
-            # The registry can also write to a directory of root through its group.
+            # The registry can also write to a root-owned directory if it is group-writable.
             if owner is None and (directory in missing or directory.stat().st_mode & stat.S_IWGRP):
                 owner = _find_service_user(data_dir)
             if owner is not None:
@@ -53,7 +53,7 @@ def _find_service_user(directory: Path) -> os.stat_result | None:
 
 
 def _change_owner(path: Path, owner: os.stat_result) -> None:
-    """Leave links alone, because the service user could have pointed them at any file of root."""
+    """Leave links alone, because the service user could have pointed them at any root-owned file."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError:
@@ -64,6 +64,6 @@ def _change_owner(path: Path, owner: os.stat_result) -> None:
         if status.st_uid == 0 and not is_hard_link:
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
     except OSError as error:
-        raise OSError(f"cannot give {path} to the registry's user {owner.st_uid}: {error.strerror}") from None
+        raise OSError(f"cannot change the owner of {path} to UID {owner.st_uid}: {error.strerror}") from None
     finally:
         os.close(descriptor)

@@ -181,9 +181,9 @@ class Importer:
         if self.replace and file is not None and not file.parent.is_dir():
             raise Problem(
                 "conflict",
-                f"nothing was imported, because there is no directory {file.parent.absolute()} whose records "
-                f"could be replaced; {CHECK_SETTINGS}. On a new server, first create the directory for the "
-                "registry's user",
+                f"nothing was imported, because the directory {file.parent.absolute()} does not exist; "
+                f"{CHECK_SETTINGS}. On a new server, first create the directory and make the registry's user "
+                "its owner",
             )
         if self.place not in {"", ETCD_PLACE}:
             return
@@ -217,7 +217,7 @@ class Importer:
             )
         if not (self.replace and given and stored) or given in stored:
             return
-        # Copying one installation over another is legitimate, but not if a forgotten option chose the target.
+        # Overwriting another installation is allowed, unless an omitted option may have selected it.
         fault = f"the input belongs to installation {given}, but {place} belongs to {stored[0]}"
         has_registry = evidence is not None and resolve_place(self.place, self.settings) == ETCD_PLACE
         if is_default_place(self.place, self.settings) and not has_registry:
@@ -318,7 +318,7 @@ class Importer:
                 first=[Step([marker], {marker.key: await target.read_value(marker.key)})],
                 last=[Step([KeyChange(key, None)], {}) for key in finished],
             )
-            # The store now continues the installation that the input comes from.
+            # Add the input's installation ID, so that the store matches that installation's backups.
             if wanted.inventory.installation:
                 await add_installations(target.store, [wanted.inventory.installation])
             if self.force and evidence is not None:

@@ -57,8 +57,8 @@ async def open_place(
 ) -> AsyncIterator[EncryptedStore]:
     """Open a store, using the socket of a running registry if there is one.
 
-    Unless ``force`` is set, the store must not belong to another installation than its data directory. With
-    ``needs_records``, it must not be empty either if that directory shows that there were records.
+    Unless ``force`` is set, the store and its data directory must belong to the same installation. With
+    ``needs_records``, an empty store is also rejected if the data directory shows that there were records.
 
     Registries decide which key is used for writing. The command decides only if no registry can be using
     the store: it has locked the file, or it is moving the records that the registries will start with. A move
@@ -205,7 +205,7 @@ async def has_user_data(store: RecordStore) -> bool:
 
 
 def is_default_place(place: str, settings: StorageSettings) -> bool:
-    """Return whether no argument, variable, or settings file has chosen the directory or the prefix."""
+    """Return whether the data directory or etcd prefix was left unspecified, so that its default applies."""
     if place not in {"", ETCD_PLACE} or (context := click.get_current_context(silent=True)) is None:
         return False
     name = "etcd_prefix" if resolve_place(place, settings) == ETCD_PLACE else "data_dir"

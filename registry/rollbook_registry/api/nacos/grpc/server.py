@@ -281,7 +281,8 @@ class NacosStream:
     def note_health_check(self) -> None:
         """Disconnect a client that has ignored the request to reconnect.
 
-        The Java SDK sends no health checks while it is reconnecting, but one can cross the request.
+        The Java SDK sends no health checks while it is reconnecting, but one may already be in flight when
+        the request is sent. Only a second health check shows that the request was ignored.
         """
         if self.reset_requested:
             self._checks_since_reset += 1
@@ -438,8 +439,8 @@ class NacosGrpcServer:
     async def drain_connections(self, *, has_other_replicas: bool = False) -> None:
         """Send all clients elsewhere, and accept no new ones. Their instances are kept.
 
-        If there is another replica to move to, Java clients are asked first, because their calls would fail
-        while they have no connection.
+        If there is another replica to move to, Java clients are asked to reconnect before their streams are
+        terminated, because their calls would fail while they have no connection.
         """
         self._stopping = True
         if has_other_replicas and self._streams:

@@ -36,7 +36,7 @@ public class PodApplication {
         try {
             greeter.who();
         } catch (IllegalStateException stillStarting) {
-            // A provider that is not ready yet has loaded the classes too.
+            // The call loads the classes even if the provider is not ready yet.
         }
     }
 
