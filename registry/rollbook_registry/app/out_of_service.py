@@ -34,7 +34,7 @@ def read_position(parts: RegistryComponents) -> StorePosition | None:
         return None
     return position._replace(
         has_records=position.has_records and not parts.unfinished_imports.is_refilling,
-        installations=parts.record_service.identity.installations,
+        installations=parts.record_service.identity.current.installations,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import structlog
 
 from rollbook.errors import Problem
@@ -15,6 +16,7 @@ from rollbook_registry.storage.store_identity import (
     Evidence,
     add_installations,
     find_mismatch,
+    locate_store,
     read_directory_evidence,
     write_directory_evidence,
 )
@@ -28,7 +30,12 @@ RETRY_INTERVAL: Final = 0.5
 BACKUP_WAIT: Final = 60.0
 """Seconds to wait for the status of the backups, so that a broken backup pod cannot block an installation."""
 
-_REASONS: Final = (OutOfService.WRONG_STORE, OutOfService.EMPTY_STORE, OutOfService.AWAITING_BACKUPS)
+_REASONS: Final = (
+    OutOfService.WRONG_STORE,
+    OutOfService.FORMER_STORE,
+    OutOfService.EMPTY_STORE,
+    OutOfService.AWAITING_BACKUPS,
+)
 
 
 class StoreGuard:
@@ -41,6 +48,7 @@ class StoreGuard:
     def __init__(self, parts: RegistryComponents) -> None:
         self._parts = parts
         self._identity = parts.record_service.identity
+        self._location = locate_store(parts.settings, is_etcd=parts.record_store.is_etcd)
         self._saved: Evidence | None = None
         self._evidence: Evidence | None = None
         self._has_passed = False
@@ -66,18 +74,24 @@ class StoreGuard:
         if parts.record_service.store_state is StoreState.UNKNOWN:
             return False  # Reads of records fail until they have been loaded.
 
-        reason = find_mismatch(identity.installations, self._evidence, has_user_data=identity.has_user_data)
+        reason = find_mismatch(
+            identity.current, self._evidence, location=self._location, has_user_data=identity.has_user_data
+        )
         if parts.settings.store_moved:
             reason = None
         elif self._evidence and parts.unfinished_imports.is_refilling and not self._has_passed:
             reason = reason or OutOfService.EMPTY_STORE
-        elif not (is_complete or identity.installations or identity.has_user_data):
+        elif not (is_complete or identity.current.own_id or identity.has_user_data):
             reason = OutOfService.AWAITING_BACKUPS
 
         if self._evidence and reason is not None and reason not in parts.availability:
-            found = identity.installations[0] if identity.installations else "none"
-            expected, source = self._evidence
-            log.error("store_mismatch", installation=found, expected=expected or "any", according_to=source)
+            log.error(
+                "store_mismatch",
+                installation=identity.current.own_id or "none",
+                expected=self._evidence.installation or "any",
+                last_used=self._evidence.location or "unknown",
+                according_to=self._evidence.source or "the data directory",
+            )
         for each in _REASONS:
             parts.availability.set_reason(each, applies=each is reason)
         self._has_passed |= is_complete and reason is None
@@ -95,23 +109,24 @@ class StoreGuard:
     async def _record_identity(self) -> bool:
         """Give the store an ID if it needs one, and save that ID. Return ``False`` to try again later."""
         parts, identity = self._parts, self._identity
-        if not (identity.installations or identity.has_user_data):
+        if not (identity.current.own_id or identity.has_user_data):
             return True
         # A replica that is not in service yet may still learn from its peers that its store is the wrong one.
         if parts.availability.reason is not None or parts.unfinished_imports.is_refilling:
             return False
         expected = self._evidence.installation if self._evidence else ""
-        if not identity.installations or (expected and expected not in identity.installations):
+        current = identity.current
+        if not current.own_id or (expected and expected not in current.installations):
             try:
                 await add_installations(parts.encrypted_store, [expected])
             except Problem as problem:
                 log.debug("store_identity_not_written", detail=problem.detail)
             return False
-        own = identity.installations[0]
-        if self._saved is None or self._saved.installation != own:
-            self._saved = self._evidence = Evidence(own, "the data directory")
+        evidence = Evidence(current.own_id, location=self._location, placed_at=current.placed_at)
+        if self._saved is None or msgspec.structs.replace(self._saved, source="") != evidence:
+            self._saved = self._evidence = evidence
             try:
-                await asyncio.to_thread(write_directory_evidence, parts.settings.data_dir, own)
+                await asyncio.to_thread(write_directory_evidence, parts.settings.data_dir, evidence)
             except OSError as error:
                 log.warning("records_marker_not_written", detail=str(error))
         return True

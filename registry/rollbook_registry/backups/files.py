@@ -56,6 +56,10 @@ def name_backup(number: int, *, created_at: float, key_id: str) -> str:
     return f"records-{number:06}-{datetime.fromtimestamp(created_at, UTC):%Y%m%dT%H%M%SZ}{key}.jsonl"
 
 
+def is_backup_name(name: str) -> bool:
+    return _NAME_REGEX.fullmatch(name) is not None
+
+
 def list_backups(directory: Path) -> list[BackupFile]:
     """Return the backups in a directory, oldest first. All other files are left alone."""
     backups = []

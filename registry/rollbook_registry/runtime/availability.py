@@ -15,6 +15,7 @@ class OutOfService(StrEnum):
     STOPPING = "leaving"
     OTHER_STORE = "other_store"
     WRONG_STORE = "wrong_store"
+    FORMER_STORE = "former_store"
     EMPTY_STORE = "empty_store"
     NO_RECORDS = "no_records"
     BEHIND_STORE = "behind_store"
@@ -31,6 +32,8 @@ _DESCRIPTIONS: Final = {
     OutOfService.OTHER_STORE: "does not use the same store as the other replicas (check --etcd-endpoints and "
     "--etcd-prefix)",
     OutOfService.WRONG_STORE: "has opened the store of another installation (check --data-dir, --backup-dir, "
+    "--etcd-endpoints and --etcd-prefix, or confirm the change with `rollbook-records accept-store`)",
+    OutOfService.FORMER_STORE: "has opened a store that its records were moved away from (check "
     "--etcd-endpoints and --etcd-prefix, or confirm the change with `rollbook-records accept-store`)",
     OutOfService.EMPTY_STORE: "is missing its records (restore them with `rollbook-records import`, or start "
     "without them with `rollbook-records accept-store`)",

@@ -7,13 +7,17 @@ with, by both the registry and ``rollbook-records``.
 A store lists its own ID first, followed by the IDs that an administrator has accepted for it, for example by
 restoring a backup. A store that has user data but no ID was written by an earlier version or restored from
 one of its backups, so it matches all evidence.
+
+The store that the records were moved away from keeps its ID. To tell it from its successor, a store also
+records when the records were placed in it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from typing import TYPE_CHECKING, Final, NamedTuple
+import time
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -22,6 +26,7 @@ from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.generated_records import IDENTITY_KEY, is_generated
+from rollbook_registry.storage.move_state import describe_etcd
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -29,62 +34,76 @@ if TYPE_CHECKING:
 
     from rollbook_registry.storage.core.codec import UnreadableRecord
     from rollbook_registry.storage.core.interface import RecordStore
+    from rollbook_registry.storage.settings import StorageSettings
 
 EVIDENCE_FILE: Final = "installation"
 MAX_INSTALLATIONS: Final = 64
 _MAX_WRITE_ATTEMPTS: Final = 5
 
 
-class _IdentityRecord(msgspec.Struct):
+class StoreIdentity(msgspec.Struct, frozen=True):
+    """The value of the record. ``placed_at`` is the Unix time of the latest move, restore, or acceptance."""
+
     installations: tuple[str, ...] = ()
+    placed_at: float = 0.0
+
+    @property
+    def own_id(self) -> str:
+        return self.installations[0] if self.installations else ""
 
 
-class Evidence(NamedTuple):
+class Evidence(msgspec.Struct, frozen=True, omit_defaults=True):
     """Proof that this installation has had user data.
 
     Attributes:
         installation: Its ID, or an empty string if the evidence is a backup from an earlier version.
         source: Where the evidence was found, for messages.
+        location: The store that the registry last used, if the evidence comes from its data directory.
+        placed_at: The `StoreIdentity.placed_at` of that store.
     """
 
     installation: str
-    source: str
+    source: str = ""
+    location: str = ""
+    placed_at: float = 0.0
 
 
 def find_mismatch(
-    installations: Sequence[str], evidence: Evidence | None, *, has_user_data: bool
+    identity: StoreIdentity, evidence: Evidence | None, *, location: str, has_user_data: bool
 ) -> OutOfService | None:
-    """Return the reason why a store with these IDs is not the one that the evidence describes."""
+    """Return the reason why the store at ``location`` is not the one that the evidence describes."""
     if evidence is None:
         return None
-    if not installations:
+    if not identity.installations:
         return None if has_user_data else OutOfService.EMPTY_STORE
-    if evidence.installation and evidence.installation not in installations:
+    if evidence.installation and evidence.installation not in identity.installations:
         return OutOfService.WRONG_STORE
+    # In the same location, an older store is a snapshot that someone has restored on purpose.
+    if location != evidence.location and identity.placed_at < evidence.placed_at:
+        return OutOfService.FORMER_STORE
     return None
 
 
-def decode_installations(value: bytes | None) -> tuple[str, ...]:
+def decode_identity(value: bytes | None) -> StoreIdentity:
     try:
-        return msgspec.json.decode(value or b"{}", type=_IdentityRecord).installations
+        return msgspec.json.decode(value or b"{}", type=StoreIdentity)
     except (msgspec.MsgspecError, UnicodeError):
-        return ()  # The registry replaces a corrupted record with the ID from its evidence.
+        return StoreIdentity()  # The registry replaces a corrupted record with the ID from its evidence.
 
 
-async def read_installations(store: RecordStore) -> tuple[str, ...]:
-    return decode_installations(await store.read_value(IDENTITY_KEY))
+async def read_identity(store: RecordStore) -> StoreIdentity:
+    return decode_identity(await store.read_value(IDENTITY_KEY))
 
 
 async def add_installations(store: RecordStore, wanted: Iterable[str]) -> None:
-    """Make a store match these IDs. A store that would still have no ID receives a new one."""
+    """Make a store the current one for these IDs. A store that would still have no ID receives a new one."""
     wanted = list(filter(None, wanted))
     for _ in range(_MAX_WRITE_ATTEMPTS):
         stored = await store.read_value(IDENTITY_KEY)
-        known = decode_installations(stored)
-        if known and set(wanted) <= set(known):
-            return None
-        own, *accepted = dict.fromkeys((*known, *wanted) or [secrets.token_hex(8)])
-        value = msgspec.json.encode(_IdentityRecord((own, *accepted[-MAX_INSTALLATIONS:])))
+        own, *accepted = dict.fromkeys(
+            (*decode_identity(stored).installations, *wanted) or [secrets.token_hex(8)]
+        )
+        value = msgspec.json.encode(StoreIdentity((own, *accepted[-MAX_INSTALLATIONS:]), time.time()))
         try:
             return await store.write_batch([KeyChange(IDENTITY_KEY, value)], expect={IDENTITY_KEY: stored})
         except Problem as problem:
@@ -93,17 +112,24 @@ async def add_installations(store: RecordStore, wanted: Iterable[str]) -> None:
     raise Problem("conflict", "the identity of the store was modified concurrently; try again")
 
 
+def locate_store(settings: StorageSettings, *, is_etcd: bool) -> str:
+    return describe_etcd(settings.etcd_endpoints, settings.etcd_prefix) if is_etcd else "SQLite"
+
+
 def read_directory_evidence(data_dir: Path) -> Evidence | None:
     path = data_dir / EVIDENCE_FILE
     try:
-        installation = path.read_text(encoding="ascii", errors="replace").strip()
+        return msgspec.structs.replace(
+            msgspec.json.decode(path.read_bytes(), type=Evidence), source=str(path)
+        )
     except (FileNotFoundError, NotADirectoryError):
         return None
-    return Evidence(installation, str(path)) if installation else None
+    except (msgspec.MsgspecError, UnicodeError):
+        return Evidence("", str(path))  # A corrupted file still shows that there was user data.
 
 
-def write_directory_evidence(data_dir: Path, installation: str) -> None:
-    ReplaceableFile(data_dir / EVIDENCE_FILE).save_bytes(f"{installation}\n".encode())
+def write_directory_evidence(data_dir: Path, evidence: Evidence) -> None:
+    ReplaceableFile(data_dir / EVIDENCE_FILE).save_bytes(msgspec.json.encode(evidence) + b"\n")
 
 
 class IdentityTracker:
@@ -115,14 +141,14 @@ class IdentityTracker:
     """
 
     def __init__(self) -> None:
-        self.installations: tuple[str, ...] = ()
+        self.current = StoreIdentity()
         self.has_user_data = False
         self.changed = asyncio.Event()
 
     def note_changes(self, changes: Sequence[KeyChange], unreadable: Sequence[UnreadableRecord]) -> None:
         for key, value in changes:
             if key == IDENTITY_KEY:
-                self.installations = decode_installations(value)
+                self.current = decode_identity(value)
                 self.changed.set()
         if not self.has_user_data:
             # Unreadable records may belong to an installation with a longer etcd prefix.

@@ -156,8 +156,9 @@ class EtcdLocationCheck:
                 f"this registry last stored {copy.records} records in {previous}, but the configured etcd "
                 f"{'has none' if count == 0 else 'did not respond'} under the prefix {settings.etcd_prefix}; "
                 "check --etcd-endpoints and --etcd-prefix. To take the records along, run "
-                f"`rollbook-records move {copy_file}` (with Helm, set store.etcd.moved=true). To start "
-                "without them, delete that file",
+                f"`rollbook-records move {copy_file}` with the registry's settings (with Helm, set "
+                "store.etcd.moved=true). To start without them, delete that file, and run "
+                "`rollbook-records accept-store`",
             )
 
     async def _count_etcd_records(self) -> int | None:

@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING
 from rollbook.errors import Problem
 from rollbook_registry.backups.files import find_backup_evidence, list_backups
 from rollbook_registry.storage.generated_records import are_all_generated
-from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_installations
+from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.places import (
     CHECK_SETTINGS,
     check_place_exists,
     describe_place,
     find_directory_evidence,
+    locate_place,
     open_records,
 )
 
@@ -40,8 +41,11 @@ async def accept_store(place: str, settings: StorageSettings, backup_dir: Path |
             raise Problem(
                 "conflict", f"nothing was changed, because an import into {name} is unfinished; repeat it"
             )
-        installations, is_used = await read_installations(opened.store), not are_all_generated(opened.digests)
-        if not any(find_mismatch(installations, each, has_user_data=is_used) for each in evidence):
+        identity, is_used = await read_identity(opened.store), not are_all_generated(opened.digests)
+        location = locate_place(place, settings)
+        if not any(
+            find_mismatch(identity, each, location=location, has_user_data=is_used) for each in evidence
+        ):
             return f"{name} is already the store of this installation"
         await add_installations(opened.store, [each.installation for each in evidence])
     return (

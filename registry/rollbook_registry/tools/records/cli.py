@@ -23,6 +23,7 @@ from rollbook_common.settings.declarations import foreign_config_option, list_se
 from rollbook_common.settings.password_input import read_password
 from rollbook_registry.auth.core.password_rules import check_new_password
 from rollbook_registry.auth.core.user_records import check_username
+from rollbook_registry.backups.files import is_backup_name
 from rollbook_registry.backups.settings import BackupSettings
 from rollbook_registry.storage.core.encryption import KEYS_FLAG
 from rollbook_registry.storage.encrypted_store import find_leftover_files, read_keys_file
@@ -285,6 +286,8 @@ def import_(place: str, *, source: Path | None, dry_run: bool, **values: Any) ->
     If the input is a pipe, new and changed records are buffered in the data directory until they are written.
     """
     options = {name: values.pop(name) for name in ("overwrite", "replace", "keep_unreadable", "force")}
+
+    options["is_restore"] = source is not None and (source.is_dir() or is_backup_name(source.name))
 
     async def work(settings: StorageSettings) -> str:
         with open_input(source, _report) as stream:

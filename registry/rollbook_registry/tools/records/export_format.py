@@ -26,7 +26,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.encryption import NO_KEYS, RESERVED_KEYS, MissingKeyError, read_key_id
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
-from rollbook_registry.storage.store_identity import decode_installations
+from rollbook_registry.storage.store_identity import decode_identity
 from rollbook_registry.tools.records.record_validation import check_imported_record
 
 if TYPE_CHECKING:
@@ -199,7 +199,7 @@ class ExportReader:
         key, value = sys.intern(line.key), self._read_line_value(line)
         self._keys.add(key)
         if key == IDENTITY_KEY:  # After a rollback, an earlier version exports it as an ordinary record.
-            self.installation = next(iter(decode_installations(value)), "")
+            self.installation = decode_identity(value).own_id
             return None
         if not self._keep_unreadable:
             self.notes += [f"line {number}: {note}" for note in check_imported_record(key, value)]

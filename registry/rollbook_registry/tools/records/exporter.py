@@ -28,7 +28,7 @@ from rollbook_registry.storage.core.record_kind import UnreadableReason
 from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
-from rollbook_registry.storage.store_identity import Evidence, decode_installations
+from rollbook_registry.storage.store_identity import Evidence, StoreIdentity, decode_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.export_format import ExportEncoder, ExportReader
 from rollbook_registry.tools.records.inventory import (
@@ -94,7 +94,7 @@ class Exporter:
         self._encoder = ExportEncoder(NO_KEYS if self.plaintext else self._keys)
         self._inventory = Inventory()
         self._checksum = _Checksum()
-        self._installations: tuple[str, ...] = ()
+        self._identity = StoreIdentity()
 
     @property
     def key_id(self) -> str:
@@ -181,8 +181,8 @@ class Exporter:
         lines = []
         for key, value in page:
             if key == IDENTITY_KEY:
-                self._installations = decode_installations(value)
-                self._encoder.installation = next(iter(self._installations), "")
+                self._identity = decode_identity(value)
+                self._encoder.installation = self._identity.own_id
             if key in {ORIGIN_KEY, IDENTITY_KEY} or value is None:
                 continue
             self._inventory.add_record(key, value)
@@ -255,6 +255,9 @@ class Exporter:
             )
 
     def _check_nothing_lost(self, earlier: Inventory, name: str) -> None:
+        evidence = None if earlier.is_unused else Evidence(earlier.installation, name)
+        if self._identity.own_id:
+            self._check_identity(evidence)  # Never advise restoring the backup of another installation.
         if lost := self._inventory.find_suspicious_loss(earlier):
             raise Problem(
                 "conflict",
@@ -263,13 +266,12 @@ class Exporter:
                 "If the change is intended, run `rollbook-records backup` or `export` once with "
                 f"--force{format_list(lost)}",
             )
-        if not earlier.is_unused:
-            self._check_identity(Evidence(earlier.installation, name))
+        self._check_identity(evidence)
 
     def _check_identity(self, evidence: Evidence | None) -> None:
         if not self.accepts_loss:
-            place, has_user_data = describe_place(self.place, self.settings), not self._inventory.is_unused
-            check_identity(place, self._installations, evidence, has_user_data=has_user_data)
+            has_user_data = not self._inventory.is_unused
+            check_identity(self.place, self.settings, self._identity, evidence, has_user_data=has_user_data)
 
     def _read_back(self, file: AtomicFile) -> None:
         """Parse and decrypt the file as an import does, and compare the result with the store's records."""

@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING
 import click
 import xxhash
 
-from rollbook.errors import Problem, bad_value
+from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.core.user_records import USERS
 from rollbook_registry.backups.files import find_newest_good, inspect_backup, list_backups
@@ -28,7 +28,7 @@ from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.generated_records import are_all_generated
 from rollbook_registry.storage.move_state import remove_marker
 from rollbook_registry.storage.sqlite.local_socket import fetch_summary
-from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_installations
+from rollbook_registry.storage.store_identity import add_installations, read_identity
 from rollbook_registry.storage.unfinished_imports import (
     IMPORT_MARKERS,
     REFILL_PREFIX,
@@ -75,7 +75,9 @@ def open_input(
         if source.is_dir():
             backups = list_backups(source)
             if not backups:
-                raise bad_value("--input", str(source), accepted)
+                raise Problem(
+                    "bad_value", f"--input {source} contains no backups: must be {accepted}", field="--input"
+                )
             source = backups[-1].path
             # Never fall back to an older backup because someone has compressed or renamed the newest one.
             newest = max(source.parent.glob("records-[0-9]*.jsonl*"))
@@ -109,6 +111,8 @@ class Importer:
     replace: bool
     keep_unreadable: bool
     force: bool
+    is_restore: bool = False
+    """Whether the input is a scheduled backup."""
 
     async def run(self, stream: IO[bytes], *, dry_run: bool) -> str:
         """Import the records in a stream, and return a summary."""
@@ -137,7 +141,7 @@ class Importer:
                 if file is None:
                     await self._add_stored_counterparts(wanted, target)
                     self._check_input(wanted)
-                    self._check_installations(wanted, await read_installations(target.store))
+                    self._check_installations(wanted, (await read_identity(target.store)).installations)
                 self._check_target(wanted, existing)
                 plan = await self._plan(wanted, target, existing)
                 if dry_run:
@@ -208,7 +212,7 @@ class Importer:
         given, place = wanted.inventory.installation, describe_place(self.place, self.settings)
         evidence = find_directory_evidence(self.place, self.settings)
         resulting = [*stored, given] if given else stored
-        if find_mismatch(resulting, evidence, has_user_data=True):
+        if resulting and evidence and evidence.installation and evidence.installation not in resulting:
             raise Problem(
                 "conflict",
                 f"nothing was imported, because the registry that uses {place} belongs to another "
@@ -217,14 +221,15 @@ class Importer:
             )
         if not (self.replace and given and stored) or given in stored:
             return
-        # Overwriting another installation is allowed, unless an omitted option may have selected it.
+        # Copying an export over another installation is allowed, unless an omitted option may have selected
+        # the target. A scheduled backup, however, is meant to restore its own installation.
         fault = f"the input belongs to installation {given}, but {place} belongs to {stored[0]}"
         has_registry = evidence is not None and resolve_place(self.place, self.settings) == ETCD_PLACE
-        if is_default_place(self.place, self.settings) and not has_registry:
+        if self.is_restore or (is_default_place(self.place, self.settings) and not has_registry):
             raise Problem(
                 "conflict",
-                f"nothing was imported, because {fault}; {CHECK_SETTINGS}, or use --force to replace the "
-                "records of that installation",
+                f"nothing was imported, because {fault}; check --input, and {CHECK_SETTINGS}. To replace "
+                "the records of that installation anyway, use --force",
             )
         self.report(f"warning: {fault}")
 
@@ -309,7 +314,6 @@ class Importer:
         others = [key for key in target.digests if is_import_marker(key) and key != marker.key]
         # --replace also supersedes every other unfinished import, because it determines all records.
         finished = [marker.key, *others] if self.replace else [marker.key]
-        evidence = find_directory_evidence(self.place, self.settings)
         try:
             await target.write_records(
                 keys,
@@ -318,11 +322,7 @@ class Importer:
                 first=[Step([marker], {marker.key: await target.read_value(marker.key)})],
                 last=[Step([KeyChange(key, None)], {}) for key in finished],
             )
-            # Add the input's installation ID, so that the store matches that installation's backups.
-            if wanted.inventory.installation:
-                await add_installations(target.store, [wanted.inventory.installation])
-            if self.force and evidence is not None:
-                await add_installations(target.store, [evidence.installation])
+            await self._continue_installation(wanted, target)
         except BaseException as error:
             self.report(
                 "The import did not finish, so the store may mix old and new records. Each configuration is "
@@ -336,6 +336,18 @@ class Importer:
                 "warning: an earlier import has not finished; repeat it with the same input and options, or "
                 "restore a backup with --replace"
             )
+
+    async def _continue_installation(self, wanted: ImportInput, target: IndexedStore) -> None:
+        """Make the store match the input's installation, unless its records were only merged into another."""
+        given, evidence = wanted.inventory.installation, find_directory_evidence(self.place, self.settings)
+        expected = evidence.installation if evidence is not None else ""
+        stored = (await read_identity(target.store)).installations
+        is_merge = not self.replace and stored and given not in (*stored, expected)
+        installations = [] if is_merge else [given]
+        if self.force:
+            installations.append(expected)
+        if any(installations):
+            await add_installations(target.store, installations)
 
     def _identify_import(self, wanted: ImportInput) -> str:
         """Return an ID that is the same for every import that would finish the work of this one."""

@@ -39,7 +39,7 @@ from rollbook_registry.storage.sqlite.store import RECORDS_FILE
 from rollbook_registry.storage.store_identity import (
     add_installations,
     read_directory_evidence,
-    read_installations,
+    read_identity,
 )
 from rollbook_registry.tools.records.digests import (
     IndexedStore,
@@ -135,7 +135,7 @@ class Mover(NamedTuple):
                 if other is not None:
                     self._check_not_lost(other.digests, records)
                     await self._check_same_installation(installations, other)
-                    installations = (*await read_installations(other.store), *installations)
+                    installations = (*(await read_identity(other.store)).installations, *installations)
                 elif evidence := read_directory_evidence(file.parent):
                     installations = (*installations, evidence.installation)  # The loss is intended.
                 changes = (await self._plan(records, other, baseline)).changes if exists else []
@@ -177,10 +177,10 @@ class Mover(NamedTuple):
 
     async def _read_file_and_identity(self, file: Path) -> tuple[Mapping[str, bytes], tuple[str, ...]]:
         async with self.open_file(file) as opened:
-            return opened.digests, await read_installations(opened.store)
+            return opened.digests, (await read_identity(opened.store)).installations
 
     async def _check_same_installation(self, installations: Sequence[str], other: IndexedStore) -> None:
-        stored = await read_installations(other.store)
+        stored = (await read_identity(other.store)).installations
         if installations and stored and set(stored).isdisjoint(installations) and self.prefer is None:
             raise Problem(
                 "conflict",

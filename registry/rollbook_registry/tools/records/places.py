@@ -27,9 +27,11 @@ from rollbook_registry.storage.sqlite.store import RECORDS_FILE, SqliteStore
 from rollbook_registry.storage.store_factory import make_etcd_store_without_copy
 from rollbook_registry.storage.store_identity import (
     Evidence,
+    StoreIdentity,
     find_mismatch,
+    locate_store,
     read_directory_evidence,
-    read_installations,
+    read_identity,
 )
 from rollbook_registry.tools.records.digests import IndexedStore
 
@@ -83,9 +85,9 @@ async def open_place(
         if store.state is not StoreState.CURRENT:
             raise StoreOpenError(StoreOutcome.NOT_LOADED, "etcd did not respond; check --etcd-endpoints")
         if not force and (evidence := find_directory_evidence(place, settings)):
-            installations = await read_installations(store)
-            is_used = bool(installations) or not needs_records or await has_user_data(store)
-            check_identity(describe_place(place, settings), installations, evidence, has_user_data=is_used)
+            identity = await read_identity(store)
+            is_used = bool(identity.own_id) or not needs_records or await has_user_data(store)
+            check_identity(place, settings, identity, evidence, has_user_data=is_used)
         yield store
     finally:
         await store.close()
@@ -175,24 +177,36 @@ def find_directory_evidence(place: str, settings: StorageSettings) -> Evidence |
     return read_directory_evidence(find_data_directory(place, settings))
 
 
+def locate_place(place: str, settings: StorageSettings) -> str:
+    return locate_store(settings, is_etcd=resolve_place(place, settings) == ETCD_PLACE)
+
+
 def check_identity(
-    place: str, installations: Sequence[str], evidence: Evidence | None, *, has_user_data: bool
+    place: str,
+    settings: StorageSettings,
+    identity: StoreIdentity,
+    evidence: Evidence | None,
+    *,
+    has_user_data: bool,
 ) -> None:
     """Raise 409 ``conflict`` if the store at ``place`` is not the one that the evidence describes."""
-    reason = find_mismatch(installations, evidence, has_user_data=has_user_data)
+    location, name = locate_place(place, settings), describe_place(place, settings)
+    reason = find_mismatch(identity, evidence, location=location, has_user_data=has_user_data)
     if evidence is None or reason is None:
         return
     if reason is OutOfService.EMPTY_STORE:
-        fault = f"{place} has no user data, but {evidence.source} shows that this installation had some"
+        fault = f"{name} has no user data, but {evidence.source} shows that this installation had some"
+    elif reason is OutOfService.FORMER_STORE:
+        fault = f"the records were moved from {name} to {evidence.location}"
     else:
         fault = (
-            f"{place} belongs to installation {installations[0]}, but {evidence.source} belongs to "
+            f"{name} belongs to installation {identity.own_id}, but {evidence.source} belongs to "
             f"installation {evidence.installation}"
         )
     raise Problem(
         "conflict",
-        f"{fault}; {CHECK_SETTINGS}. If this is the right store, restore a backup or run "
-        "`rollbook-records accept-store`",
+        f"{fault}; check the paths, and {CHECK_SETTINGS}. If they are correct, see "
+        "docs/guides/repair-storage.md",
     )
 
 

@@ -20,7 +20,7 @@ from rollbook_registry.app import store_guard
 from rollbook_registry.backups.files import find_newest_good, list_backups
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
-from rollbook_registry.storage.store_identity import EVIDENCE_FILE
+from rollbook_registry.storage.store_identity import EVIDENCE_FILE, read_directory_evidence
 from rollbook_registry.tools.records.cli import main
 
 __all__ = ["site"]
@@ -114,7 +114,7 @@ async def test_an_empty_store_is_not_served_until_the_backup_is_restored(site, e
         await site.run("import", "--replace", given=complete)
         await wait_for_service(registry)
         assert await registry.text("/configs/a") == "mine"
-        await until(lambda: registry.server.record_service.identity.installations)
+        await until(lambda: registry.server.record_service.identity.current.own_id)
     async with site.registry(**settings) as registry:
         assert await find_reason(registry) is None
 
@@ -166,7 +166,7 @@ async def test_an_existing_store_receives_an_identity_that_is_not_a_record(site)
         await until((site.settings["data_dir"] / EVIDENCE_FILE).exists)
     *records, closing = map(json.loads, (await site.export()).splitlines())
     assert [record["key"] for record in records] == ["namespace/shop"]
-    assert closing["installation"] == (site.settings["data_dir"] / EVIDENCE_FILE).read_text().strip()
+    assert closing["installation"] == read_directory_evidence(site.settings["data_dir"]).installation
     await site.back_up()
 
 
@@ -233,6 +233,13 @@ async def test_a_backup_of_another_installation_can_be_copied_but_does_not_pass_
     await fill(other, "theirs")
     await fill(site)
     theirs = await other.export()
+    await other.back_up()
+    for source in (other.backups, *other.backups.glob("records-*")):
+        failed = await site.run("import", "--replace", f"--input={source}", status=1)
+        assert "the input belongs to" in failed.stderr
+    await site.run("import", "--overwrite", given=theirs)
+    failed = await site.run("backup", f"--backup-dir={other.backups}", status=1)
+    assert "belongs to installation" in failed.stderr
     assert "warning: the input belongs to" in (await site.run("import", "--replace", given=theirs)).stderr
     async with site.registry() as registry:
         assert await registry.text("/configs/a") == "theirs"
@@ -242,6 +249,25 @@ async def test_a_backup_of_another_installation_can_be_copied_but_does_not_pass_
     await site.run("import", "--replace", "--force", given=theirs)
     async with site.registry() as registry:
         assert await registry.text("/configs/a") == "theirs"
+
+
+@pytest.mark.parametrize("way", ["move", "import"])
+async def test_the_prefix_from_before_a_move_is_served_only_once_it_is_accepted(etcd_site, way):
+    site = etcd_site
+    await fill(site)
+    if way == "move":
+        await site.run("move", site.settings["data_dir"] / "etcd-copy.db", "--etcd-prefix=/new/")
+    else:
+        await site.run("import", "--force", "--etcd-prefix=/new/", given=await site.export())
+    async with site.registry(etcd_prefix="/new/") as registry:
+        await publish(registry, "a", "newer")
+        await until(lambda: "/new/" in read_directory_evidence(site.settings["data_dir"]).location)
+    assert "were moved from" in (await site.run("export", status=1)).stderr
+    async with site.registry() as registry:
+        assert await find_reason(registry) == "former_store"
+        await site.run("accept-store")
+        await wait_for_service(registry)
+        assert await registry.text("/configs/a") == "mine"
 
 
 async def test_the_identity_moves_with_the_records(etcd_site, tmp_path):
