@@ -33,6 +33,7 @@ from rollbook_registry.storage.core.encryption import (
 from rollbook_registry.storage.core.interface import KeyChange, RecordStore, StoreState
 from rollbook_registry.storage.disk_space import MOVE_LEFTOVER_PATTERNS
 from rollbook_registry.storage.etcd.core.copy_names import ETCD_COPY_FILE
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.sqlite.store import RECORDS_FILE
 
 if TYPE_CHECKING:
@@ -123,10 +124,14 @@ class EncryptedStore(RecordStore):
         return NO_KEY if self.encryption is None else self.encryption.write_key
 
     def describe(self, leftover_files: list[str]) -> EncryptionStatus:
+        records = {key_id: count for key_id, count in self._counts.items() if count}
+        # Exports do not count the store's identity either. It matters only if nothing else needs its key.
+        if records.get(identity_key := self.key_ids.get(IDENTITY_KEY, ""), 0) > 1:
+            records[identity_key] -= 1
         return EncryptionStatus(
             keys=self.keys.ids,
             write_key=self.write_key,
-            records={key_id: count for key_id, count in self._counts.items() if count},
+            records=records,
             history=HISTORY_ERASED if self.encryption is None else self.encryption.history,
             leftover_files=leftover_files,
             has_outdated_copy=self.inner.has_outdated_copy,

@@ -13,14 +13,17 @@ if TYPE_CHECKING:
 CLAIM_KEY: Final = f"namespace/{CLAIM_NAMESPACE}"
 """The record in which an operator claims the registry for its Kubernetes cluster."""
 
-IDENTITY_KEY: Final = f"logout/{0:032}"
+IDENTITY_KEY: Final = "logout/" + "1d" * 16
 """The record that identifies the store (see `store_identity`).
 
 Earlier versions read it as an empty list of logouts. If it had its own record kind, they would report it as
 unreadable after a rollback and would refuse to import their own backups.
 """
 
-RECREATED_KEYS: Final = frozenset({CLAIM_KEY, *RESERVED_KEYS})
+ACCEPTED_LOSS_KEY: Final = "logout/" + "ac" * 16
+"""Tells running registries that an empty etcd is intended. It is a logout record for the same reason."""
+
+RECREATED_KEYS: Final = frozenset({CLAIM_KEY, IDENTITY_KEY, *RESERVED_KEYS})
 """The records that return with the same value if the store is lost, so their presence proves nothing."""
 
 _GENERATED_KEYS: Final = frozenset({"user/nacos", "key/nacos-token", *RECREATED_KEYS})

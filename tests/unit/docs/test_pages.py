@@ -61,6 +61,7 @@ PROGRAMS = {
 }
 
 NOT_RUN = {
+    "sudo": "changes the host; tests/main_job/test_server_guides.py runs these commands in a directory",
     "kubectl": "needs a cluster; tests/cluster/test_manual.py runs the tutorial",
     "helm": "needs a cluster",
     "docker": "needs a container engine and an image registry",

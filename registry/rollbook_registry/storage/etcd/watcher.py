@@ -37,7 +37,7 @@ from rollbook_registry.storage.etcd.core.synced_records import SyncedRecords
 from rollbook_registry.storage.etcd.loader import RecordLoader
 from rollbook_registry.storage.etcd.paging import RecordPages
 from rollbook_registry.storage.generated_records import (
-    IDENTITY_KEY,
+    ACCEPTED_LOSS_KEY,
     RECREATED_KEYS,
     are_all_generated,
     is_generated,
@@ -335,8 +335,7 @@ class EtcdWatcher:
             for key, value in page:
                 if key in recreated:
                     continue
-                # An ID in a store without records means that the loss was accepted with `rollbook-records`.
-                if key == IDENTITY_KEY.encode():
+                if key == ACCEPTED_LOSS_KEY.encode():
                     return False
                 # If a known generated record has survived, the other records were deleted deliberately.
                 if not is_generated(key.decode(errors="replace")) or synced.has_value(key, value):

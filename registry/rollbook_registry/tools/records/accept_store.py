@@ -6,16 +6,19 @@ from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
 from rollbook_registry.backups.files import find_backup_evidence, list_backups
-from rollbook_registry.storage.generated_records import are_all_generated
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.generated_records import ACCEPTED_LOSS_KEY, are_all_generated
 from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.places import (
     CHECK_SETTINGS,
+    ETCD_PLACE,
     check_place_exists,
     describe_place,
     find_directory_evidence,
     locate_place,
     open_records,
+    resolve_place,
 )
 
 if TYPE_CHECKING:
@@ -48,6 +51,8 @@ async def accept_store(place: str, settings: StorageSettings, backup_dir: Path |
         ):
             return f"{name} is already the store of this installation"
         await add_installations(opened.store, [each.installation for each in evidence])
+        if resolve_place(place, settings) == ETCD_PLACE and not is_used:
+            await opened.store.write_batch([KeyChange(ACCEPTED_LOSS_KEY, b"{}")])
     return (
         f"{name} is now the store of this installation. To resume scheduled backups, which replace the "
         "earlier ones over time, run `rollbook-records backup --force`"

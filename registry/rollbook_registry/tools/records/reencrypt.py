@@ -23,6 +23,7 @@ from rollbook_registry.storage.core.interface import (
     split_into_batches,
 )
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -57,7 +58,7 @@ async def reencrypt_records(
                 # Rewriting leaves the old values in the history. Record this first, in case of a crash.
                 await store.write_state(EncryptionState(first, HISTORY_PENDING))
                 await _rewrite_records(store, sorted(outdated))
-                rewritten.update(outdated)
+                rewritten.update(outdated - {IDENTITY_KEY})
                 has_erased = False
                 continue
 
