@@ -314,6 +314,8 @@ class Importer:
         others = [key for key in target.digests if is_import_marker(key) and key != marker.key]
         # --replace also supersedes every other unfinished import, because it determines all records.
         finished = [marker.key, *others] if self.replace else [marker.key]
+        # Read the identity first, because a registry assigns one as soon as the first records arrive.
+        stored = (await read_identity(target.store)).installations
         try:
             await target.write_records(
                 keys,
@@ -322,7 +324,7 @@ class Importer:
                 first=[Step([marker], {marker.key: await target.read_value(marker.key)})],
                 last=[Step([KeyChange(key, None)], {}) for key in finished],
             )
-            await self._continue_installation(wanted, target)
+            await self._continue_installation(wanted, target, stored)
         except BaseException as error:
             self.report(
                 "The import did not finish, so the store may mix old and new records. Each configuration is "
@@ -337,11 +339,12 @@ class Importer:
                 "restore a backup with --replace"
             )
 
-    async def _continue_installation(self, wanted: ImportInput, target: IndexedStore) -> None:
+    async def _continue_installation(
+        self, wanted: ImportInput, target: IndexedStore, stored: Sequence[str]
+    ) -> None:
         """Make the store match the input's installation, unless its records were only merged into another."""
         given, evidence = wanted.inventory.installation, find_directory_evidence(self.place, self.settings)
         expected = evidence.installation if evidence is not None else ""
-        stored = (await read_identity(target.store)).installations
         is_merge = not self.replace and stored and given not in (*stored, expected)
         installations = [] if is_merge else [given]
         if self.force:
