@@ -294,7 +294,31 @@ async def test_application_that_exits_before_it_reconnects_is_removed(scene, sid
     assert scene.instances() == [(POD_IP, True)]
     application.close()
     await until(lambda: not scene.instances())
-    await until(lambda: not scene.registry.server.nacos_context.relayed_pods.lost_connections)
+    await until(lambda: not scene.registry.server.nacos_context.relayed_pods.probed_applications)
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "http"])
+@pytest.mark.parametrize("has_operator", [True, False])
+async def test_instance_follows_its_port_while_the_sidecar_is_down(scene, protocol, has_operator):
+    await scene.start(heartbeat_interval=1, unhealthy_after=4, remove_after=5, nacos_reconnection=0)
+    scene.operator.session.heartbeat_interval = 1
+    application = await asyncio.start_server(lambda _, writer: writer.close(), POD_IP, 0)
+    scene.stack.callback(application.close)
+    port = application.sockets[0].getsockname()[1]
+    await scene.report_pod(relay=RELAY_DOWN if has_operator else RELAY_UP)
+    if not has_operator:
+        await scene.operator.aclose(release=False)
+        await until(scene.registry.catalog.groups.nacos_pods.list_unconfirmed_pods)
+    if protocol == "grpc":
+        await register(await scene.connect(), port=port)
+    else:
+        instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": str(port)}
+        await scene.http("POST", "/nacos/v1/ns/instance", **instance)
+    scene.sidecar.process.kill()
+    await asyncio.sleep(6)  # longer than the instance would last without heartbeats
+    assert scene.instances() == [(POD_IP, True)]
+    application.close()
+    await until(lambda: not scene.instances())
 
 
 async def test_application_deregisters_what_it_registered_before_the_sidecar_restarted(scene):

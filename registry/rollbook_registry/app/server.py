@@ -17,10 +17,7 @@ from rollbook_registry.api.http.serving.fast_path import FastPath
 from rollbook_registry.api.http.serving.middleware import make_application
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-from rollbook_registry.api.nacos.relay_restarts import (
-    keep_instances_during_restarts,
-    remove_exited_applications,
-)
+from rollbook_registry.api.nacos.relay_restarts import RelayRestarts
 from rollbook_registry.api.nacos.relay_server import RelayServer
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.out_of_service import probe_store, turn_clients_away
@@ -331,9 +328,9 @@ class RegistryServer(RegistryComponents):
         nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
         relays = RelayServer(nacos_context, authenticator, self.revocations)
         self._stack.callback(relays.close)
-        pods = nacos_context.relayed_pods
-        self._start_task(keep_instances_during_restarts(self.registry, pods), "relay renewals")
-        self._start_task(remove_exited_applications(self.registry, pods, self.prober), "relay probes")
+        restarts = RelayRestarts(self.registry, nacos_context.relayed_pods, self.prober)
+        self._start_task(restarts.follow_pod_reports(), "relay renewals")
+        self._start_task(restarts.probe_applications(), "relay probes")
         serve_grpc = functools.partial(
             self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator), relays
         )

@@ -1,4 +1,13 @@
-"""Decides how long an application's instances remain after the connection to its sidecar is lost."""
+"""Decides how long an application's instances remain while it cannot reach the registry through its sidecar.
+
+The kubelet delays repeated restarts of a sidecar by up to five minutes, so the registry renews the
+application's leases on its behalf. It needs evidence that the application is running, which is either the
+operator's report that the pod is ready or, while the operator is down, an open port.
+
+The operator notices an exit only if the container stops being ready, so the registry also removes the
+instances when their ports close. Some network policies refuse connections too, so a refused probe indicates
+an exit only if an earlier probe succeeded.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +15,7 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Final
 
+from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.bulk_writes import release_soon
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
 from rollbook_registry.naming.model.events import EventReason
@@ -17,7 +27,6 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry
 
 RENEWAL_INTERVAL: Final = 1.0
-"""Seconds between the heartbeats that the registry records for an application whose sidecar is down."""
 
 PROBE_INTERVAL: Final = 0.25
 PROBE_TIMEOUT: Final = 1.0
@@ -25,46 +34,69 @@ MAX_LEASES_PER_ROUND: Final = 32
 """Limits the load if a network failure ends all relayed connections at the same time."""
 MAX_PORTS_PER_LEASE: Final = 4
 
-
-async def keep_instances_during_restarts(registry: Registry, pods: RelayedPods) -> None:
-    while True:
-        await asyncio.sleep(RENEWAL_INTERVAL)
-        if pods.index.list_pods_without_relay():
-            registry.apply(lambda c, now: c.registrations.renew_for_restarting_relays(now))
+HTTP_PROBE_TIME: Final = 30.0
+"""Seconds for which an HTTP client is still probed after its heartbeats may have resumed."""
 
 
-async def remove_exited_applications(registry: Registry, pods: RelayedPods, prober: Prober) -> None:
-    """Remove the instances of an application that exits before it has reconnected through its sidecar.
+class RelayRestarts:
+    """Renews and probes the leases that this replica owns. Both methods run as essential tasks."""
 
-    The operator reports such an exit only if the container stops being ready, so the registry also connects
-    to the application's ports. Some network policies also refuse connections, so a refused probe indicates
-    an exit only if an earlier probe succeeded.
-    """
+    def __init__(self, registry: Registry, pods: RelayedPods, prober: Prober) -> None:
+        self._registry = registry
+        self._pods = pods
+        self._prober = prober
 
-    async def check_application(lease_id: LeaseId) -> None:
+    async def follow_pod_reports(self) -> None:
+        index = self._pods.index
+        while True:
+            await asyncio.sleep(RENEWAL_INTERVAL)
+            without_relay = index.list_pods_without_relay()
+            async for uid in paced(without_relay | index.list_unconfirmed_pods()):
+                now = self._registry.now()
+                for lease in self._registry.catalog.registrations.list_waiting_leases(uid):
+                    # An HTTP client has no connection to lose, so a late heartbeat is the only other sign.
+                    is_late = any(
+                        now - lease.last_heartbeat > e.unhealthy_after / 2 for e in lease.entries.values()
+                    )
+                    if lease.kind.is_http and (uid in without_relay or is_late):
+                        self._pods.start_probing(lease.id, uid, lease.entries, until=now + HTTP_PROBE_TIME)
+                    if uid in without_relay:
+                        self._renew_lease(lease.id)
+
+    async def probe_applications(self) -> None:
+        probed = self._pods.probed_applications
+        while True:
+            await self._pods.has_probed_applications.wait()
+            due = list(itertools.islice(probed, MAX_LEASES_PER_ROUND))
+            await asyncio.gather(*map(self._probe_application, due))
+            if not probed:
+                self._pods.has_probed_applications.clear()
+            await asyncio.sleep(PROBE_INTERVAL)
+
+    async def _probe_application(self, lease_id: LeaseId) -> None:
         # Reinsert the lease at the end, so that the next round starts with the other leases.
-        lost = pods.lost_connections.pop(lease_id)
-        if not is_waiting(lease_id):
+        application = self._pods.probed_applications.pop(lease_id)
+        if not self._is_waiting(lease_id) or self._registry.now() > application.until:
             return
-        pods.lost_connections[lease_id] = lost
+        self._pods.probed_applications[lease_id] = application
         probes = [
-            prober.probe_target(ProbeTarget("tcp", ip, port), timeout=PROBE_TIMEOUT)
-            for ip, port in lost.endpoints[:MAX_PORTS_PER_LEASE]
+            self._prober.probe_target(ProbeTarget("tcp", ip, port), timeout=PROBE_TIMEOUT)
+            for ip, port in application.endpoints[:MAX_PORTS_PER_LEASE]
         ]
         outcomes = {result.outcome for result in await asyncio.gather(*probes)}
+        if not self._is_waiting(lease_id):
+            return
         if ProbeOutcome.PASSED in outcomes:
-            lost.was_listening = True
-        elif lost.was_listening and outcomes == {ProbeOutcome.REFUSED} and is_waiting(lease_id):
-            release_soon(registry, lease_id, EventReason.DETACHED)
+            application.was_listening = True
+            pod = self._pods.index.find_pod(application.pod)
+            if pod is not None and pod.report.silent and not pod.is_stopping:
+                self._renew_lease(lease_id)
+        elif application.was_listening and outcomes == {ProbeOutcome.REFUSED}:
+            release_soon(self._registry, lease_id, EventReason.DETACHED)
 
-    def is_waiting(lease_id: LeaseId) -> bool:
-        lease = registry.catalog.get_lease(lease_id)
+    def _is_waiting(self, lease_id: LeaseId) -> bool:
+        lease = self._registry.catalog.get_lease(lease_id)
         return lease is not None and lease.holder is None
 
-    while True:
-        await pods.has_lost_connections.wait()
-        due = list(itertools.islice(pods.lost_connections, MAX_LEASES_PER_ROUND))
-        await asyncio.gather(*map(check_application, due))
-        if not pods.lost_connections:
-            pods.has_lost_connections.clear()
-        await asyncio.sleep(PROBE_INTERVAL)
+    def _renew_lease(self, lease_id: LeaseId) -> None:
+        self._registry.apply(lambda c, now: c.registrations.renew_waiting_lease(lease_id, now))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -17,7 +18,7 @@ from rollbook_registry.configs.core.gray_release_matching import make_client_id
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from rollbook.model import Entry
+    from rollbook.model import Entry, EntryRef
     from rollbook.model.identifiers import LeaseId
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
@@ -29,10 +30,12 @@ MAX_DENIALS: Final = 1000
 
 
 @dataclass
-class LostConnection:
-    """The endpoints that an application had registered when the connection to its sidecar was lost."""
+class ProbedApplication:
+    """An application whose sidecar may be down (see `relay_restarts`)."""
 
+    pod: str
     endpoints: list[tuple[str, int]]
+    until: float
     was_listening: bool = False
 
 
@@ -76,9 +79,7 @@ class RelayedPod(NamedTuple):
 
     def note_lost_connection(self, lease: LeaseId, entries: Iterable[Entry]) -> None:
         addresses = self.addresses
-        if endpoints := sorted({(entry.ip, entry.port) for entry in entries if entry.ip in addresses}):
-            self.pods.lost_connections[lease] = LostConnection(endpoints)
-            self.pods.has_lost_connections.set()
+        self.pods.start_probing(lease, self.uid, [entry.ref for entry in entries if entry.ip in addresses])
 
     def note_error(self, problem: Problem) -> None:
         """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
@@ -97,15 +98,14 @@ class RelayedPods:
     Attributes:
         connected: The UIDs of the reported pods whose applications have connected at least once.
         recorded_since: The Unix time at which this replica started to record those connections.
-        lost_connections: The gRPC clients whose instances are waiting for the application to reconnect.
     """
 
     def __init__(self, index: NacosPodIndex, clock: Callable[[], float], *, recorded_since: float) -> None:
         self.index = index
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
-        self.lost_connections: dict[LeaseId, LostConnection] = {}
-        self.has_lost_connections = asyncio.Event()
+        self.probed_applications: dict[LeaseId, ProbedApplication] = {}
+        self.has_probed_applications = asyncio.Event()
         self._clock = clock
         self._denials: dict[str, tuple[float, str]] = {}
 
@@ -121,6 +121,13 @@ class RelayedPods:
         pod = self.index.find_pod(uid)
         if pod is not None and not pod.is_stopping:
             self.connected.add(uid)
+
+    def start_probing(
+        self, lease: LeaseId, uid: str, refs: Iterable[EntryRef], *, until: float = math.inf
+    ) -> None:
+        if endpoints := sorted({(ref.ip, ref.port) for ref in refs}):
+            self.probed_applications.setdefault(lease, ProbedApplication(uid, endpoints, until)).until = until
+            self.has_probed_applications.set()
 
     def record_denial(self, uid: str, detail: str) -> None:
         self._denials.pop(uid, None)

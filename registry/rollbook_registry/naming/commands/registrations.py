@@ -138,22 +138,24 @@ class RegistrationCommands:
             )
         self._leases.commit_command(now)
 
-    def renew_for_restarting_relays(self, now: float) -> None:
-        """Renew the leases of the applications that are ready, but cannot send heartbeats without a sidecar.
+    def list_waiting_leases(self, uid: str) -> list[Lease]:
+        """Return this replica's leases for a pod's Nacos instances, unless their client is connected."""
+        groups = filter(None, map(self._groups.get, self._groups.list_pod_endpoints(uid)))
+        ids = {lease_entry.lease for group in groups for lease_entry in group.entries}
+        return [lease for id_ in ids if self._is_waiting(lease := self._leases.by_id[id_])]
 
-        The kubelet delays repeated restarts of a sidecar by up to five minutes. Without a report from the
-        operator, the leases expire as they do after a restart of the registry.
-        """
-        for uid in self._groups.nacos_pods.list_pods_without_relay():
-            groups = filter(None, map(self._groups.get, self._groups.list_pod_endpoints(uid)))
-            for id_ in {lease_entry.lease for group in groups for lease_entry in group.entries}:
-                lease = self._leases.by_id[id_]
-                is_waiting = lease.origin == self._leases.ordinal and lease.holder is None
-                if is_waiting and lease.kind in {LeaseKind.HTTP, LeaseKind.CONNECTION}:
-                    self._leases.record_lease_heartbeat(lease, now)
-                    if lease.kind is LeaseKind.CONNECTION:
-                        lease.last_heartbeat += self._timings.reconnection_grace
-        self._leases.commit_command(now)
+    def renew_waiting_lease(self, id_: LeaseId, now: float) -> None:
+        """Record a heartbeat for an application that cannot send any, because its sidecar is down."""
+        lease = self._leases.by_id.get(id_)
+        if lease is not None and self._is_waiting(lease):
+            self._leases.record_lease_heartbeat(lease, now)
+            if lease.kind is LeaseKind.CONNECTION:
+                lease.last_heartbeat += self._timings.reconnection_grace
+            self._leases.commit_command(now)
+
+    def _is_waiting(self, lease: Lease) -> bool:
+        is_nacos = lease.kind in {LeaseKind.HTTP, LeaseKind.CONNECTION}
+        return is_nacos and lease.origin == self._leases.ordinal and lease.holder is None
 
     def release_lease(self, id_: LeaseId, now: float, reason: EventReason = EventReason.RELEASED) -> None:
         lease = self._leases.by_id.get(id_)
