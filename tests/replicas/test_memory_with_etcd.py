@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import shutil
 
 import pytest
 from tests.support.registry.peak_memory import MAX_MEMORY_RATIO, MeasuredRegistry, Shape, measure_files
+
+from rollbook_registry.storage.generated_records import IDENTITY_KEY
 
 pytestmark = pytest.mark.parametrize(
     "shape",
@@ -54,9 +57,13 @@ async def test_memory_and_disk_are_bounded_while_reloading_different_content(sta
         limit = registry.peak_mib() + MAX_MEMORY_RATIO * shape.mib + BUFFERS_MIB
         await registry.fill(shape)
         registry.stop()
+        key = base64.b64encode(f"/rollbook/{IDENTITY_KEY}".encode()).decode()
+        (identity,) = (await etcd.ask("/v3/kv/range", {"key": key}))["kvs"]
         await etcd.members[0].kill()
         shutil.rmtree(etcd.members[0].directory / "data")
         await etcd.start()
+        # The replica would not serve the content of another installation.
+        await etcd.ask("/v3/kv/put", {"key": key, "value": identity["value"]})
         async with make_registry(tmp_path / "b", etcd) as other:
             await other.fill(shape, edition="second")
         # The new etcd has the same cluster ID, so use compaction to make the replica notice the change.
