@@ -75,7 +75,7 @@ async def turn_clients_away(
             parts.long_polls.end_all()
             parts.sessions.redirect_sessions(message)
             if (grpc := get_grpc_server()) is not None:
-                await grpc.turn_clients_away(message)
+                grpc.turn_clients_away(message)
         handled = reason
 
 

@@ -107,6 +107,8 @@ class RecordService:
     def _apply_committed_changes(self, changes: Sequence[KeyChange]) -> None:
         records, unreadable = self._codec.decode_records(c for c in changes if c.key != IDENTITY_KEY)
         self.identity.note_changes(changes, unreadable)
+        if changes and not (records or unreadable):
+            return  # Only the identity has changed.
         if self.unreadable_keys:
             self.unreadable_keys -= {change.key for change in changes}
         for record in unreadable:

@@ -447,13 +447,13 @@ class NacosGrpcServer:
             self._all_disconnected.clear()
             self.reset_connections()
             await wait_for_event(self._all_disconnected, DRAIN_TIMEOUT)
-        await self.turn_clients_away("the registry is stopping")
+        self.turn_clients_away("the registry is stopping")
 
-    async def turn_clients_away(self, reason: str) -> None:
+    def turn_clients_away(self, reason: str) -> None:
         """Terminate every stream without asking first (see `NacosStream`), and keep the instances."""
-        for stream in self._streams.values():
+        for stream in self.list_streams():
             stream.force_to_move(reason)
-        await asyncio.sleep(0)  # lets the deferred cleanup detach the leases
+            stream.handle_end(reason)  # A stopping replica must detach the leases before it leaves.
 
     def reset_connections(self) -> None:
         """Ask all clients to reconnect, which may move them to another replica."""

@@ -29,7 +29,7 @@ async def lose_quorum(server):
 
 
 async def become_outdated(server):
-    await server.turn_clients_away("this registry is outdated")
+    server.turn_clients_away("this registry is outdated")
 
 
 async def shut_down(server):
