@@ -213,6 +213,7 @@ JOB_WIDE_ALERTS = (
     "SidecarsCutOff",
 )
 AGGREGATED = {
+    "RollbookOutOfService": ("instance",),
     "RollbookServiceDown": ("instance",),
     "RollbookReplicaMissing": ["state"],
     "RollbookOperatorSlow": ["instance", "le"],

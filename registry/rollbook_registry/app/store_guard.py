@@ -65,6 +65,8 @@ class StoreGuard:
         while True:
             changed.clear()
             is_settled = await self._compare_store() and await self._record_identity()
+            if not changed.is_set():
+                self._identity.mark_handled()
             await wait_for_event(changed, None if is_settled else RETRY_INTERVAL)
 
     async def _compare_store(self) -> bool:

@@ -232,6 +232,7 @@ class RecordService:
         end_dry_run()
         await self._store.write_batch(list(map(self._codec.encode_record, changes)))
         self._announce_written(changes)
+        await self.identity.wait_until_handled()
 
     async def write_if_unchanged(
         self, expected: Sequence[RecordChange], changes: Sequence[RecordChange]
@@ -264,6 +265,7 @@ class RecordService:
             ]
             await self._store.write_batch(batch, expect=stored)
         self._announce_written(changes)
+        await self.identity.wait_until_handled()
 
     async def update_record(self, absent: ChangeT, update: Callable[[ChangeT], ChangeT | None]) -> None:
         """Read, modify, and write a record, retrying if it changes concurrently.
@@ -297,5 +299,6 @@ class RecordService:
                 self._announce_written([wanted])
                 for listener in self.update_listeners:
                     listener(current, wanted, unreadable)
+                await self.identity.wait_until_handled()
                 return
         raise Problem("conflict", "the update repeatedly conflicted with concurrent changes; try again")

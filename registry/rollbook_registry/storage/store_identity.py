@@ -23,6 +23,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import ReplaceableFile
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.availability import OutOfService
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.generated_records import IDENTITY_KEY, is_generated
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 EVIDENCE_FILE: Final = "installation"
 MAX_INSTALLATIONS: Final = 64
 _MAX_WRITE_ATTEMPTS: Final = 5
+_MAX_FIRST_WRITE_DELAY: Final = 1.0
 
 
 class StoreIdentity(msgspec.Struct, frozen=True):
@@ -137,13 +139,25 @@ class IdentityTracker:
 
     Attributes:
         has_user_data: Whether the registry has ever received a record that it did not generate.
-        changed: Set whenever one of the other attributes changes.
+        changed: Set whenever ``current`` or ``has_user_data`` changes.
+        is_handled: Cleared by the first user data, and set again once the registry has tried to record an ID.
     """
 
     def __init__(self) -> None:
         self.current = StoreIdentity()
         self.has_user_data = False
         self.changed = asyncio.Event()
+        self.is_handled = asyncio.Event()
+        self._has_handler = False
+
+    def mark_handled(self) -> None:
+        self._has_handler = True
+        self.is_handled.set()
+
+    async def wait_until_handled(self) -> None:
+        """Delay the response to a store's first write, so that even the loss of that write is detected."""
+        if self._has_handler and not self.is_handled.is_set():
+            await wait_for_event(self.is_handled, _MAX_FIRST_WRITE_DELAY)
 
     def note_changes(self, changes: Sequence[KeyChange], unreadable: Sequence[UnreadableRecord]) -> None:
         for key, value in changes:
@@ -155,4 +169,5 @@ class IdentityTracker:
             written = {key for key, value in changes if value is not None and not is_generated(key)}
             if written.difference(record.key for record in unreadable):
                 self.has_user_data = True
+                self.is_handled.clear()
                 self.changed.set()

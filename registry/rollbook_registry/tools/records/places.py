@@ -171,10 +171,11 @@ async def find_known_records(data_dir: Path) -> KnownRecords:
 
 def find_directory_evidence(place: str, settings: StorageSettings) -> Evidence | None:
     """Return the evidence that applies to a place. A database with another name is not a registry's store."""
-    place = resolve_place(place, settings)
-    if place != ETCD_PLACE and Path(place).name != RECORDS_FILE:
-        return None
-    return read_directory_evidence(find_data_directory(place, settings))
+    if place in {"", ETCD_PLACE}:
+        return read_directory_evidence(settings.data_dir)
+    evidence = read_directory_evidence(Path(place).parent) if Path(place).name == RECORDS_FILE else None
+    # Someone who names the file may well mean the database from before a move.
+    return None if evidence is None else Evidence(evidence.installation, evidence.source)
 
 
 def locate_place(place: str, settings: StorageSettings) -> str:

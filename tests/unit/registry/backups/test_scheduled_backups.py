@@ -192,6 +192,10 @@ async def test_data_loss_is_detected_despite_a_missing_key_and_a_corrupted_backu
     await lost.back_up()
     list_backups(lost.backups)[-1].path.write_bytes(bytes(100))
     await fill(new, "x")
+    assert "belongs to installation" in await new.back_up("--backup-keep=1", status=1)
+    # A backup from an earlier version has no installation ID, so only its records can be compared.
+    good = list_backups(lost.backups)[0].path
+    good.write_bytes(re.sub(rb'"installation":"\w+",', b"", good.read_bytes()))
     assert "lost its data" in await new.back_up("--backup-keep=1", status=1)
 
 

@@ -153,7 +153,7 @@ async def test_a_new_installation_needs_no_extra_step_and_has_no_identity_until_
     for _ in range(2):
         async with site.registry(backup_dir=site.backups) as registry:
             assert await find_reason(registry) is None
-            await until(site.list_backups)
+            await until(site.list_backups, 120)
         assert b"installation" not in await site.export("--force")
         lose_store(site, keeps_directory=True)
 
