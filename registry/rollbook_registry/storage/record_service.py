@@ -105,7 +105,7 @@ class RecordService:
         await self._store.close()
 
     def _apply_committed_changes(self, changes: Sequence[KeyChange]) -> None:
-        records, unreadable = self._codec.decode_records(c for c in changes if c.key != IDENTITY_KEY)
+        records, unreadable = self._codec.decode_records([c for c in changes if c.key != IDENTITY_KEY])
         self.identity.note_changes(changes, unreadable)
         if changes and not (records or unreadable):
             return  # Only the identity has changed.
@@ -232,7 +232,8 @@ class RecordService:
         end_dry_run()
         await self._store.write_batch(list(map(self._codec.encode_record, changes)))
         self._announce_written(changes)
-        await self.identity.wait_until_handled()
+        if self.identity.is_pending:
+            await self.identity.wait_until_handled()
 
     async def write_if_unchanged(
         self, expected: Sequence[RecordChange], changes: Sequence[RecordChange]
@@ -265,7 +266,8 @@ class RecordService:
             ]
             await self._store.write_batch(batch, expect=stored)
         self._announce_written(changes)
-        await self.identity.wait_until_handled()
+        if self.identity.is_pending:
+            await self.identity.wait_until_handled()
 
     async def update_record(self, absent: ChangeT, update: Callable[[ChangeT], ChangeT | None]) -> None:
         """Read, modify, and write a record, retrying if it changes concurrently.
@@ -299,6 +301,7 @@ class RecordService:
                 self._announce_written([wanted])
                 for listener in self.update_listeners:
                     listener(current, wanted, unreadable)
-                await self.identity.wait_until_handled()
+                if self.identity.is_pending:
+                    await self.identity.wait_until_handled()
                 return
         raise Problem("conflict", "the update repeatedly conflicted with concurrent changes; try again")

@@ -140,24 +140,24 @@ class IdentityTracker:
     Attributes:
         has_user_data: Whether the registry has ever received a record that it did not generate.
         changed: Set whenever ``current`` or ``has_user_data`` changes.
-        is_handled: Cleared by the first user data, and set again once the registry has tried to record an ID.
+        is_pending: Whether the first user data has arrived, and the registry has yet to record an ID.
     """
 
     def __init__(self) -> None:
         self.current = StoreIdentity()
         self.has_user_data = False
         self.changed = asyncio.Event()
-        self.is_handled = asyncio.Event()
+        self._handled = asyncio.Event()
         self._has_handler = False
+        self.is_pending = False
 
     def mark_handled(self) -> None:
-        self._has_handler = True
-        self.is_handled.set()
+        self._has_handler, self.is_pending = True, False
+        self._handled.set()
 
     async def wait_until_handled(self) -> None:
         """Delay the response to a store's first write, so that even the loss of that write is detected."""
-        if self._has_handler and not self.is_handled.is_set():
-            await wait_for_event(self.is_handled, _MAX_FIRST_WRITE_DELAY)
+        await wait_for_event(self._handled, _MAX_FIRST_WRITE_DELAY)
 
     def note_changes(self, changes: Sequence[KeyChange], unreadable: Sequence[UnreadableRecord]) -> None:
         for key, value in changes:
@@ -169,5 +169,6 @@ class IdentityTracker:
             written = {key for key, value in changes if value is not None and not is_generated(key)}
             if written.difference(record.key for record in unreadable):
                 self.has_user_data = True
-                self.is_handled.clear()
+                self.is_pending = self._has_handler
+                self._handled.clear()
                 self.changed.set()
