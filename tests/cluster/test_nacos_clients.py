@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import pytest
 
+from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
 from scenes.java_pods import PROVIDER, java_files, spring_gateway, spring_provider, under_load
+from scenes.stage import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -80,4 +82,20 @@ def test_no_call_fails_when_the_sidecar_of_the_only_provider_is_killed(spring, c
         load.kill_sidecar(cluster, PROVIDER)
         # The new sidecar must still drain the pod.
         load.roll()
+    assert not load.problems()
+
+
+@pytest.mark.thorough
+def test_no_call_fails_when_a_provider_is_deleted_while_its_sidecar_is_down(spring, cluster, kubectl, stage):
+    with spring(ANNOTATED, replicas=2) as load:
+        pod = min(load.providers())
+        load.stop_sidecar(cluster, pod)
+        kubectl("delete", "pod", pod, "--wait=false", namespace=stage.namespace)
+        wait_until(
+            lambda: (
+                "delaying SIGTERM" in kubectl("logs", pod, "-c", GUARD_CONTAINER, namespace=stage.namespace)
+            ),
+            what="the guard receives the hook",
+        )
+        load.scale(2)
     assert not load.problems()

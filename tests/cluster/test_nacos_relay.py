@@ -210,7 +210,7 @@ def test_instance_of_an_http_client_stays_healthy_while_its_sidecar_crashes_repe
         return kubectl.json("get", "pod", "app", namespace=namespace)["status"]
 
     def count_completed_restarts():
-        (sidecar,) = read_status()["initContainerStatuses"]
+        (sidecar,) = (each for each in read_status()["initContainerStatuses"] if each["name"] == SIDECAR)
         return sidecar["restartCount"] if sidecar["ready"] else None
 
     stage = Stage(kubectl, namespace)

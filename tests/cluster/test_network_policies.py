@@ -178,6 +178,12 @@ def test_a_nacos_1_client_receives_a_udp_push(shop, kubectl):
     assert "legacy" in kubectl("exec", "caller", "--", "python", "-c", RECEIVE_A_PUSH, namespace=SHOP)
 
 
+def test_the_registry_can_probe_a_nacos_application(shop, release, kubectl):
+    shop.pod("spring", "orders.py", {"rollbook.io/nacos-client": "other"})
+    ports = {"spring": (kubectl.json("get", "pod", "spring", namespace=SHOP)["status"]["podIP"], 8080)}
+    wait_until(lambda: reachable(release, "rollbook-registry-0", ports), what="a connection", seconds=60)
+
+
 def test_a_pod_reaches_the_registry_only_while_it_is_a_client(ports, kubectl, namespace):
     Stage(kubectl, namespace).pod("outsider", "orders.py", {})
     kubectl = kubectl.within(namespace)

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SIDECAR_CONTAINER: Final = "rollbook-sidecar"
+GUARD_CONTAINER: Final = "rollbook-drain-guard"
+INJECTED_CONTAINERS: Final = frozenset({SIDECAR_CONTAINER, GUARD_CONTAINER})
 
 NOT_INJECTED: Final = "no sidecar delivers the files"
 
@@ -28,6 +30,7 @@ def find_missing_configs(pod: Mapping[str, Any]) -> str:
     if not requested or is_finished or metadata.get("deletionTimestamp"):
         return ""
     containers = {c.get("name"): c for kind in ("containers", "initContainers") for c in spec.get(kind) or []}
+    containers.pop(GUARD_CONTAINER, None)
     sidecar = containers.pop(SIDECAR_CONTAINER, {})
     env = {item["name"]: item.get("value", "") for item in sidecar.get("env") or []}
     if "ROLLBOOK_DRAIN_SECRET" not in env:

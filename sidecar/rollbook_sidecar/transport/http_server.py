@@ -159,13 +159,18 @@ class SidecarHttpServer:
         self._loading: asyncio.Task[AiohttpServer] | None = None
         self._listener: asyncio.Server | None = None
 
-    async def listen_on(self, host: str, port: int, flag: str) -> None:
+    async def listen_on(self, host: str, port: int, flag: str, *, is_shared: bool = False) -> None:
         """Start listening. Port 0 selects a free port.
+
+        Args:
+            is_shared: Whether to listen on loopback too, and let another process bind the wildcard address.
 
         Raises:
             ListenError: the port is in use, or the address does not belong to this machine.
         """
-        self._listener = await open_listener(lambda: SidecarConnection(self), host=host, port=port, flag=flag)
+        self._listener = await open_listener(
+            lambda: SidecarConnection(self), host=host, port=port, flag=flag, is_shared=is_shared
+        )
         self.port = int(self._listener.sockets[0].getsockname()[1])
 
     async def aclose(self) -> None:
@@ -221,10 +226,18 @@ class SidecarHttpServer:
 
 
 async def open_listener(
-    make_connection: Callable[[], asyncio.Protocol], *, host: str, port: int, flag: str
+    make_connection: Callable[[], asyncio.Protocol],
+    *,
+    host: str,
+    port: int,
+    flag: str,
+    is_shared: bool = False,
 ) -> asyncio.Server:
+    hosts = [host, "::1" if ":" in host else "127.0.0.1"] if is_shared else [host]
     try:
-        return await asyncio.get_running_loop().create_server(make_connection, host, port, backlog=128)
+        return await asyncio.get_running_loop().create_server(
+            make_connection, hosts, port, backlog=128, reuse_port=is_shared
+        )
     except OSError as error:
         raise ListenError(
             f"cannot listen on {host} port {port} ({flag}): {error.strerror or error}"

@@ -254,6 +254,20 @@ class Load:
         wait_until(restarted, what=f"the sidecar of {pod} restarts", seconds=120, every=1)
         self.wait_for_calls()
 
+    def stop_sidecar(self, cluster, pod):
+        """Kill a pod's sidecar until the kubelet delays its restart by at least ten seconds."""
+
+        def is_running(restarts):
+            statuses = self._kubectl.json("get", "pod", pod)["status"]["initContainerStatuses"]
+            return any(
+                s["name"] == SIDECAR and s["restartCount"] == restarts and s["ready"] for s in statuses
+            )
+
+        for restarts in (0, 1):
+            wait_until(lambda n=restarts: is_running(n), what="the sidecar runs", seconds=120)
+            cluster.host_signal(cluster.node_pid(pod, SIDECAR, self.stage.namespace), signal.SIGKILL)
+        wait_until(lambda: not is_running(1), what="the sidecar is down", seconds=30)
+
     def roll(self):
         """Replace every provider in a rolling update."""
         old = self.providers()

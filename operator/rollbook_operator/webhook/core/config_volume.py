@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.configs.mount_options import parse_config_files, parse_reload_target
-from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.quantities import parse_quantity
@@ -232,7 +232,7 @@ def _list_chosen_containers(
     for kind in ("initContainers", "containers"):
         for index, container in enumerate(spec.get(kind) or []):
             name = container.get("name")
-            if name != SIDECAR_CONTAINER and (not chosen or name in chosen):
+            if name not in INJECTED_CONTAINERS and (not chosen or name in chosen):
                 yield f"/spec/{kind}/{index}", container
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
@@ -32,6 +32,7 @@ from rollbook_operator.core.pod_entries import find_combined_problems, find_extr
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.core.spring_cache import create_cache_patch
 from rollbook_operator.webhook.core import ca_bundle, config_volume, nacos_relay, startup_order, xds_bootstrap
+from rollbook_operator.webhook.core.drain_guard import make_guard_container
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
@@ -190,7 +191,7 @@ def _inject_if_requested(
             if value
         ]
         return Injection(
-            patch=_create_label_patch(metadata) + _create_gate_patch(spec, config) + cache_patch
+            patch=_create_label_patch(metadata, config) + _create_gate_patch(spec, config) + cache_patch
             if config.may_have_instances
             else [],
             warnings=skipped + ignored,
@@ -213,7 +214,7 @@ def _inject_if_requested(
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
         text += "; the operator will register the pod instead"
-    patch = _create_label_patch(metadata) + _create_gate_patch(spec, config) + cache_patch
+    patch = _create_label_patch(metadata, config) + _create_gate_patch(spec, config) + cache_patch
     if config.inject or config.xds or config.configs or config.nacos_clients or not obstacle.expected:
         patch += _create_annotation_patch(metadata, pod_annotations.NO_SIDECAR, text)
     return Injection(patch=patch, warnings=[*skipped, f"rollbook: {text}"], reason=obstacle.reason)
@@ -359,7 +360,7 @@ def _create_sidecar_patch(
     times = compute_termination_times(config, grace)
     order = startup_order.order_init_containers(spec, config, settings.registry)
     spec = order.spec
-    patch = order.patch + _create_label_patch(metadata) + _create_gate_patch(spec, config)
+    patch = order.patch + _create_label_patch(metadata, config) + _create_gate_patch(spec, config)
     patch += [
         {"op": "remove", "path": _annotation_path(copied)}
         for copied in (pod_annotations.NO_SIDECAR, pod_annotations.NO_CONFIGS)  # copied from another pod
@@ -438,6 +439,13 @@ def _create_container_patch(
         # Add the mounts first, because inserting the sidecar shifts the indexes of the init containers.
         patch += config_volume.create_mount_patch(metadata, spec, config, volume["name"])
     patch += _append_to_list(spec, "initContainers", made, index=str(len(order.before)))
+    has_guard = any(each.get("name") == GUARD_CONTAINER for each in spec.get("initContainers") or [])
+    if (
+        config.nacos_clients
+        and not has_guard
+        and (guard := make_guard_container(spec, made, times, policies))
+    ):
+        patch.append({"op": "add", "path": "/spec/initContainers/-", "value": guard})
     patch += _append_to_list(spec, "volumes", *volumes)
     existing = {secret.get("name") for secret in spec.get("imagePullSecrets") or []}
     secrets = [{"name": name} for name in settings.pull_secrets if name not in existing]
@@ -467,14 +475,18 @@ def _find_warnings(spec: Mapping[str, Any], times: TerminationTimes, xds_port: i
     return warnings
 
 
-def _create_label_patch(metadata: Mapping[str, Any]) -> list[PatchOperation]:
+def _create_label_patch(metadata: Mapping[str, Any], config: PodConfig) -> list[PatchOperation]:
+    names = [pod_annotations.MANAGED_LABEL]
+    if config.nacos_clients:
+        names.append(pod_annotations.NACOS_POD_LABEL)
     labels = metadata.get("labels")
-    if (labels or {}).get(pod_annotations.MANAGED_LABEL) == "true":
-        return []
     if labels is None:
-        return [{"op": "add", "path": "/metadata/labels", "value": {pod_annotations.MANAGED_LABEL: "true"}}]
-    key = pod_annotations.MANAGED_LABEL.replace("~", "~0").replace("/", "~1")
-    return [{"op": "add", "path": f"/metadata/labels/{key}", "value": "true"}]
+        return [{"op": "add", "path": "/metadata/labels", "value": dict.fromkeys(names, "true")}]
+    return [
+        {"op": "add", "path": f"/metadata/labels/{name.replace('/', '~1')}", "value": "true"}
+        for name in names
+        if labels.get(name) != "true"
+    ]
 
 
 def _annotation_path(name: str) -> str:
