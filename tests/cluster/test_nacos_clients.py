@@ -96,6 +96,7 @@ def test_no_call_fails_when_a_provider_is_deleted_while_its_sidecar_is_down(spri
                 "delaying SIGTERM" in kubectl("logs", pod, "-c", GUARD_CONTAINER, namespace=stage.namespace)
             ),
             what="the guard receives the hook",
+            seconds=10,
         )
         load.scale(2)
     assert not load.problems()
