@@ -200,20 +200,21 @@ class RegistryClient(HttpClient):
             for c in configs
         }
 
-    async def read_last_source(self, key: ConfigKey) -> str:
-        """Return the source of the ConfigMap that last published a configuration, or an empty string.
-
-        The source is taken from the history, which outlives the configuration.
-        """
+    async def read_history(self, key: ConfigKey) -> list[ConfigInfo]:
+        """Return the regular versions, newest first. The history outlives the configuration."""
         try:
-            history = await self.get(
-                f"{config_url_path(key.data_id)}/history", ConfigHistory, make_scope_query(key)
-            )
+            path = f"{config_url_path(key.data_id)}/history"
+            return (await self.get(path, ConfigHistory, make_scope_query(key))).versions
         except Problem as problem:
             if problem.code == "not_found":
-                return ""
+                return []
             raise
-        return next((v.source for v in history.versions if v.source.startswith(SOURCE_PREFIX)), "")
+
+    async def read_last_source(self, key: ConfigKey) -> str:
+        """Return the source of the ConfigMap that last published a configuration, or an empty string."""
+        return next(
+            (v.source for v in await self.read_history(key) if v.source.startswith(SOURCE_PREFIX)), ""
+        )
 
     async def publish_config(
         self, key: ConfigKey, content: bytes, config: PublishedConfig, *, replaced_md5: str | None = None
@@ -284,7 +285,9 @@ class RegistryClient(HttpClient):
             try:
                 body = msgspec.structs.replace(update, configs=configs)
                 # A release must be stoppable even if the namespace rules no longer allow the ConfigMap.
-                headers = _make_source_headers(source) if contents[0][1] else {SOURCE_HEADER: source}
+                headers = (
+                    _make_source_headers(source) if any(c.text for c in configs) else {SOURCE_HEADER: source}
+                )
                 await self.write("POST", "/config-rollouts", body, {}, headers)
             except Problem as problem:
                 if problem.code != "too_large" or len(contents) == 1:

@@ -132,7 +132,7 @@ class Client:
             follows_splits=follows_splits,
         )
         self._subscriptions = SubscriptionTable(self.session, self._make_surroundings, self._schedule_retry)
-        self._configs = ConfigTable(self.session, self._schedule_retry)
+        self._configs = ConfigTable(self.session, self._schedule_retry, self._report_config_status)
         self._pending_answers: PendingRequests[int, protocol.Done] = PendingRequests()
         self._pending_confirmations: PendingRequests[EntryRef, None] = PendingRequests()
         self._pending_removals: PendingRequests[EntryRef, None] = PendingRequests()
@@ -675,12 +675,12 @@ class Client:
             self._connection, self._get_http_urls(), key, expected_md5=expected_md5
         )
 
-    def _describe_client(self, **fields: str) -> None:
+    def _describe_client(self, **fields: str | Callable[[], str]) -> None:
         """Add fields to `protocol.CLIENT_HEADER`. This is not part of the SDK's public API."""
         self._connection.client_fields.update(fields)
 
-    def _report_config_status(self, configs: list[protocol.ConfigDelivery], *, owner: str) -> None:
-        """Report the state of the sidecar's files. This is not part of the SDK's public API."""
+    def _report_config_status(self, configs: list[protocol.ConfigDelivery], *, owner: str = "") -> None:
+        """Report what has reached the application. This is not part of the SDK's public API."""
         self.session.config_watches.set_config_status(configs, owner)
         self._connection.request_send()
 

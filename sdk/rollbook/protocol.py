@@ -354,7 +354,8 @@ class ConfigStatus(Frame, frozen=True, kw_only=True):
     """Reports the state of all configurations that a sidecar mounts as files, replacing the previous report.
 
     A report can contain up to 64 configurations, and there is no response on success. Until a report names
-    the content that the client has acknowledged, that content counts as not yet written.
+    the content that the client has acknowledged, that content counts as not yet written. The SDK uses the
+    same message to report content that it cannot parse.
 
     Attributes:
         owner: UID of the sidecar's pod. It is used only if the registry does not authenticate its clients.

@@ -76,12 +76,14 @@ class Sidecar:
         self.client = Client(*settings.registry, token=self._token, ssl=self._tls, rng=rng)
         has_check = settings_formats.parse_health_check(settings.health_check).kind != "none"
         check_time = settings.check_failures * settings.check_interval + settings.check_timeout
+        started_at = time.monotonic()
         self.client._describe_client(  # noqa: SLF001  # internal to Rollbook
             pod=settings.owner,
             reloads=str(bool(settings.configs_reload)).lower(),
             checks=str(has_check).lower(),
             check_time=f"{check_time if has_check and settings.service else 0:g}",
             ip=settings.ip,
+            uptime=lambda: f"{time.monotonic() - started_at:.3f}",
         )
         self.metrics = SidecarMetrics()
         self.registrar = Registrar(

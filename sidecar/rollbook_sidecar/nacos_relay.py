@@ -76,6 +76,7 @@ class NacosRelay:
         self._description = urlencode(
             {"pod": settings.owner, "ip": settings.ip, "dubbo": str(settings.nacos_dubbo).lower()}
         )
+        self._started_at = time.monotonic()
         self._connections: set[asyncio.Task[None]] = set()
         self._log_throttle = LogThrottle(time.monotonic)
 
@@ -146,7 +147,7 @@ class NacosRelay:
         return make_authorization_header(token) if token else ""
 
     async def _connect(self, subprotocol: str, authorization: str) -> ClientWebSocket:
-        headers = {CLIENT_HEADER: self._description}
+        headers = {CLIENT_HEADER: f"{self._description}&uptime={time.monotonic() - self._started_at:.3f}"}
         if authorization:
             headers["Authorization"] = authorization
         # Start at a random address, which spreads the connections and avoids one that never responds.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rollbook.model.config_responses import Proposal
+from rollbook.model.config_responses import ADDRESS_EVIDENCE, Proposal
 from rollbook_cli.configs.content import STANDARD_INPUT, data_id_argument, note_option, read_text_argument
 from rollbook_cli.configs.kept_clients import warn_of_kept_clients
 from rollbook_cli.configs.proposals import etag_option, proposal_url_path, review_proposal
@@ -19,27 +19,26 @@ from rollbook_cli.configs.rollout_release import RolloutRelease
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.rollouts.judge import (
-    RolloutError,
-    RolloutJudge,
-    StepTooLargeError,
-    find_reached,
-    list_candidates,
+from rollbook_common.rollouts.driver import WAY_BACK, Report, RolloutDriver
+from rollbook_common.rollouts.judge import RolloutError
+from rollbook_common.rollouts.settings import (
+    DEFAULT_PAUSE,
+    DEFAULT_TIMEOUT,
+    MAX_PAUSE,
+    REQUIRABLE_EVIDENCE,
+    RolloutOptions,
+    parse_steps,
 )
-from rollbook_common.rollouts.selection import count_share
-from rollbook_common.rollouts.settings import DEFAULT_PAUSE, DEFAULT_TIMEOUT, MAX_PAUSE, parse_steps
-from rollbook_common.rollouts.steps import StepRunner
 from rollbook_common.rollouts.watched_client import find_weakest
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from rollbook.model.config_responses import ConfigInfo
     from rollbook_cli.connection.api_client import ApiClient
 
 
-def _parse_steps(_: click.Context, __: click.Parameter, value: str) -> list[float]:
+def _parse_steps(_: click.Context, __: click.Parameter, value: str) -> tuple[float, ...]:
     try:
         return parse_steps(value)
     except ValueError as error:
@@ -48,70 +47,6 @@ def _parse_steps(_: click.Context, __: click.Parameter, value: str) -> list[floa
 
 def _report(message: str) -> None:
     click.echo(message, err=True)
-
-
-class _Rollout:
-    """Runs the steps, and prints their progress.
-
-    The first line says how to stop the gray release. That command has no effect until the release exists, so
-    all output is held back until then.
-    """
-
-    def __init__(self, release: RolloutRelease, judge: RolloutJudge, *, force: bool) -> None:
-        self.release = release
-        self.runner = StepRunner(release, [judge], self.report, force=force)
-        self._held_back = [f"To stop this rollout from anywhere, run `{release.stop_command}`"]
-
-    def report(self, message: str) -> None:
-        self._held_back.append(message)
-        if self.release.beta is not None:
-            _report("\n".join(self._held_back))
-            self._held_back.clear()
-
-    async def run(self, percents: list[float]) -> None:
-        if (beta := self.release.beta) is not None:
-            self.report("Resuming the gray release")
-            age = time.time() - beta.version.changed_at
-            (found,) = await self.runner.resume(beta.targets, age, time.monotonic())
-            if found.recorded_since > beta.version.changed_at:
-                self.report(
-                    "Warning: a registry has restarted since the last step began, so the rollout may not "
-                    "detect clients that failed before the restart"
-                )
-            # Repeat the last step that was reached, because its pause may not have ended.
-            candidates = list_candidates(found)
-            reached = len(find_reached(candidates, beta.targets))
-            done = sum(count_share(len(candidates), percent) <= reached for percent in percents)
-            percents = percents[max(0, done - 1) :]
-        try:
-            await self.runner.run(percents)
-        except StepTooLargeError as error:
-            raise RolloutError(f"{error}, or use --force") from None
-
-
-def _check_content(rollout: _Rollout, regular: ConfigInfo) -> None:
-    from rollbook_common.configs.syntax import check_syntax  # noqa: PLC0415  # most commands parse nothing
-
-    if regular.source:
-        raise RolloutError(f"the configuration is managed by {regular.source}; make the change there instead")
-    for finding in check_syntax(rollout.release.text.decode(), regular.type):
-        if not rollout.runner.force:
-            raise RolloutError(f"{finding}; correct the syntax, or use --force")
-        rollout.report(f"Warning: {regular.data_id}: {finding}")
-
-
-async def _roll_out(rollout: _Rollout, steps: list[float]) -> dict[str, Any]:
-    release = rollout.release
-    regular = await release.fetch_regular()
-    if regular.md5 == release.md5:
-        if release.etag is not None:
-            raise RolloutError("the proposal does not change the content; publish or reject it instead")
-        await release.fetch_matching_beta()  # An interrupted rollout may still serve other content.
-        return {"status": "unchanged", "version": regular.version}
-    _check_content(rollout, regular)
-    await release.start_from(regular)
-    await rollout.run(steps)
-    return {"status": "promoted", "version": (await release.promote()).version}
 
 
 @contextlib.contextmanager
@@ -157,9 +92,13 @@ def _interrupt_on_termination() -> Iterator[None]:
     help="Maximum time that a step waits for clients to apply the content or reconnect, or for the registry.",
 )
 @click.option(
-    "--require-health",
-    is_flag=True,
-    help="Fail if no health information is available for a client.",
+    "--require-evidence",
+    type=click.Choice(REQUIRABLE_EVIDENCE),
+    help="Fail if any client has weaker evidence of its health than this.",
+)
+@click.option("--require-health", is_flag=True, hidden=True)  # an alias of --require-evidence address
+@click.option(
+    "--new-pods", is_flag=True, help="Also give the content to the pods that start during the rollout."
 )
 @click.option(
     "--force",
@@ -182,10 +121,12 @@ async def roll_out_config(
     data_id: str,
     file: str | None,
     *,
-    steps: list[float],
+    steps: tuple[float, ...],
     pause: float,
     timeout: float,
+    require_evidence: str | None,
     require_health: bool,
+    new_pods: bool,
     force: bool,
     proposal: bool,
     etag: str | None,
@@ -196,7 +137,7 @@ async def roll_out_config(
 
     Each step extends the gray release `beta` to a share of the connected clients, waits until they have the
     content of FILE or standard input, and watches them. After the last step, the content becomes the regular
-    version.
+    version. Content that was served before is published immediately.
 
     A step passes only if its clients stay connected and healthy for the whole pause. Otherwise, the command
     stops the gray release and exits with 1. `rollbook config gray stop` ends the rollout from anywhere. After
@@ -211,46 +152,61 @@ async def roll_out_config(
         raise click.UsageError("--etag requires --proposal")
     else:
         text = read_text_argument(STANDARD_INPUT if file is None else file)
-    release = RolloutRelease(api, data_id, text, etag=etag, note=note, timeout=timeout)
-    judge = RolloutJudge(release.md5, pause=pause, timeout=timeout, requires_health=require_health)
-    rollout = _Rollout(release, judge, force=force)
+    evidence = require_evidence or (ADDRESS_EVIDENCE if require_health else "")
+    options = RolloutOptions(steps, pause, timeout, evidence, force=force, new_pods=new_pods)
+    release = RolloutRelease(api, data_id, text, options, etag=etag, note=note)
     with _interrupt_on_termination():
-        result = await _run_and_print(rollout, data_id, steps, output=output)
+        result = await _run_and_print(release, options, output=output)
     if result["failure"]:
         raise click.exceptions.Exit(exit_codes.FAILURE)
     if result["status"] == "promoted":
         await warn_of_kept_clients(api, data_id)
 
 
-async def _run_and_print(
-    rollout: _Rollout, data_id: str, steps: list[float], *, output: str
-) -> dict[str, Any]:
-    release = rollout.release
+async def _run_and_print(release: RolloutRelease, options: RolloutOptions, *, output: str) -> dict[str, Any]:
+    data_id = release.data_id
     result: dict[str, Any] = {"data_id": data_id, "status": "failed", "version": None, "failure": None}
+    steps: list[dict[str, Any]] = []
+    # The stop command has no effect until the release exists, so all output is held back until then.
+    held_back = [f"To stop this rollout from anywhere, run `{release.stop_command}`"]
+
+    def report(kind: Report, message: str) -> None:
+        held_back.append(f"  {message}" if kind is Report.STEP and steps else message)
+        if release.beta is not None:
+            _report("\n".join(held_back))
+            held_back.clear()
+
     try:
         try:
-            result |= await _roll_out(rollout, steps)
+            change = await release.prepare()
+            if (
+                change
+                and await RolloutDriver(release, [change], options, report, time.time, steps=steps).run()
+                == WAY_BACK
+            ):
+                _report(f"Published immediately: {WAY_BACK}")
+            result |= {"status": "promoted" if change else "unchanged", "version": release.version}
         except (RolloutError, click.ClickException) as caught:
             error = caught if isinstance(caught, RolloutError) else RolloutError(caught.message)
             result["failure"] = {"client": error.client, "ip": error.ip, "reason": error.reason}
             _report(f"Error: cannot roll out {data_id}: {error}")
-        if await release.stop() and result["failure"]:
+        if await release.withdraw() and result["failure"]:
             _report("Stopped the gray release, so its clients return to the regular version")
     except asyncio.CancelledError:
         result["status"] = "interrupted"
         raise
     finally:
         if release.may_exist:
+            advice = "Stop it" if result["failure"] else "Repeat the command to resume it, or stop it"
             _report(
-                f"The gray release of {data_id} may still be active. Repeat the command to resume it, "
-                f"or stop it with `{release.stop_command}`."
+                f"The gray release of {data_id} may still be active. {advice} with `{release.stop_command}`."
             )
-        seen = [step["seen"]["evidence"] for step in rollout.runner.steps if step["passed"]]
+        seen = [step["seen"]["evidence"] for step in steps if step["passed"]]
         kinds = [kind for counts in seen for kind, count in counts.items() if count]
         result |= {
             "evidence": find_weakest(kinds) if kinds else None,
             "gray_release_left": release.may_exist,
-            "steps": rollout.runner.steps,
+            "steps": steps,
         }
         summary = f"{data_id} {result['status']} (version {result['version']})" if result["version"] else ""
         print_result(output, result, lambda: summary)

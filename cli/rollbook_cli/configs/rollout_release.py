@@ -8,6 +8,7 @@ is followed by a look at the actual state.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -24,6 +25,7 @@ from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     IF_VERSION_HEADER,
     MAX_GRAY_IPS,
+    STAGED_HEADER,
     compute_md5,
     make_gray_query,
     make_precondition,
@@ -31,15 +33,18 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
+from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_way_back
 from rollbook_common.rollouts.judge import RolloutError
-from rollbook_common.rollouts.steps import check_client_list
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
+    from rollbook_common.rollouts.settings import RolloutOptions
 
 T = TypeVar("T")
 
 RETRY_INTERVAL: Final = 0.5
+STOP_TIME: Final = 30.0
+"""Seconds before the login expires at which the rollout stops its gray release."""
 _CONFLICTS: Final = ("precondition_failed", "not_found")
 
 
@@ -49,24 +54,33 @@ class RolloutRelease:
     Attributes:
         etag: The ETag of the reviewed proposal that the content came from, if any.
         beta: The release as this rollout last wrote or resumed it, or ``None`` before the first step.
+        version: The number of the regular version.
         may_exist: Whether the release was resumed or a write was attempted, so that it may need stopping.
     """
 
     def __init__(
-        self, api: ApiClient, data_id: str, text: bytes, *, etag: str | None, note: str | None, timeout: float
+        self,
+        api: ApiClient,
+        data_id: str,
+        text: bytes,
+        options: RolloutOptions,
+        *,
+        etag: str | None,
+        note: str | None,
     ) -> None:
-        self._api, self._path, self._timeout = api, config_url_path(data_id), timeout
-        self.text, self.etag = text, etag
+        self._api, self._path, self._options = api, config_url_path(data_id), options
+        self.data_id, self.text, self.etag = data_id, text, etag
+        # If the registry accepts a token that has expired, it does not check the token.
+        self._login_expires = api.token_expires if api.token_expires > time.time() else math.inf
         self._note = {"note": note} if note else {}
         self.stop_command = format_stop_command(make_key(api, data_id), BETA)
-        self._stop_first = f"stop it first with `{self.stop_command}`"
-        self._replaced_md5 = ""
+        self._replaced_md5, self.version = "", 0
         self.md5 = compute_md5(text)
         self.beta: GrayVersion | None = None
         self.may_exist = False
 
     async def _send(self, method: str, path: str, type_: type[T], body: object = None, **options: Any) -> T:
-        deadline = time.monotonic() + self._timeout
+        deadline = time.monotonic() + self._options.timeout
         while True:
             try:
                 return await self._api.send_json(method, self._path + path, type_, body, **options)
@@ -75,10 +89,43 @@ class RolloutRelease:
                     raise
             await asyncio.sleep(RETRY_INTERVAL)
 
-    async def fetch_regular(self) -> ConfigInfo:
+    async def _fetch_beta(self) -> GrayVersion | None:
+        return next(
+            (r for r in (await self._send("GET", "/gray", GrayVersions)).gray if r.gray == BETA), None
+        )
+
+    async def prepare(self) -> StagedChange | None:
+        """Check that the content can replace the regular version. Return ``None`` if it already is that."""
+        history = await self._fetch_history()
+        regular = history[0]
+        self._replaced_md5, self.version = regular.md5, regular.version
+        is_unchanged = regular.md5 == self.md5
+        if is_unchanged and self.etag is not None:
+            raise RolloutError("the proposal does not change the content; publish or reject it instead")
+        if regular.source and not is_unchanged:
+            raise RolloutError(
+                f"the configuration is managed by {regular.source}; make the change there instead"
+            )
+        syntax_error = find_syntax_error(self.data_id, regular.type, self.text, b"", quote=True)
+        change = StagedChange(self.text, b"", is_way_back(self.md5, history), syntax_error)
+        beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
+        if beta is not None and beta.version.md5 != self.md5:
+            if is_unchanged or not change.is_way_back:
+                raise RolloutError(
+                    f"the gray release {BETA} already exists with different content; {stop_first}"
+                )
+        elif beta is not None and not is_unchanged:
+            if regular.changed_at > beta.version.created_at and not change.is_way_back:
+                raise RolloutError(
+                    f"version {regular.version} was published after this rollout began; {stop_first}"
+                )
+            self.beta, self.may_exist = beta, True
+        return None if is_unchanged else change
+
+    async def _fetch_history(self) -> list[ConfigInfo]:
         try:
-            if (regular := (await self._send("GET", "/history", ConfigHistory)).versions[0]).md5:
-                return regular
+            if (history := (await self._send("GET", "/history", ConfigHistory)).versions)[0].md5:
+                return history
         except RefusedError as error:
             if (error.code, error.field) != ("not_found", "dataId"):
                 raise
@@ -87,31 +134,15 @@ class RolloutRelease:
             "`rollbook config put`"
         )
 
-    async def _fetch_beta(self) -> GrayVersion | None:
-        return next(
-            (r for r in (await self._send("GET", "/gray", GrayVersions)).gray if r.gray == BETA), None
-        )
+    async def read_release(self) -> GrayVersion | None:
+        return self.beta
 
-    async def fetch_matching_beta(self) -> GrayVersion | None:
-        """Return the existing release, if any, and fail if it gives its clients other content."""
-        beta = await self._fetch_beta()
-        if beta is not None and beta.version.md5 != self.md5:
+    def _check_login_lasts(self, seconds: float) -> None:
+        """Fail while the login is still valid, because stopping the gray release requires it."""
+        if time.time() + seconds + STOP_TIME > self._login_expires:
             raise RolloutError(
-                f"the gray release {BETA} already exists with different content; {self._stop_first}"
+                "your login expires before the rollout can finish; log in again, and repeat the command"
             )
-        return beta
-
-    async def start_from(self, regular: ConfigInfo) -> None:
-        """Remember the version to replace, and resume an existing release if it has the same content."""
-        self._replaced_md5 = regular.md5
-        beta = await self.fetch_matching_beta()
-        if beta is None:
-            return
-        if regular.changed_at > beta.version.created_at:
-            raise RolloutError(
-                f"version {regular.version} was published after this rollout began; {self._stop_first}"
-            )
-        self.beta, self.may_exist = beta, True
 
     async def poll_clients(self, delay: float) -> tuple[list[ConfigClients], float]:
         """Return all clients and the time of the response, unless someone has interfered with the rollout."""
@@ -123,7 +154,7 @@ class RolloutRelease:
                 raise
             raise RolloutError("the registry is too old to list all clients; upgrade it") from None
         now = time.monotonic()
-        check_client_list(found)
+        self._check_login_lasts(0)
         if found.md5 == self.md5:
             raise RolloutError("someone else published this content before all steps had passed")
         if found.md5 != self._replaced_md5:
@@ -146,7 +177,10 @@ class RolloutRelease:
         return make_precondition(self.md5) | {IF_VERSION_HEADER: str(self.beta.version.version)}
 
     async def extend(self, targets: list[str], _percent: float, /) -> None:
-        query, headers = make_gray_query(targets) | self._note, self._require_own_release()
+        if self.beta is None:
+            self._check_login_lasts(len(self._options.steps) * self._options.pause)
+        query = make_gray_query(targets) | self._note
+        headers = self._require_own_release() | {STAGED_HEADER: "true"}
         if self.etag is not None:
             proposal = await self._send("GET", "/proposal", Proposal)
             if proposal.etag != self.etag:
@@ -166,29 +200,32 @@ class RolloutRelease:
                 raise self._abandon(beta) from None
             self.beta = beta
 
-    async def promote(self) -> ConfigInfo:
+    async def promote(self, _evidence: str, /) -> None:
         """Publish the content and end the release in one commit, which fails if someone has stopped it."""
-        assert self.beta is not None  # noqa: S101  # there is always at least one step
-        if self.etag is None:
-            path, headers = f"/gray/{BETA}/promote", self._require_own_release()
-            query = {"md5": self._replaced_md5}
-        else:
+        method, body, query = "POST", None, dict(self._note)
+        if self.etag is not None:
             path, headers = "/proposal/publish", {"If-Match": f'"{self.etag}"'}
-            query = {"beta_version": str(self.beta.version.version)}
+            query |= {"beta_version": str(self.beta.version.version)} if self.beta else {}
+        elif self.beta is not None:
+            path, headers = f"/gray/{BETA}/promote", self._require_own_release()
+            query["md5"] = self._replaced_md5
+        else:  # A way back has no gray release.
+            method, path, body, headers = "PUT", "", self.text, make_precondition(self._replaced_md5)
         try:
-            published = await self._send("POST", path, ConfigInfo, query=query | self._note, headers=headers)
+            published = await self._send(method, path, ConfigInfo, body, query=query, headers=headers)
         except RefusedError as error:
             if error.code not in _CONFLICTS:
                 raise
-            if (regular := await self.fetch_regular()).md5 == self.md5:
-                return regular
-            if await self._fetch_beta() is None:
-                raise self._abandon(None) from None
-            raise
-        self.may_exist = False
-        return published
+            published = (await self._fetch_history())[0]
+            if published.md5 != self.md5:
+                if self.beta is not None and await self._fetch_beta() is None:
+                    raise self._abandon(None) from None
+                raise
+        else:
+            self.may_exist = False
+        self.version = published.version
 
-    async def stop(self) -> bool:
+    async def withdraw(self) -> bool:
         """Stop the release unless it has ended or someone has replaced it, and return whether it did so."""
         if is_stopped := self.may_exist:
             try:
@@ -197,5 +234,5 @@ class RolloutRelease:
                 if (beta := await self._fetch_beta()) is not None and beta.version.md5 == self.md5:
                     raise
                 is_stopped = False
-        self.may_exist = False
+        self.beta, self.may_exist = None, False
         return is_stopped

@@ -7,7 +7,10 @@ distinction between :class:`UnreachableError`, which may be temporary, and :clas
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import copy
+import json
 from http import HTTPStatus
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlencode, urlsplit
@@ -108,6 +111,7 @@ class ApiClient(HttpClient):
         self._http = http
         self._server_hostname = server_hostname
         self._headers = {"Authorization": make_authorization_header(token)} if token else {}
+        self.token_expires = read_token_expiry(token)
         self._is_stored = is_stored
         self._timeout = timeout
         self.scope = scope
@@ -260,6 +264,13 @@ class ApiClient(HttpClient):
         if status in _UNAVAILABLE_STATUSES:
             return UnreachableError(text)
         return RefusedError(text, details.code, details.field)
+
+
+def read_token_expiry(token: str) -> float:
+    """Return a token's expiry as a Unix timestamp, or 0 if the token is not a JWT or never expires."""
+    with contextlib.suppress(IndexError, ValueError, KeyError, TypeError):
+        return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
+    return 0.0
 
 
 def parse_at_option(address: str) -> str:

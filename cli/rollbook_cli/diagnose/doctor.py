@@ -9,9 +9,7 @@ includes a suggested fix where one is known. The Kubernetes checks are in ``doct
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
-import json
 import re
 import shlex
 import socket
@@ -36,6 +34,7 @@ from rollbook_cli.connection.api_client import (
     UnreachableError,
     open_http,
     parse_at_option,
+    read_token_expiry,
 )
 from rollbook_cli.connection.connection_errors import explain_session_errors
 from rollbook_cli.connection.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
@@ -441,7 +440,7 @@ class _Server:
         return Finding("warning", "certificate", detail, advice)
 
     async def _check_identity(self) -> Finding:
-        expires = _read_token_expiry(self._token)
+        expires = read_token_expiry(self._token)
         if expires and expires < time.time():
             advice = (
                 "Create a new token with `kubectl create token ACCOUNT`. Tokens in pods renew automatically."
@@ -705,10 +704,3 @@ def _check_clock(remote: float, started: float, ended: float) -> Finding:
         f"the registry is {abs(difference):.0f} seconds {word} this machine",
         "Synchronize both clocks with NTP. Clock skew can cause valid tokens to be rejected.",
     )
-
-
-def _read_token_expiry(token: str) -> float:
-    """Return a token's expiry as a Unix timestamp, or 0 if the token is not a JWT or never expires."""
-    with contextlib.suppress(IndexError, ValueError, KeyError, TypeError):
-        return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
-    return 0.0

@@ -7,6 +7,7 @@ the operator has not seen yet from no change at all.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -14,15 +15,25 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from rollbook.model.config_responses import ROLLOUT_FAILED
-from rollbook.model.configs import ConfigKey, compute_md5
+from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigHistory, ConfigPage
+from rollbook.model.configs import ConfigKey, compute_md5, guess_config_type
+from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import check_text
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
 from rollbook_cli.manifests.file_loading import read_documents
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.kubernetes.pod_service_and_ports import GROUP, NAMESPACE
 from rollbook_common.program.terminal_output import make_visible
-from rollbook_common.rollouts.settings import PUBLISH_LABEL, SOURCE_PREFIX, compute_revision
+from rollbook_common.rollouts.settings import (
+    CONFIG_TAGS,
+    CONFIG_TYPE,
+    PUBLISH_LABEL,
+    ROLLOUT_STEPS,
+    SOURCE_PREFIX,
+    compute_revision,
+)
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
@@ -67,7 +78,10 @@ def _read_config_maps(file: str) -> list[_ConfigMap]:
                 f"the ConfigMap {config_map.metadata.name} has no metadata.namespace; add it, or pass the "
                 "output of `kubectl get -f FILE -o yaml`"
             )
-        for name, text in (config_map.data or {}).items():
+        if config_map.binary_data or not config_map.data:
+            fault = "has binaryData, which is never published" if config_map.binary_data else "has no data"
+            raise click.UsageError(f"the ConfigMap {config_map.metadata.name} {fault}")
+        for name, text in config_map.data.items():
             check_text(text.encode(errors="replace"), name)  # The operator would never publish it.
         found.append(config_map)
     if not found:
@@ -80,15 +94,37 @@ class _Wait:
 
     def __init__(self, config_map: _ConfigMap) -> None:
         self._source, self._data = config_map.source, config_map.data or {}
-        self._names = {*self._data, *(config_map.binary_data or ())}
-        self._revision = compute_revision(self._data, config_map.metadata.annotations or {})
+        self._annotations = config_map.metadata.annotations or {}
+        self._revision = compute_revision(self._data, self._annotations)
         self._has_started = False
-        self.keys: set[ConfigKey] = set()
+        self.configs: list[ConfigInfo] = []
+
+    def _has_attributes(self, config: ConfigInfo) -> bool:
+        """Return whether a configuration has the attributes that the annotations ask for."""
+        given = {name: value.strip() for name, value in self._annotations.items()}
+        tags = {tag.strip() for tag in given.get(CONFIG_TAGS, "").split(",")} - {""}
+        return (
+            # The default namespace depends on the operator's settings.
+            config.namespace == (given.get(NAMESPACE) or config.namespace)
+            and config.group == (given.get(GROUP) or DEFAULT_GROUP)
+            and config.type == (given.get(CONFIG_TYPE, "").lower() or guess_config_type(config.data_id))
+            and set(config.tags) == tags
+        )
+
+    async def fetch_evidence(self, api: ApiClient) -> str:
+        """Return what the latest rollout has verified, which the operator stores as the version's note."""
+        if ROLLOUT_STEPS not in self._annotations:
+            return ""
+        latest = max(self.configs, key=lambda config: config.changed_at)
+        path, scope = config_url_path(latest.data_id), {"namespace": latest.namespace, "group": latest.group}
+        history = await api.fetch_json(f"{path}/history", ConfigHistory, query=scope)
+        # A change of the type or the tags follows the promotion as a separate version.
+        versions = itertools.takewhile(lambda version: version.md5 == latest.md5, history.versions)
+        return next((version.note for version in versions if version.note), "nothing was verified")
 
     def find_delay(self, configs: list[ConfigInfo]) -> str:
         """Return what the ConfigMap is waiting for, or an empty string. Raise an error if it has failed."""
-        own = [config for config in configs if config.source == self._source]
-        self.keys = {ConfigKey(config.namespace, config.group, config.data_id) for config in own}
+        own = self.configs = [config for config in configs if config.source == self._source]
         statuses = [config.rollout for config in own if config.rollout is not None]
         for status in statuses:
             if status.revision == self._revision:
@@ -96,15 +132,23 @@ class _Wait:
                     raise click.ClickException(f"{self._source}: rollout {make_visible(status.describe())}")
                 self._has_started = True
                 return f"rollout {status.describe()}"
-        published = {(config.data_id, config.md5) for config in own}
+        published = {(config.data_id, config.md5) for config in own if self._has_attributes(config)}
         missing = [n for n, text in self._data.items() if (n, compute_md5(text.encode())) not in published]
         if statuses and self._has_started:
             if missing:
                 raise click.ClickException(f"{self._source}: a newer change has replaced this rollout")
             return ""
         # While other content is being rolled out, some clients have not returned to this content yet.
-        missing += [c.data_id for c in own if c.rollout is not None or c.data_id not in self._names]
+        missing += [
+            c.data_id for c in own if c.rollout or c.data_id not in self._data or not self._has_attributes(c)
+        ]
         return f"waiting for the operator to update {', '.join(sorted({*missing}))}" if missing else ""
+
+
+async def _list_configs(api: ApiClient, source: str) -> list[ConfigInfo]:
+    """List a ConfigMap's configurations, including the new keys that exist only in its rollout."""
+    rollouts = await api.fetch_json("/config-rollouts", ConfigPage, scoped=False)
+    return await api.list_configs({"source": source}) + [each for each in rollouts.configs if not each.md5]
 
 
 @api_command("wait")
@@ -126,8 +170,8 @@ class _Wait:
 async def wait_for_config_maps(api: ApiClient, file: str, timeout: float) -> None:
     """Wait until ConfigMaps have been published.
 
-    Waits until the content of each labeled ConfigMap in FILE is the regular version. Exits with 1 if a staged
-    rollout fails or the time runs out.
+    Waits until the content of each labeled ConfigMap in FILE is the regular version, and prints what a staged
+    rollout has verified. Exits with 1 if the rollout fails or the time runs out.
     """
     waiting = {config_map.source: _Wait(config_map) for config_map in _read_config_maps(file)}
     deadline, has_connected = time.monotonic() + timeout, False
@@ -135,7 +179,8 @@ async def wait_for_config_maps(api: ApiClient, file: str, timeout: float) -> Non
     while True:
         for source, wait in list(waiting.items()):
             try:
-                delay = wait.find_delay(await api.list_configs({"source": source}))
+                delay = wait.find_delay(await _list_configs(api, source))
+                evidence = "" if delay else await wait.fetch_evidence(api)
             except (UnreachableError, RefusedError) as error:
                 # The registry may restart during a rollout, but a wrong address must fail quickly.
                 is_temporary = isinstance(error, UnreachableError) or error.code in {
@@ -144,14 +189,18 @@ async def wait_for_config_maps(api: ApiClient, file: str, timeout: float) -> Non
                 }
                 if not (has_connected and is_temporary):
                     raise
-                delay = error.message
+                delay, evidence = error.message, ""
             has_connected = True
             if shown.get(source) != delay:
-                click.echo(make_visible(f"{source}: {delay or 'published'}"))
+                click.echo(
+                    make_visible(f"{source}: {delay or 'published'}{'; ' if evidence else ''}{evidence}")
+                )
             shown[source] = delay
             if not delay:
                 del waiting[source]
-                await warn_of_all_kept_clients(api, wait.keys)
+                await warn_of_all_kept_clients(
+                    api, {ConfigKey(c.namespace, c.group, c.data_id) for c in wait.configs}
+                )
         if not waiting:
             return
         if time.monotonic() >= deadline:

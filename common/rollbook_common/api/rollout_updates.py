@@ -31,7 +31,8 @@ class RolloutUpdate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The next state of a rollout.
 
     In the state `running`, the addresses and client IDs in `targets` receive the content as the gray release
-    `beta`. All other states end that release, and `promoted` also makes the content the regular version.
+    `beta`. All other states end that release, and `promoted` also makes the content the regular version, with
+    `detail` as its note.
     """
 
     state: RolloutState

@@ -13,8 +13,9 @@ from urllib.parse import urlsplit
 from rollbook.errors import Problem, bad_size, bad_value
 from rollbook.model.configs import ConfigKey, make_config_key
 from rollbook.model.identifiers import DEFAULT_GROUP, is_loopback_host
+from rollbook.model.limits import MAX_REPORTED_CONFIGS
 
-MAX_CONFIG_FILES: Final = 64
+MAX_CONFIG_FILES: Final = MAX_REPORTED_CONFIGS
 MAX_PATH_LENGTH: Final = 255
 _MAX_FILE_NAME_BYTES: Final = 255
 

@@ -1,34 +1,44 @@
 """Decides from successive client lists whether a step of a rollout has passed.
 
-A step passes only if at least one client was working when it was selected, and every such client applies the
-content and stays healthy for one uninterrupted pause. Time in which a client could not be observed does not
-count. This module performs no I/O, and receives the time as an argument.
+A step passes only if every client that was working when it was selected applies the content and stays
+healthy for one uninterrupted pause. If no client was working, the selected clients must recover first. Time
+in which a client could not be observed does not count. This module performs no I/O, and receives the time as
+an argument.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook.model.config_responses import (
-    ADDRESS_EVIDENCE,
-    CONNECTION_EVIDENCE,
-    EVIDENCE_KINDS,
-    HEALTH_EVIDENCE,
-    TERMINATING,
-)
-from rollbook.model.configs import POD_ID_PREFIX, TAG_PREFIX, is_client_id
+from rollbook.model.config_responses import TERMINATING
+from rollbook.model.configs import POD_ID_PREFIX, is_client_id
 from rollbook_common.program.wording import format_count
-from rollbook_common.rollouts.selection import MUCH_LARGER, count_share, select_targets
-from rollbook_common.rollouts.watched_client import DISAPPEARED, WatchedClient, is_working, rank_evidence
+from rollbook_common.rollouts.selection import (
+    MUCH_LARGER,
+    count_share,
+    find_reached,
+    get_target,
+    group_by_target,
+    list_candidates,
+    select_targets,
+)
+from rollbook_common.rollouts.watched_client import (
+    DISAPPEARED,
+    NOT_RECOVERED,
+    UNREPORTED,
+    WatchedClient,
+    is_working,
+    rank_evidence,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model.config_responses import ConfigClients, ListeningClient
+    from rollbook_common.rollouts.settings import RolloutOptions
 
 TERMINATION_GRACE: Final = 3.0
 """Seconds before a failure is final. A deleted pod can turn unhealthy before the operator reports it."""
@@ -39,6 +49,18 @@ BRIEF_ABSENCE: Final = 3.0
 MAX_GAP: Final = 6.0
 """Seconds by which a client list can be late before the clients count as unobserved."""
 
+RECONNECT_TIME: Final = 30.0
+"""Seconds after a registry replica has stopped or started during which its clients may still be missing."""
+
+PATIENCE: Final = 10
+"""How many timeouts a step waits for a pod to start or recover, or for Rollbook's own components to return.
+
+The default comes to ten minutes. The kubelet delays the restart of a crashing container by up to five.
+"""
+
+MAX_AWAITED_NEWCOMERS: Final = 3
+"""Further new pods can fail a step but do not prolong it, because a step could otherwise last forever."""
+
 
 class RolloutError(Exception):
     """The reason why a rollout cannot continue, and the client that it concerns, if any."""
@@ -48,12 +70,12 @@ class RolloutError(Exception):
         self.reason, self.client, self.ip = reason, client, ip
 
 
-class StepTooLargeError(RolloutError):
-    """A step would reach far more clients than were requested."""
-
-
 class NothingToVerifyError(RolloutError):
-    """There is no working client to select, which is not the fault of the content."""
+    """The rollout cannot use the clients or the registry, which is not the fault of the content."""
+
+
+class UnobservedError(RolloutError):
+    """A fault in Rollbook's own components has interrupted the step, which can be repeated."""
 
 
 class Progress(enum.Enum):
@@ -78,102 +100,23 @@ class Step(NamedTuple):
         return len(self.clients) > max(self.wanted * MUCH_LARGER, len(used))
 
 
-@dataclasses.dataclass
-class Findings:
-    """The numbers of selected clients, by what a step knows about them.
-
-    Attributes:
-        evidence: The clients that must stay healthy, by their kind of evidence.
-        unverified: The clients that were already in trouble and have not recovered.
-    """
-
-    evidence: dict[str, int]
-    may_be_unread: int
-    unverified: int
-    disconnects: int
-
-    def describe(self) -> list[str]:
-        """Return a sentence for each kind of client that the step included."""
-        sentences = [
-            (self.evidence[HEALTH_EVIDENCE], "{} stayed healthy"),
-            (
-                self.evidence[ADDRESS_EVIDENCE],
-                "{} stayed connected, with healthy instances at the same address",
-            ),
-            (
-                self.evidence[CONNECTION_EVIDENCE],
-                "Warning: {} stayed connected, but nothing shows that the application works",
-            ),
-            (
-                self.may_be_unread,
-                "Warning: {} triggered no reload, so the application may not have read the content",
-            ),
-            (
-                self.unverified,
-                "Warning: {} could not be verified because of problems that began before selection",
-            ),
-        ]
-        lines = [text.format(format_count(count, "client")) for count, text in sentences if count]
-        if self.disconnects:
-            lines.append(f"Warning: this rollout has seen {format_count(self.disconnects, 'disconnect')}")
-        return lines
-
-
-def list_candidates(found: ConfigClients) -> list[ListeningClient]:
-    """Return the clients that a rollout can select, starting with those that can verify the most.
-
-    The clients of a tag release are left out, because they will not receive the promoted content.
-    """
-    candidates = [
-        client
-        for client in found.clients
-        if _get_target(client) and client.health != TERMINATING and not client.gray.startswith(TAG_PREFIX)
-    ]
-    return sorted(candidates, key=_rank_candidate)
-
-
-def _rank_candidate(client: ListeningClient) -> tuple[object, ...]:
-    stable_for = math.inf if client.failed_ago is None else client.failed_ago
-    evidence = rank_evidence(client.evidence)
-    return not is_working(client), evidence, client.may_be_unread, -stable_for, client.name, client.ip
-
-
-def _get_target(client: ListeningClient) -> str:
-    return client.id or client.ip
-
-
-def _group_by_target(clients: Iterable[ListeningClient]) -> dict[str, list[ListeningClient]]:
-    groups = defaultdict(list)
-    for client in clients:
-        groups[_get_target(client)].append(client)
-    return dict(groups)
-
-
-def find_reached(clients: Iterable[ListeningClient], targets: Iterable[str]) -> list[ListeningClient]:
-    """Return the clients that a gray release with these targets reaches, apart from terminating pods."""
-    selected = set(targets)
-    return [c for c in clients if (c.id in selected or c.ip in selected) and c.health != TERMINATING]
-
-
 class RolloutJudge:
-    """Watches the selected clients for the whole rollout, so that a late failure stops a later step too.
+    """Watches the clients that receive the content with the hash ``md5``.
 
-    Args:
-        md5: The hash of the new content.
-        pause: The seconds for which each client must stay healthy in each step.
-        timeout: The most seconds that a step waits for one client, or for complete client lists.
-        requires_health: Whether to reject clients for which a connection is the only evidence.
+    It watches them for the whole rollout, so that a late failure stops a later step too.
     """
 
-    def __init__(self, md5: str, *, pause: float, timeout: float, requires_health: bool = False) -> None:
-        self._md5, self._pause, self._timeout, self._requires_health = md5, pause, timeout, requires_health
+    def __init__(self, md5: str, options: RolloutOptions) -> None:
+        self._md5, self._pause, self._timeout = md5, options.pause, options.timeout
+        self._required_evidence = options.evidence
         self.targets: dict[str, None] = {}
         self.watched: dict[str, WatchedClient] = {}
         self._draining: set[str] = set()
         """The targets whose remaining clients may belong to a terminating pod."""
         self._checked_at: float | None = None
-        self._recorded_since: float | None = None
-        self._unobserved = 0.0
+        self._replicas: tuple[float, list[int]] | None = None
+        self._moving_until = -math.inf
+        self._unobserved, self._newcomers = 0.0, 0
 
     def resume(
         self, targets: Iterable[str], missing: Iterable[str], found: ConfigClients, since: float
@@ -186,37 +129,44 @@ class RolloutJudge:
         for target in missing:
             name, ip = (target, "") if is_client_id(target) else ("the client", target)
             self.watched[target] = WatchedClient(name, ip, since, clients=1)
-        for target, clients in _group_by_target(find_reached(found.clients, self.targets)).items():
+        for target, clients in group_by_target(find_reached(found.clients, self.targets)).items():
             watched = self._watch(target, clients, since)
-            watched.clients, watched.troubled, watched.was_unhealthy = len(clients), Counter(), False
+            watched.troubled, watched.must_recover = Counter(), True
+            # A new pod may still be starting, unless it has already failed.
+            if not all(client.is_new and client.failed_ago is None for client in clients):
+                watched.clients, watched.was_unhealthy = len(clients), False
 
     def select(self, found: ConfigClients, percent: float, selected: Iterable[str]) -> list[str]:
-        """Return ``selected``, extended to a share of the clients that includes at least one that works."""
+        """Return ``selected``, extended to a share of the clients that includes a working one, if any."""
         candidates = list_candidates(found)
-        if not candidates or not is_working(candidates[0]):
+        if not candidates:
             raise NothingToVerifyError(
-                "all clients are already unhealthy or out of date, so nothing can be verified"
+                "no connected client receives the regular version, so nothing can be verified"
             )
         self._check_evidence(candidates)
         targets = select_targets([(c.id, c.ip) for c in candidates], percent, selected)
-        if not any(map(is_working, find_reached(candidates, targets))):
-            targets.append(_get_target(candidates[0]))
+        if is_working(candidates[0]) and not any(map(is_working, find_reached(candidates, targets))):
+            targets.append(get_target(candidates[0]))
         return targets
 
     def begin_step(self, found: ConfigClients, targets: list[str], percent: float, now: float) -> Step:
         """Watch the clients that the targets reach, and start a new pause for all of them."""
-        self.targets, self._unobserved = dict.fromkeys(targets), 0.0
+        self.targets, self._unobserved, self._newcomers = dict.fromkeys(targets), 0.0, 0
         self._draining.clear()
         reached = find_reached(found.clients, targets)
-        for target, clients in _group_by_target(reached).items():
+        for target, clients in group_by_target(reached).items():
             known = self.watched.get(target)
             if known is not None and known.clients:
                 # Keep the earlier expectations. New ones would excuse any damage that the content has done.
                 known.note_evidence(clients)
             elif known is None or any(map(is_working, clients)):
                 self._watch(target, clients, now)
+        is_recovery = not any(watched.clients for watched in self.watched.values())
         for watched in self.watched.values():
-            watched.well_since, watched.waited = None, 0.0
+            watched.well_since, watched.waited, watched.is_optional = None, 0.0, False
+            if is_recovery and not watched.must_recover:
+                # A restart may be how the application reads the fix.
+                watched.must_recover, watched.restarts = True, None
         return Step(reached, count_share(len(list_candidates(found)), percent), set(targets))
 
     def _watch(self, target: str, clients: list[ListeningClient], now: float) -> WatchedClient:
@@ -225,12 +175,14 @@ class RolloutJudge:
         return watched
 
     def _check_evidence(self, clients: list[ListeningClient]) -> None:
-        weakest = rank_evidence(CONNECTION_EVIDENCE)
-        lacking = [client for client in clients if rank_evidence(client.evidence) == weakest]
-        if lacking and self._requires_health:
+        required = self._required_evidence
+        lacking = [client for client in clients if rank_evidence(client.evidence) > rank_evidence(required)]
+        if lacking:
             count = format_count(len(lacking), "client")
-            reason = f"--require-health is set, but no health information is available for {count}"
-            raise RolloutError(reason, lacking[0].name, lacking[0].ip)
+            reason = (
+                f"{required} evidence is required, but no such health information is available for {count}"
+            )
+            raise NothingToVerifyError(reason, lacking[0].name, lacking[0].ip)
 
     def check(self, found: ConfigClients, now: float, *, delay: float = 0.0) -> Progress:
         """Return the progress of the current step, or raise `RolloutError` if it has failed.
@@ -238,7 +190,7 @@ class RolloutJudge:
         ``delay`` is the time that the caller has deliberately waited since the previous list.
         """
         elapsed, is_complete = self._note_coverage(found, now, MAX_GAP + delay)
-        groups = _group_by_target(found.clients)
+        groups = group_by_target(found.clients)
         self._draining.intersection_update(groups)
         self._watch_newcomers(found, now)
         is_waiting = not is_complete
@@ -255,12 +207,14 @@ class RolloutJudge:
                 is_waiting = True  # The failure is not final yet, because the pod may be terminating.
                 continue
             # A client that is missing from an incomplete list may just be connected to a silent replica.
-            if is_complete and not self._is_well(watched, clients, now, elapsed):
+            if is_complete and not self._is_well(watched, clients, now, elapsed) and not watched.is_optional:
                 is_waiting = True
         if is_waiting:
             return Progress.WAITING
         # A client that was already failing proves nothing about the content, so it does not verify a step.
-        verifying = [watched for watched in self.watched.values() if watched.clients]
+        verifying = [
+            watched for watched in self.watched.values() if watched.clients and not watched.is_optional
+        ]
         if not verifying:
             return Progress.EMPTY
         return Progress.PASSED if all(map(self._has_completed_pause, verifying)) else Progress.WATCHING
@@ -279,30 +233,33 @@ class RolloutJudge:
         gap = 0.0 if self._checked_at is None else now - self._checked_at
         self._checked_at = now
         elapsed = min(gap, max_gap)
-        # A replica that restarts loses the disconnects that it has recorded.
-        has_restarted = self._recorded_since is not None and self._recorded_since != found.recorded_since
-        if not found.silent_replicas:
-            self._recorded_since = found.recorded_since
-            if gap <= max_gap and not has_restarted:
-                return elapsed, True
+        # When a replica stops or restarts, its clients are missing until they have connected to another.
+        before, self._replicas = self._replicas, (found.recorded_since, found.silent_replicas)
+        if before != self._replicas and (before is not None or found.silent_replicas):
+            self._moving_until = now + min(RECONNECT_TIME, self._timeout)
+        are_moving = now <= self._moving_until
+        if gap <= max_gap and not are_moving:
+            return elapsed, True
         # Any client may have failed unnoticed, so every pause starts again.
         for watched in self.watched.values():
             watched.well_since = None
-        self._unobserved += elapsed
+            if are_moving:
+                watched.excused_disconnects, watched.was_moved = len(watched.disconnects), True
         # A single gap only restarts the pause, however long it was.
-        if found.silent_replicas and self._unobserved > self._timeout:
-            replicas = ", ".join(map(str, found.silent_replicas))
-            raise RolloutError(f"these replicas did not respond, so their clients are unknown: {replicas}")
-        if self._unobserved > self._timeout + max_gap:
-            raise RolloutError("the registry was unavailable too often to watch the clients")
+        self._unobserved += elapsed
+        if self._unobserved > PATIENCE * self._timeout + max_gap:
+            raise UnobservedError("the registry was unavailable too often to watch the clients")
         return elapsed, False
 
     def _watch_newcomers(self, found: ConfigClients, now: float) -> None:
-        """Watch the clients that have appeared at a selected address. They started with the new content."""
-        for target, clients in _group_by_target(find_reached(found.clients, self.targets)).items():
+        """Watch new pods, and clients that have appeared at a selected address. They must start to work."""
+        for target, clients in group_by_target(find_reached(found.clients, self.targets)).items():
             if target not in self.watched and target not in self._draining:
                 self._check_evidence(clients)
-                self._watch(target, clients, now).troubled.clear()
+                watched = self._watch(target, clients, now)
+                watched.troubled.clear()
+                self._newcomers += 1
+                watched.must_recover, watched.is_optional = True, self._newcomers > MAX_AWAITED_NEWCOMERS
 
     def _release_if_terminated(
         self, target: str, clients: list[ListeningClient], found: ConfigClients, now: float
@@ -359,7 +316,9 @@ class RolloutJudge:
         self, watched: WatchedClient, clients: list[ListeningClient], now: float, elapsed: float
     ) -> bool:
         if not watched.clients and any(is_working(c) and c.md5 == self._md5 for c in clients):
-            watched.expect(clients, now)  # It has recovered, so it must keep working from now on.
+            # It has recovered or finished starting, so it must keep working from now on.
+            watched.expect(clients, now)
+            watched.waited, watched.excused_disconnects = 0.0, len(watched.disconnects)
         if len(clients) >= watched.clients:
             watched.absent_since = None
         elif watched.absent_since is None:
@@ -376,17 +335,10 @@ class RolloutJudge:
         if not is_briefly_absent:
             watched.well_since = None
         watched.waited += elapsed
-        if watched.waited > self._timeout:
-            raise RolloutError(reason, watched.name, watched.ip)
-        return False
-
-
-def summarize(judges: Iterable[RolloutJudge]) -> Findings:
-    """Describe the watched clients. One that watches several of the configurations is counted once."""
-    findings = Findings(dict.fromkeys(EVIDENCE_KINDS, 0), may_be_unread=0, unverified=0, disconnects=0)
-    for watched in {target: each for judge in judges for target, each in judge.watched.items()}.values():
-        findings.evidence[watched.evidence] += watched.clients
-        findings.may_be_unread += watched.clients if watched.may_be_unread else 0
-        findings.unverified += watched.troubled.total() or not watched.clients
-        findings.disconnects += len(watched.disconnects)
-    return findings
+        if watched.waited <= self._timeout * (PATIENCE if reason in {NOT_RECOVERED, UNREPORTED} else 1):
+            return False
+        # The content is not to blame if the registry has lost a client or the reports about it.
+        is_lost = reason == DISAPPEARED and (watched.was_moved or not watched.clients)
+        raise (UnobservedError if is_lost or reason == UNREPORTED else RolloutError)(
+            reason, watched.name, watched.ip
+        )

@@ -10,11 +10,58 @@ import math
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+from rollbook.model.config_responses import TERMINATING
+from rollbook.model.configs import BETA, NEW_PODS, TAG_PREFIX
+from rollbook_common.rollouts.watched_client import is_working, rank_evidence
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from rollbook.model.config_responses import ConfigClients, ListeningClient
+
 MUCH_LARGER: Final = 1.5
 """A selection is much larger than requested if it exceeds the share by more than this factor."""
+
+
+def list_candidates(found: ConfigClients) -> list[ListeningClient]:
+    """Return the clients that a rollout can select, starting with those that can verify the most.
+
+    The clients of a tag release are left out, because they will not receive the promoted content.
+    """
+    candidates = [
+        client
+        for client in found.clients
+        if get_target(client) and client.health != TERMINATING and not client.gray.startswith(TAG_PREFIX)
+    ]
+    return sorted(candidates, key=_rank_candidate)
+
+
+def _rank_candidate(client: ListeningClient) -> tuple[object, ...]:
+    stable_for = math.inf if client.failed_ago is None else client.failed_ago
+    evidence = rank_evidence(client.evidence)
+    return not is_working(client), evidence, client.may_be_unread, -stable_for, client.name, client.ip
+
+
+def get_target(client: ListeningClient) -> str:
+    return client.id or client.ip
+
+
+def group_by_target(clients: Iterable[ListeningClient]) -> dict[str, list[ListeningClient]]:
+    groups = defaultdict(list)
+    for client in clients:
+        groups[get_target(client)].append(client)
+    return dict(groups)
+
+
+def find_reached(clients: Iterable[ListeningClient], targets: Iterable[str]) -> list[ListeningClient]:
+    """Return the clients that a gray release with these targets reaches, apart from terminating pods."""
+    selected = set(targets)
+    return [
+        c
+        for c in clients
+        if (c.id in selected or c.ip in selected or (c.gray == BETA and NEW_PODS in selected))
+        and c.health != TERMINATING
+    ]
 
 
 def count_share(total: int, percent: float) -> int:

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from rollbook.model.config_responses import ListeningClient
 
 DISAPPEARED: Final = "it disconnected and has not returned, or it restarted as a new process"
+NOT_RECOVERED: Final = "it has not become healthy with the new content"
+UNREPORTED: Final = "its health is no longer reported; check that the operator is running"
 
 _FAILED_STATES: Final = (WRITE_FAILED, RELOAD_FAILED)
 
@@ -61,7 +63,11 @@ class WatchedClient:
         check_time: The seconds that the client's health check needs to detect a failure.
         troubled: The names of the clients that were already failing.
         was_unhealthy: Whether something was already unhealthy, so that further failures prove nothing.
+        must_recover: Whether the step waits for the client even if it does not work yet.
+        is_optional: Whether the step can pass without waiting for the client.
+        was_moved: Whether a registry replica has stopped or started, which may have disconnected the client.
         disconnects: The times at which the registry saw a connection end.
+        excused_disconnects: How many of those are not blamed on the content.
         failure: When the first failure was noticed, and its reason.
         well_since: The start of the current period without any problem.
         heard_at: The last time at which the client is known to have been running.
@@ -79,7 +85,11 @@ class WatchedClient:
     check_time: float = 0.0
     troubled: Counter[str] = dataclasses.field(default_factory=Counter)
     was_unhealthy: bool = False
+    must_recover: bool = False
+    is_optional: bool = False
+    was_moved: bool = False
     disconnects: set[float] = dataclasses.field(default_factory=set)
+    excused_disconnects: int = 0
     failure: tuple[float, str] | None = None
     absent_since: float | None = None
     well_since: float | None = None
@@ -116,7 +126,7 @@ class WatchedClient:
         # One disconnect per connection only restarts the pause. Further disconnects suggest a crash loop,
         # which is not blamed on the content if the client was already down.
         was_down = self.was_unhealthy and not self.clients
-        tolerated_disconnects = max(1, self.clients)
+        tolerated_disconnects = max(1, self.clients) + self.excused_disconnects
         if len(self.disconnects) > tolerated_disconnects and not was_down:
             return f"it disconnected {len(self.disconnects)} times"
         # Clients can share a name, so compare the number of failing clients per name with the earlier count.
@@ -147,7 +157,8 @@ class WatchedClient:
     def find_delay(self, clients: list[ListeningClient], md5: str) -> str:
         """Return the reason why the step must still wait for this client, or an empty string."""
         if not self.clients:
-            return ""
+            reason = NOT_RECOVERED if clients else DISAPPEARED
+            return reason if self.must_recover else ""
         if len(clients) < self.clients:
             return DISAPPEARED
         waiting = [client for client in clients if client.state != DELIVERED or client.md5 != md5]
@@ -156,5 +167,5 @@ class WatchedClient:
         if _count_instances(clients) < self.instances:
             return "its instance disappeared and has not returned"
         if min(rank_evidence(client.evidence) for client in clients) > rank_evidence(self.evidence):
-            return "its health is no longer reported; check that the operator is running"
+            return UNREPORTED
         return ""

@@ -25,13 +25,13 @@ from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_common.program.pacing import Pacer
 from rollbook_common.program.waiting import wait_for_event
+from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_way_back
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
 from rollbook_operator.configs.core import config_map_parser
 from rollbook_operator.configs.core.config_map_parser import MAX_REPORTED_PROBLEMS, DesiredConfig, ProblemList
 from rollbook_operator.configs.core.ownership import ConfigOwners
-from rollbook_operator.configs.map_rollout import StagedChange
 from rollbook_operator.configs.staged_rollouts import StagedRollouts
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES, OtherClusterError
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
@@ -143,6 +143,8 @@ class ConfigPublisher:
         """The keys of each ConfigMap that is being published, with an event that is set when it is done."""
         self._pacer = Pacer()
         self._attempts: dict[ResourceName, _Attempt] = {}
+        self._served: dict[ResourceName, bytes] = {}
+        """The digest of each ConfigMap at the last time that the registry served all of its content."""
         self._ended_sources: set[str] = set()
         """Sources whose ConfigMaps were seen being deleted, and are therefore exempt from the removal limit.
         """
@@ -269,6 +271,7 @@ class ConfigPublisher:
             main_pass.cancel()
             await asyncio.gather(main_pass, return_exceptions=True)
         self._attempts = {name: each for name, each in self._attempts.items() if name in owners.maps}
+        self._served = {name: each for name, each in self._served.items() if name in owners.maps}
         self._metrics.configs.labels("true").set(len(owners.published))
         self._count_problems()
         if self._is_complete:
@@ -340,13 +343,17 @@ class ConfigPublisher:
                 self._attempts[summary.name] = attempt
             else:
                 await self._rollouts.end(summary.source)
+        if summary.digest in {digest, attempt.digest}:
+            self._served[summary.name] = summary.digest
         self._report_problems(summary, (summary.problems, conflicts, attempt.refusals))
 
     async def _publish_or_stage(
         self, keys: Sequence[ConfigKey], *, current: ParsedMap, claims: MapClaims, attempt: _Attempt
     ) -> None:
-        """Start a rollout for the keys that replace content in the registry, and publish the others."""
-        summary, settings = current.summary, current.summary.rollout
+        """Start a rollout for the keys whose content changes, and publish the others."""
+        summary = current.summary
+        # Content that was already served is missing only after a restore or a loss of data, so put it back.
+        settings = None if self._served.get(summary.name) == summary.digest else summary.rollout
         staged, refused = {}, set()
         if settings is None:
             self._rollouts.interrupt(summary.source)
@@ -364,6 +371,8 @@ class ConfigPublisher:
             invalid = set(summary.list_all_keys()).difference(current.configs) & self._owners.published.keys()
             if invalid and not settings.problem:
                 settings = settings._replace(problem=f"the new value of {min(invalid).data_id} is invalid")
+            if not settings.problem and await self._rollouts.can_skip(summary.source, staged):
+                staged = {}
         if summary.rollout is None or not summary.rollout.problem:
             others = [key for key in keys if key not in staged and key not in refused]
             await self._publish_keys(others, current=current, claims=claims, attempt=attempt)
@@ -376,31 +385,40 @@ class ConfigPublisher:
         self, key: ConfigKey, current: ParsedMap, claims: MapClaims
     ) -> StagedChange | None:
         """Return the change to a key, after making sure that the ConfigMap manages its previous content."""
-        summary, desired, published = (
-            current.summary,
-            current.configs.get(key),
-            self._owners.published.get(key),
-        )
+        summary, desired = current.summary, current.configs.get(key)
+        published = self._owners.published.get(key)
         if desired is None or (published is not None and published.md5 == desired.published.md5):
             return None
-        # Without the overwrite annotation, a ConfigMap cannot replace content that it did not publish.
-        may_replace = published is not None or summary.overwrite
-        stored = await self._registry_client.read_content(key) if may_replace else None
+        stored = await self._registry_client.read_content(key)
+        if stored is not None and published is None and not summary.overwrite:
+            return (
+                None  # Without that annotation, a ConfigMap cannot replace content that it did not publish.
+            )
         previous = stored or self._rollouts.find_previous(summary.source, key)
         if previous is None and published is None:
             previous = await self._registry_client.read_kept_content(key)
-        if previous is None or previous == desired.content:
+        if previous == desired.content:
             return None
-        if stored is None or published is None or published.source != summary.source:
+        if previous is None:
+            await self._look_up_owner(key)
+        elif stored is None or published is None or published.source != summary.source:
             # The registry has lost or deleted the previous content, or the ConfigMap is taking it over.
             self._rollouts.interrupt(summary.source)
             kept = DesiredConfig(previous, desired.published._replace(md5=compute_md5(previous)))
             await self._publish(key, kept, claims, overwrite=summary.overwrite)
-        return (
-            None
-            if claims.find_conflict(key)
-            else StagedChange(previous, desired.content, desired.published.type)
+        if claims.find_conflict(key):
+            return None
+        goes_back = is_way_back(desired.published.md5, await self._registry_client.read_history(key))
+        contents = desired.content, previous or b""
+        # A parser's message can quote the content, which Events must not do.
+        error = await asyncio.to_thread(
+            find_syntax_error, key.data_id, desired.published.type, *contents, quote=False
         )
+        return StagedChange(*contents, goes_back, error)
+
+    async def _look_up_owner(self, key: ConfigKey) -> None:
+        if not self._owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):
+            self._owners.remember_owner(key, source)
 
     async def _publish_keys(
         self, keys: Iterable[ConfigKey], *, current: ParsedMap, claims: MapClaims, attempt: _Attempt
@@ -429,7 +447,7 @@ class ConfigPublisher:
             await run_concurrently(functools.partial(publish, key) for key in changed)
         finally:
             written = [key for key in changed if published.get(key) == current.configs[key].published]
-            unverified = "nothing was verified, because only changes to existing content are staged"
+            unverified = "nothing was verified, because the change needed no rollout"
             self._report_published(current.summary, written, unverified if current.summary.rollout else "")
         for key in sorted(errors):  # in a stable order, so that a retry does not report different problems
             attempt.refusals.add(errors[key])
@@ -438,8 +456,7 @@ class ConfigPublisher:
         self, key: ConfigKey, config: DesiredConfig, claims: MapClaims, *, overwrite: bool
     ) -> None:
         owners = self._owners
-        if not owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):
-            owners.remember_owner(key, source)
+        await self._look_up_owner(key)
         if claims.find_conflict(key):
             return
         if preconditions := owners.list_preconditions(key, config.published.md5, overwrite=overwrite):

@@ -10,6 +10,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_common.rollouts.watched_client import is_working
 from rollbook_operator.configs import map_rollout
 from rollbook_operator.configs.map_rollout import MapRollout, RegistryChangedError
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
@@ -18,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from rollbook.model.configs import ConfigKey
+    from rollbook_common.rollouts.change import StagedChange
     from rollbook_operator.configs.core.config_map_parser import MapSummary, RolloutSettings
-    from rollbook_operator.configs.map_rollout import StagedChange
     from rollbook_operator.registry_client import RegistryClient
 
 log = structlog.get_logger("rollbook.operator")
@@ -38,7 +39,7 @@ class StagedRollouts:
     that content instead of publishing what has not been verified.
 
     Args:
-        pods_listed: Set once the operator has reported the health of all pods, which is evidence for a step.
+        pods_listed: See `MapRollout`.
         record_event: Receives a ConfigMap, and the reason and the note of an Event.
         on_end: Receives a ConfigMap, and the keys that were promoted with a description of the evidence.
             There are no keys if the registry has changed unexpectedly.
@@ -69,7 +70,16 @@ class StagedRollouts:
     def find_previous(self, source: str, key: ConfigKey) -> bytes | None:
         running = self._running.get(source)
         change = running.rollout.changes.get(key) if running is not None else None
-        return change.previous if change is not None else None
+        return (change.previous or None) if change is not None else None
+
+    async def can_skip(self, source: str, changes: Mapping[ConfigKey, StagedChange]) -> bool:
+        """Return whether all keys are new, valid, and unused, as in a first installation whose pods wait."""
+        for key, change in changes.items():
+            if change.previous or change.syntax_error or key in self._marked.get(source, ()):
+                return False
+            if any(map(is_working, (await self._registry.read_clients(key)).clients)):
+                return False
+        return True
 
     def interrupt(self, source: str) -> None:
         """Stop a rollout's requests, but keep what it knows."""
@@ -90,7 +100,15 @@ class StagedRollouts:
         await self._cancel_marks(source, keep=changes.keys())
         self._marked[source] = set(changes)
         record_event = functools.partial(self._record_event, summary)
-        rollout = MapRollout(self._registry, source, settings, changes, record_event, earlier)
+        rollout = MapRollout(
+            self._registry,
+            source,
+            settings,
+            changes,
+            record_event=record_event,
+            pods_listed=self._pods_listed,
+            earlier=earlier,
+        )
         self._running[source] = _Running(summary, rollout, asyncio.create_task(self._run(summary, rollout)))
 
     async def end(self, source: str) -> None:
@@ -126,7 +144,6 @@ class StagedRollouts:
         self._marked.pop(source, None)
 
     async def _run(self, summary: MapSummary, rollout: MapRollout) -> None:
-        await self._pods_listed.wait()
         try:
             evidence = await rollout.run()
         except RegistryChangedError:

@@ -209,6 +209,9 @@ class ConfigCenter:
             raise Problem(
                 "store_unavailable", f"cannot confirm the current version of {key}: the store is unavailable"
             )
+        if client.started_at and client.id and not client.only_gray:
+            name, md5 = identity.name if identity else "", config.record.md5 if config else ""
+            self.subscriptions.disconnects.note_read(key, client, name, md5)
         return config
 
     @property

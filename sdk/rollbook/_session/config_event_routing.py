@@ -9,9 +9,10 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from rollbook import events
+from rollbook import events, protocol
 from rollbook._last_valid_config import SharedConfig, is_temporary
 from rollbook.errors import Problem
+from rollbook.model.limits import MAX_REPORTED_CONFIGS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,9 +29,17 @@ class ConfigTable:
     Args:
         session: Session that owns the views.
         schedule_retry: Called when the registry rejects a configuration subscription.
+        report: Tells the registry which configurations the application cannot use.
     """
 
-    def __init__(self, session: SessionState, schedule_retry: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        session: SessionState,
+        schedule_retry: Callable[[], None],
+        report: Callable[[list[protocol.ConfigDelivery]], None],
+    ) -> None:
+        self._report = report
+        self._unparsable: dict[ConfigRef, protocol.ConfigDelivery] = {}
         self._session = session
         self._schedule_retry = schedule_retry
         self._configs: dict[ConfigRef, SharedConfig] = {}
@@ -53,6 +62,7 @@ class ConfigTable:
         shared = self._configs.get(config)
         if shared is not None and not (shared.users or shared.is_followed):
             del self._configs[config]
+            self._set_unparsable(config, None)
             self._session.config_watches.unfollow_config(config)
             shared.end_notifications(Problem("not_followed", f"the subscription to {config} has ended"))
 
@@ -65,6 +75,19 @@ class ConfigTable:
             if shared.view.problem is not None:
                 self._session.config_watches.refresh_config(config)
 
+    def _set_unparsable(self, config: ConfigRef, version: ConfigVersion | None) -> None:
+        was_reported = self._unparsable.pop(config, None) is not None
+        if version is not None:
+            self._unparsable[config] = protocol.ConfigDelivery(
+                **config.key._asdict(),
+                tag=config.tag,
+                md5=version.md5,
+                state="reload_failed",
+                reason=f"the SDK cannot parse the content as {version.format}",
+            )
+        if was_reported or version is not None:
+            self._report(list(self._unparsable.values())[-MAX_REPORTED_CONFIGS:])
+
     def handle_config_event(
         self, event: events.ConfigChanged | events.ConfigConfirmed | events.ConfigRefused
     ) -> None:
@@ -76,6 +99,10 @@ class ConfigTable:
             # the raw content, so old versions would waste memory.
             case events.ConfigChanged(_, old, _) if old is not None and shared.users:
                 shared.parsed.add_replaced_version(old)
+                # An application that keeps its last valid value stays healthy, so a rollout must be told.
+                new = shared.view.current
+                is_invalid = new and shared.parsed.has_value and shared.parsed.parse_newest(new)[1]
+                self._set_unparsable(event.config, new if is_invalid else None)
             case events.ConfigRefused(config, problem):
                 is_raised = shared.view.current is None and not shared.is_followed
                 if not shared.is_refused and (is_temporary(problem) or not is_raised):

@@ -89,7 +89,7 @@ class RegistryConnection:
         self._deliver_events = deliver_events
         self._notify_event = notify_event
         self._handshake_headers = {FOLLOWS_SPLITS_HEADER: "true" if follows_splits else "false"}
-        self.client_fields = {"process": secrets.token_hex(16)}
+        self.client_fields: dict[str, str | Callable[[], str]] = {"process": secrets.token_hex(16)}
         self._has_frames = asyncio.Event()
         self._fast_reconnect = asyncio.Event()
         self._is_running = False
@@ -198,7 +198,8 @@ class RegistryConnection:
         return self._tls() if callable(self._tls) else self._tls
 
     async def _open_websocket(self, url: str) -> ClientWebSocket:
-        headers = self._handshake_headers | {CLIENT_HEADER: urlencode(self.client_fields)}
+        fields = {name: value() if callable(value) else value for name, value in self.client_fields.items()}
+        headers = self._handshake_headers | {CLIENT_HEADER: urlencode(fields)}
         return await websocket.connect_websocket(
             url,
             subprotocol=self._codec.subprotocol,

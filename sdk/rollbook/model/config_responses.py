@@ -170,7 +170,9 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     `file_kept`. `reason` is the sidecar's explanation, if it gave one.
 
     `id` selects this client in a gray release, regardless of its address. It is empty for clients that can
-    be selected only by address, such as Nacos clients that do not connect through a sidecar.
+    be selected only by address, such as Nacos clients that do not connect through a sidecar. `protocol` is
+    `read` for a pod that has read the configuration but is not watching it. Such a pod is listed only if it
+    keeps restarting or has read the release `beta`, and the totals do not include it.
 
     `health` is `unhealthy` if the client's pod is not ready or any of its instances is unhealthy,
     `terminating` if its pod is being deleted, empty if nothing is known, and otherwise `healthy`.
@@ -181,7 +183,8 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     `evidence` says what `health` is based on. It is `health` for the client's own pod or instances, `address`
     for instances at its address that may belong to another application, and `connection` if nothing shows
     whether the application works. `may_be_unread` is true if a sidecar receives the content without
-    reloading the application. `check_time` is the number of seconds that a sidecar needs to detect a failure,
+    reloading the application. `is_new` is true if the client's pod started with the content of the gray
+    release. `check_time` is the number of seconds that a sidecar needs to detect a failure,
     and `silent_for` is the number of seconds since a session's last message. Older registries omit the fields
     from `health` on.
     """
@@ -203,6 +206,7 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     restarts: int | None = None
     evidence: str = CONNECTION_EVIDENCE
     may_be_unread: bool = False
+    is_new: bool = False
     check_time: float = 0.0
     silent_for: float = 0.0
 

@@ -40,6 +40,10 @@ POD_ID_PREFIX: Final = "pod:"
 """Precedes the pod's UID in the ID of a client that runs in a pod."""
 PROCESS_ID_PREFIX: Final = "process:"
 """Prefix of the ID of a sidecar or SDK client outside a pod. The ID changes when the process restarts."""
+NEW_PODS: Final = f"{POD_ID_PREFIX}new"
+"""A reserved client ID that selects the pods whose sidecars have started since the gray release began."""
+STAGED_HEADER: Final = "Rollbook-Staged"
+"""Marks a gray release as a step of a rollout, which a restore must not bring back."""
 CLIENT_ID: Final = re.compile(rf"(?:{POD_ID_PREFIX}|{PROCESS_ID_PREFIX})[0-9A-Za-z_.-]{{1,64}}")
 
 TYPE_HEADER: Final = "Config-Type"

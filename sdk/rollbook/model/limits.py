@@ -37,6 +37,9 @@ MAX_FRAME_BYTES: Final = 4 * 1024 * 1024
 MAX_BODY_BYTES: Final = 1024 * 1024
 """Maximum size of an HTTP request body."""
 
+MAX_REPORTED_CONFIGS: Final = 64
+"""The most configurations whose delivery one session can report."""
+
 MAX_CONFIG_BYTES: Final = 1024 * 1024
 """Maximum size of a configuration's content, encoded as UTF-8."""
 

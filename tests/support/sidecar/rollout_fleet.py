@@ -19,7 +19,7 @@ from rollbook import protocol
 from rollbook.model.configs import compute_md5
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_release
-from rollbook_common.rollouts import judge, steps
+from rollbook_common.rollouts import driver, judge
 
 APP = "/configs/app.yaml"
 OLD, NEW = "pool: 1", "pool: 2"
@@ -195,7 +195,9 @@ class Fleet:
 @contextlib.asynccontextmanager
 async def running_fleet(start, monkeypatch):
     monkeypatch.setattr(rollout_release, "RETRY_INTERVAL", 0.05)
-    monkeypatch.setattr(steps, "POLL_INTERVAL", 0.05)
+    monkeypatch.setattr(driver, "POLL_INTERVAL", 0.05)
+    monkeypatch.setattr(judge, "RECONNECT_TIME", 0)
+    monkeypatch.setattr(judge, "PATIENCE", 2)
     monkeypatch.setattr(judge, "TERMINATION_GRACE", 0.3)
     with structlog.testing.capture_logs():
         registry = await start(

@@ -30,8 +30,14 @@ from rollbook_common.kubernetes.namespace_registration_rules import (
 )
 from rollbook_common.rollouts.settings import (
     ACCEPTED_STEPS,
+    CONFIG_TAGS,
+    CONFIG_TYPE,
     DEFAULT_PAUSE,
+    DEFAULT_TIMEOUT,
     MAX_PAUSE,
+    REQUIRABLE_EVIDENCE,
+    ROLLOUT_STEPS,
+    RolloutOptions,
     compute_revision,
     parse_steps,
 )
@@ -46,12 +52,12 @@ if TYPE_CHECKING:
     from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 
 PREFIX: Final = "rollbook.io/"
-TYPE: Final = f"{PREFIX}config-type"
-TAGS: Final = f"{PREFIX}config-tags"
+TYPE: Final = CONFIG_TYPE
+TAGS: Final = CONFIG_TAGS
 OVERWRITE: Final = f"{PREFIX}config-overwrite"
 TRANSFER_TO: Final = f"{PREFIX}config-transfer-to"
-ROLLOUT_STEPS: Final = f"{PREFIX}rollout-steps"
 ROLLOUT_PAUSE: Final = f"{PREFIX}rollout-pause"
+ROLLOUT_EVIDENCE: Final = f"{PREFIX}rollout-require-evidence"
 
 KNOWN_ANNOTATIONS: Final = (
     pod_service_and_ports.NAMESPACE,
@@ -62,6 +68,7 @@ KNOWN_ANNOTATIONS: Final = (
     TRANSFER_TO,
     ROLLOUT_STEPS,
     ROLLOUT_PAUSE,
+    ROLLOUT_EVIDENCE,
 )
 
 MAX_REPORTED_PROBLEMS: Final = 20
@@ -104,8 +111,7 @@ class RolloutSettings(NamedTuple):
     """
 
     revision: str
-    steps: tuple[float, ...] = ()
-    pause: float = DEFAULT_PAUSE
+    options: RolloutOptions = RolloutOptions()
     problem: str = ""
 
 
@@ -242,31 +248,31 @@ def _parse_rollout(annotations: Mapping[str, str], data: Mapping[str, str]) -> R
     misspelled += [name for name in unknown if name.lower().startswith(f"{PREFIX}rollout")]
     if ROLLOUT_STEPS not in annotations and not misspelled:
         return None
-    settings = RolloutSettings(compute_revision(data, annotations))
+    revision = compute_revision(data, annotations)
     if misspelled:
-        return settings._replace(
-            problem=f"unknown annotation {misspelled[0]}: expected {ROLLOUT_STEPS} or {ROLLOUT_PAUSE}"
+        expected = f"{ROLLOUT_STEPS}, {ROLLOUT_PAUSE}, or {ROLLOUT_EVIDENCE}"
+        return RolloutSettings(revision, problem=f"unknown annotation {misspelled[0]}: expected {expected}")
+
+    def reject(name: str, accepted: str) -> RolloutSettings:
+        return RolloutSettings(
+            revision, problem=bad_value(f"annotation {name}", annotations[name], accepted).detail
         )
+
     try:
         steps = parse_steps(annotations[ROLLOUT_STEPS])
     except ValueError:
-        return settings._replace(
-            problem=bad_value(
-                f"annotation {ROLLOUT_STEPS}", annotations[ROLLOUT_STEPS], ACCEPTED_STEPS
-            ).detail
-        )
-    text = annotations.get(ROLLOUT_PAUSE)
+        return reject(ROLLOUT_STEPS, ACCEPTED_STEPS)
     try:
-        pause = DEFAULT_PAUSE if text is None else parse_duration(text)
+        pause = parse_duration(annotations[ROLLOUT_PAUSE]) if ROLLOUT_PAUSE in annotations else DEFAULT_PAUSE
     except ValueError:
         pause = -1
     if not 0 <= pause <= MAX_PAUSE:
-        return settings._replace(
-            problem=bad_value(
-                f"annotation {ROLLOUT_PAUSE}", text, "a duration of up to 24h, such as 2m"
-            ).detail
-        )
-    return settings._replace(steps=tuple(steps), pause=pause)
+        return reject(ROLLOUT_PAUSE, "a duration of up to 24h, such as 2m")
+    evidence = annotations.get(ROLLOUT_EVIDENCE, "").strip().lower()
+    if ROLLOUT_EVIDENCE in annotations and evidence not in REQUIRABLE_EVIDENCE:
+        return reject(ROLLOUT_EVIDENCE, " or ".join(REQUIRABLE_EVIDENCE))
+    options = RolloutOptions(steps, pause, DEFAULT_TIMEOUT, evidence, new_pods=True, is_unattended=True)
+    return RolloutSettings(revision, options)
 
 
 def _parse_flag(what: str, name: str, text: str) -> bool:

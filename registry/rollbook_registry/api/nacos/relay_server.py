@@ -7,6 +7,7 @@ Nothing inside the relayed bytes can change it. ``rollbook_common.net.nacos_rela
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl
 
@@ -21,6 +22,7 @@ from rollbook_registry.api.http.serving.middleware import authenticate_request
 from rollbook_registry.api.nacos.relayed_pods import RelayedPod
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.configs.core.gray_release_matching import read_start_time
 from rollbook_registry.naming.model.events import PodsEnded
 from rollbook_registry.transport.http_connection import get_connection
 from rollbook_registry.transport.relay import RelayTransport
@@ -109,11 +111,12 @@ class RelayServer:
             uid = fields.get("pod", "")[:_MAX_UID_LENGTH]
         claimed = check_client_ip(fields["ip"], f"{CLIENT_HEADER} ip") if fields.get("ip") else ""
         ip = self._pods.verify_address(uid, claimed=claimed, source=unmap_ipv4(request.remote or ""))
+        started_at = read_start_time(fields.get("uptime", ""), time.time())
         if not identity.application_pod:
             reported = self._pods.index.find_pod(uid)
-            return RelayedPod(uid, reported.full_name if reported else "", ip, None, self._pods)
+            return RelayedPod(uid, reported.full_name if reported else "", ip, None, self._pods, started_at)
         lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
-        return RelayedPod(uid, identity.name, ip, lasting, self._pods)
+        return RelayedPod(uid, identity.name, ip, lasting, self._pods, started_at)
 
     def _close_fenced_pods(self, event: PodsEnded) -> None:
         if fenced := {pod.uid for pod in event.pods if pod.fenced}:

@@ -54,6 +54,7 @@ class RelayedPod(NamedTuple):
     ip: str
     identity: ClientIdentity | None
     pods: RelayedPods
+    started_at: float = 0.0
 
     @property
     def is_restricted(self) -> bool:
@@ -75,7 +76,7 @@ class RelayedPod(NamedTuple):
             )
 
     def identify_config_client(self, client: ConfigClient) -> ConfigClient:
-        return client._replace(ip=self.ip, id=make_client_id(self.uid))
+        return client._replace(ip=self.ip, id=make_client_id(self.uid), started_at=self.started_at)
 
     def note_lost_connection(self, lease: LeaseId, entries: Iterable[Entry]) -> None:
         addresses = self.addresses

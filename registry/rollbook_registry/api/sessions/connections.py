@@ -184,7 +184,7 @@ class SessionServer:
             raise bad_value("Sec-WebSocket-Protocol", offered, " or ".join(protocol.SUBPROTOCOLS))
         announced = request.headers.get(protocol.FOLLOWS_SPLITS_HEADER, "")
         follows_splits = {"true": True, "false": False}.get(announced)
-        description = read_description(request.headers.get(protocol.CLIENT_HEADER, ""), identity)
+        description = read_description(request.headers.get(protocol.CLIENT_HEADER, ""), identity, time.time())
         upgrade = upgrade_to_websocket(
             lambda socket: self._add_connection(socket, identity, description, follows_splits=follows_splits),
             client_ip=request.client_ip,

@@ -1,13 +1,14 @@
-"""Remembers when the clients of ``beta`` releases lost their connections.
+"""Remembers what a rollout cannot see in a list of the clients that are watching a configuration.
 
 A client that crashes and restarts between two queries would otherwise look as if it had been connected all
-along. For a client without instances, this is often the only sign that new content is harmful.
+along. For a client without instances, this is often the only sign that new content is harmful. A Spring
+application that crashes while it starts has read the content but never watches it, so reads are recorded too.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rollbook.model.configs import BETA, MAX_GRAY_IPS
 from rollbook_registry.configs.core.records import VersionKey
@@ -17,10 +18,19 @@ if TYPE_CHECKING:
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.configs.core.listener import ConfigListener
 
 MAX_DISCONNECTS: Final = 2 * MAX_GRAY_IPS
 MAX_LEFT_CONFIGS: Final = 2000
+MAX_READS: Final = 2 * MAX_GRAY_IPS
+
+
+class PodRead(NamedTuple):
+    client: ConfigClient
+    name: str
+    md5: str
+    at: float
 
 
 class Disconnects:
@@ -33,6 +43,14 @@ class Disconnects:
         self.last_left_at: OrderedDict[ConfigKey, float] = OrderedDict()
         """When an application last stopped watching each configuration, with the oldest time first."""
         self._log: deque[tuple[float, ConfigKey, str]] = deque(maxlen=MAX_DISCONNECTS)
+        self.reads: OrderedDict[tuple[ConfigKey, str], PodRead] = OrderedDict()
+        """The latest read of each configuration by each relayed pod, oldest first."""
+
+    def note_read(self, key: ConfigKey, client: ConfigClient, name: str, md5: str) -> None:
+        self.reads[key, client.id] = PodRead(client, name, md5, self._wall())
+        self.reads.move_to_end((key, client.id))
+        if len(self.reads) > MAX_READS:
+            self.reads.popitem(last=False)
 
     def add(self, listener: ConfigListener) -> None:
         now, client = self._wall(), listener.client
@@ -41,6 +59,7 @@ class Disconnects:
         if has_expired or not listener.is_application:
             return
         for key in listener.configs:
+            self.reads.pop((key, client.id), None)  # An earlier read must not hide the disconnect.
             beta = self._catalog.find_record(VersionKey(key, BETA))
             if beta and beta.rule and beta.rule.has_target(client.ip, client.id):
                 self._log.append((now, key, client.id or client.ip))

@@ -8,9 +8,10 @@ regular version.
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
-from rollbook.model.configs import BETA, CLIENT_ID, POD_ID_PREFIX, PROCESS_ID_PREFIX
+from rollbook.model.configs import BETA, CLIENT_ID, NEW_PODS, POD_ID_PREFIX, PROCESS_ID_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -27,12 +28,14 @@ class ConfigClient(NamedTuple):
     Attributes:
         only_gray: Whether to return nothing, instead of the regular version, if no gray release matches.
         id: The result of `make_client_id`. It is empty if the client is known only by its address.
+        started_at: The Unix time at which the client's sidecar started, or 0 if it is not known.
     """
 
     ip: str = ""
     tag: str = ""
     only_gray: bool = False
     id: str = ""
+    started_at: float = 0.0
 
 
 ANY_CLIENT: Final = ConfigClient()
@@ -64,13 +67,27 @@ ReleaseT = TypeVar("ReleaseT", bound=_Release)
 
 def select_gray_release(releases: Iterable[ReleaseT], client: ConfigClient) -> ReleaseT | None:
     """Return the release that the client receives, or ``None`` if no release matches it."""
+    for_new_pods = None
     for release in sorted(releases, key=_rank):
         rule = release.record.rule
         if rule is None:
             continue
         if (rule.tag and rule.tag == client.tag) or rule.has_target(client.ip, client.id):
             return release
-    return None
+        if is_new_pod(release.record, client):
+            for_new_pods = release  # A pod with a tag keeps the release for that tag.
+    return for_new_pods
+
+
+def is_new_pod(release: ConfigRecord, client: ConfigClient) -> bool:
+    """Return whether a release selects the client because its pod has started since the release began."""
+    has_started = client.started_at > release.created_at and client.id.startswith(POD_ID_PREFIX)
+    return has_started and release.rule is not None and release.rule.has_target("", NEW_PODS)
+
+
+def read_start_time(uptime: str, now: float) -> float:
+    """Convert the uptime that a sidecar has announced, which does not depend on its node's clock."""
+    return now - float(uptime) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", uptime) else 0.0
 
 
 def sort_by_precedence(releases: Iterable[ReleaseT]) -> list[ReleaseT]:

@@ -11,6 +11,7 @@ import msgspec
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey  # msgspec needs this at run time
 from rollbook_common.api.config_delivery import DELIVERED, OUTDATED, WRITE_FAILED, WRITE_PENDING
+from rollbook_registry.configs.core.gray_release_matching import is_new_pod, select_gray_release
 from rollbook_registry.configs.core.records import FORMAL
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         lease, checks, check_time, silent_for: See `ClientProcess`.
         application_ip: The address that a sidecar has announced for its application.
         may_be_unread: Whether a sidecar receives the content without reloading the application.
+        is_new: Whether the client's pod has started with the content of the gray release.
     """
 
     name: str = ""
@@ -51,6 +53,7 @@ class ConfigClientState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     silent_for: float = 0.0
     application_ip: str = ""
     may_be_unread: bool = False
+    is_new: bool = False
 
     def find_state(self, current_md5: str) -> str:
         """Return the client's state, given the hash of the content that it should have."""
@@ -71,6 +74,7 @@ class ListeningReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     ``counts`` covers all clients. ``clients`` lists a limited number of them, with up-to-date clients last.
     ``disconnects`` is the result of `Disconnects.find_times`, or ``None`` if the replica predates it.
+    ``readers`` are the pods that have read the configuration, whether or not they are watching it.
     """
 
     counts: list[TextCount] = []
@@ -78,6 +82,7 @@ class ListeningReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     disconnects: dict[str, list[float]] | None = None
     recorded_since: float = 0.0
     last_left_at: float = 0.0
+    readers: list[ConfigClientState] = []
 
 
 class ListenedConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,7 +128,34 @@ def describe_listeners(
         disconnects=disconnects.find_times(key),
         recorded_since=disconnects.recorded_since,
         last_left_at=disconnects.last_left_at.get(key, 0.0),
+        readers=_describe_readers(catalog, key, disconnects, {client.id for _, client in found})[-limit:]
+        if limit
+        else [],
     )
+
+
+def _describe_readers(
+    catalog: ConfigCatalog, key: ConfigKey, disconnects: Disconnects, watching: set[str]
+) -> list[ConfigClientState]:
+    readers, releases = [], catalog.gray_versions(key)
+    for (config, id_), (client, name, md5, at) in disconnects.reads.items():
+        if config == key and id_ not in watching:
+            release = select_gray_release(releases, client)
+            gray = release.key.gray if release else FORMAL
+            is_new = release is not None and is_new_pod(release.record, client)
+            readers.append(
+                ConfigClientState(
+                    name=name,
+                    ip=client.ip,
+                    protocol="read",
+                    gray=gray,
+                    md5=md5,
+                    since=at,
+                    id=id_,
+                    is_new=is_new,
+                )
+            )
+    return readers
 
 
 def _describe_listener(
@@ -156,5 +188,6 @@ def _describe_listener(
         application_ip=process.ip,
         # A sidecar reloads the application only for files. Otherwise, it waits until the application asks.
         may_be_unread=process.reloads is not None if status is None else not process.reloads,
+        is_new=config is not None and is_new_pod(config.record, listener.client),
     )
     return client.find_state(config.record.md5 if config is not None else "") == DELIVERED, client

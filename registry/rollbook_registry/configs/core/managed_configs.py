@@ -47,7 +47,8 @@ def check_rollout_update(
     A request can arrive late, after its rollout has been stopped or replaced. It must not revive the rollout.
     """
     is_own = formal is not None and formal.source == author.source
-    if update.state == "canceled":
+    is_missing = formal is None or formal.is_deleted
+    if update.state == "canceled" or (update.state == ROLLOUT_FAILED and is_missing):
         return is_own
     if formal is None or not is_own:
         raise Problem("precondition_failed", f"{config} is not managed by {author.source}", field="dataId")

@@ -67,11 +67,13 @@ class GrayRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, di
     """Selects the clients of a gray release, by IP address, by tag, or by client ID.
 
     A registry that predates ``clients`` ignores the field, so those clients receive the regular version.
+    ``is_staged`` is true if the release is a step of a rollout that the CLI runs.
     """
 
     ips: tuple[str, ...] = ()
     tag: str = ""
     clients: tuple[str, ...] = ()
+    is_staged: bool = False
 
     @property
     def targets(self) -> tuple[str, ...]:
@@ -119,7 +121,7 @@ class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
         changed_at: The time of the last change, in Unix seconds.
         rule: The rule that selects clients. Only gray releases have one.
         rollout: The unfinished rollout of the ConfigMap that manages a regular version. This is the only
-            field that changes without a new version.
+            field that changes without a new version. For a new key, a tombstone carries it.
     """
 
     version: int

@@ -160,6 +160,11 @@ class ConfigPlanner:
         """Plan to change the state of a ConfigMap's rollout together with its gray release."""
         key, beta_key = VersionKey(config), VersionKey(config, BETA)
         formal = self._catalog.find_record(key)
+        is_new_key = formal is None or formal.is_deleted
+        if is_new_key and content and update.state == ROLLOUT_RUNNING and not update.targets:
+            # A new key has no regular version until it is promoted, so a tombstone carries the state.
+            tombstone = formal or ConfigRecord(version=1, changed_by=author.name)
+            formal = msgspec.structs.replace(tombstone, source=author.source, changed_at=self._wall())
         if not check_rollout_update(config, formal, self._catalog.find_record(beta_key), update, author):
             return []
         assert formal is not None  # noqa: S101  # the check above requires a regular version
@@ -290,7 +295,7 @@ class ConfigPlanner:
             return [], current
         self._check_limits(key, current, record.size)
         changes = self._plan_replacement(key, current, record, text)
-        if current is not None and current.record.rollout is not None:
+        if before is not None and before.rollout is not None:
             changes += self._plan_rollout_end(key.config, author)  # A new version supersedes the rollout.
         return changes, StoredConfig(key, record, text.content)
 

@@ -41,6 +41,7 @@ from rollbook_registry.tools.records.digests import find_equivalent_keys, list_d
 from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.import_plan import plan_import
 from rollbook_registry.tools.records.inventory import find_prefix_extension, format_list
+from rollbook_registry.tools.records.live_configs import drop_rollout_releases, find_kept_configs
 from rollbook_registry.tools.records.places import (
     CHECK_SETTINGS,
     ETCD_PLACE,
@@ -54,7 +55,7 @@ from rollbook_registry.tools.records.places import (
     open_records,
     resolve_place,
 )
-from rollbook_registry.tools.records.write_order import Step
+from rollbook_registry.tools.records.write_order import Step, name_unit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -127,6 +128,10 @@ class Importer:
             await wanted.validate(self._peek_at_digests)
             for note in wanted.notes:
                 self.report(note)
+            if (self.replace or self.overwrite or self.is_restore) and (
+                skipped := await drop_rollout_releases(wanted)
+            ):
+                self.report(f"note: skipping the gray releases of unfinished rollouts{format_list(skipped)}")
             if (file := find_missing_file(self.place, self.settings)) is not None:
                 # Check the input first, because opening the store creates the database.
                 self._check_input(wanted)
@@ -294,9 +299,12 @@ class Importer:
         equivalent = await find_equivalent_keys(
             differing, read_one=target.read_value, read_other=wanted.read_value
         )
+        kept = await find_kept_configs(wanted, target) if self.overwrite or self.replace else set()
+        if kept:
+            self.report(f"note: keeping the configurations that ConfigMaps own{format_list(sorted(kept))}")
         return plan_import(
-            wanted.digests,
-            existing,
+            {key: value for key, value in wanted.digests.items() if name_unit(key) not in kept},
+            {key: value for key, value in existing.items() if name_unit(key) not in kept},
             overwrite=self.overwrite,
             replace=self.replace,
             is_same=lambda key, *_: key in equivalent,

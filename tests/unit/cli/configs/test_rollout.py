@@ -9,6 +9,7 @@ import json
 import shlex
 import signal
 import sys
+import time
 
 import pytest
 import structlog.testing
@@ -35,6 +36,7 @@ from rollbook import Client
 from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_release
+from rollbook_cli.connection import api_client
 from rollbook_cli.connection.api_client import ApiClient, UnreachableError
 from rollbook_common.rollouts import judge
 from rollbook_registry.api.http.configs import clients as clients_api
@@ -118,10 +120,10 @@ async def test_termination_at_a_shared_address_is_not_a_failure(fleet):
 
 async def test_nothing_is_verified_without_a_working_client(fleet):
     await fleet.roll_out(fails="no connected client")
-    await fleet.add(state="reload_failed")
-    await fleet.roll_out(fails="nothing can be verified")
     await fleet.add(react=Pod.terminate)
     await fleet.roll_out(fails="nothing can be verified")
+    await fleet.add(state="reload_failed")
+    await fleet.roll_out(SHORT_TIMEOUT, fails="has not become healthy")
     assert await fleet.read_state() == (OLD,)
 
 
@@ -142,7 +144,6 @@ async def test_earlier_trouble_does_not_hide_a_failure_at_the_same_address(fleet
     await fleet.add(ip="127.0.1.9", react=react)
     await fleet.wait_for_client("pod-0", health="unhealthy", healthy_instances=0)
     await fleet.roll_out("--force", fails=reason)
-    assert (await fleet.roll_out(content="pool: 3", fails="nothing can be verified"))["steps"] == []
 
 
 async def test_a_step_that_a_shared_address_enlarges_needs_force(fleet):
@@ -183,9 +184,9 @@ async def test_changes_by_others_end_the_rollout_and_are_kept(fleet, steps, chan
 async def test_a_change_just_before_the_promotion_is_kept(fleet, monkeypatch, path, state):
     promote, loop = rollout_release.RolloutRelease.promote, asyncio.get_running_loop()
 
-    async def change_and_promote(release):
+    async def change_and_promote(release, evidence):
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(fleet.write("PUT", path, "a: 9"), loop))
-        return await promote(release)
+        return await promote(release, evidence)
 
     monkeypatch.setattr(rollout_release.RolloutRelease, "promote", change_and_promote)
     await fleet.add()
@@ -284,20 +285,67 @@ async def test_a_lasting_outage_reports_that_the_release_remains(fleet, monkeypa
     monkeypatch.setattr(ApiClient, "send_json", fail_after_the_first_step)
     result = await fleet.roll_out(SHORT_TIMEOUT, fails="connection refused")
     assert result["gray_release_left"]
+    assert "resume" not in result["progress"]
     assert "may still be active" in result["progress"]
 
 
-@pytest.mark.parametrize(("polls", "reason"), [(range(3, 6), None), (range(3, 999), "these replicas")])
-async def test_a_silent_replica_delays_the_rollout(fleet, monkeypatch, polls, reason):
+@pytest.mark.parametrize("polls", [range(3, 6), range(10**6)], ids=["briefly", "throughout"])
+async def test_a_silent_replica_only_delays_the_rollout(fleet, monkeypatch, polls):
     collect, numbers = clients_api.collect_reports, itertools.count()
 
     async def lose_reports(*args):
-        return {0: None} if next(numbers) in polls else await collect(*args)
+        return await collect(*args) | ({1: None} if next(numbers) in polls else {})
 
     await fleet.add()
+    monkeypatch.setattr(judge, "RECONNECT_TIME", 0.5)
     monkeypatch.setattr(clients_api, "collect_reports", lose_reports)
-    await fleet.roll_out(SHORT_TIMEOUT if reason else "", fails=reason)
-    assert await fleet.read_state() == (OLD if reason else NEW,)
+    assert "A replica is not responding" in (await fleet.roll_out())["progress"]
+    assert await fleet.read_state() == (NEW,)
+
+
+@pytest.mark.parametrize("is_proposal", [False, True])
+async def test_going_back_is_immediate_even_if_all_clients_are_unhealthy(fleet, is_proposal):
+    await (await fleet.add()).crash()
+    await fleet.write("PUT", "", NEW)
+    await fleet.write("PUT", "/gray/beta?ips=127.0.9.9", "pool: 9")
+    await fleet.write("PUT", "/proposal", OLD)
+    options = f"--proposal --etag {(await fleet.write('GET', '/proposal'))['etag']}" if is_proposal else ""
+    result = await fleet.roll_out(options, content=OLD)
+    assert (result["status"], result["steps"], result["evidence"]) == ("promoted", [], None)
+    assert (await fleet.read_state())[0] == OLD
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+async def test_the_release_is_stopped_before_the_login_expires(fleet, monkeypatch, has_started):
+    async def approach_expiry(_):
+        monkeypatch.setattr(rollout_release, "STOP_TIME", 3600)
+
+    monkeypatch.setattr(api_client, "read_token_expiry", lambda _: time.time() + 3600)
+    await fleet.add(react=approach_expiry)
+    result = await fleet.roll_out("--pause 1m" if has_started else "--pause 30m", fails="your login expires")
+    assert (bool(fleet.list_reached()), await fleet.read_state()) == (has_started, (OLD,))
+    assert "resume" not in result["progress"]
+
+
+async def test_an_sdk_client_that_cannot_parse_the_content_fails_the_rollout(fleet):
+    async with Client(fleet.registry.address) as client, client.config("app.yaml") as config:
+        assert config.value == {"pool": 1}
+        await fleet.roll_out("--force", "pool: [", fails="the SDK cannot parse the content as yaml")
+        await fleet.wait_for_client("127.0.0.1", state="delivered", md5=OLD_MD5)
+        await fleet.roll_out()
+
+
+@pytest.mark.parametrize("option", ["", "--new-pods"])
+async def test_new_pods_receive_the_content_only_on_request(fleet, option):
+    async def start_pods(_):
+        await fleet.add(announces={"uptime": "0"})
+        await fleet.add(announces={"uptime": "0"}, tag="blue")
+
+    await fleet.write("PUT", "/gray/tag_blue", "pool: 9")
+    await fleet.add(react=start_pods)
+    await fleet.roll_out(option)
+    assert fleet.pods[1].seen[0] == (NEW_MD5 if option else OLD_MD5)
+    assert NEW_MD5 not in fleet.pods[2].seen
 
 
 async def test_an_incomplete_or_older_client_list_is_rejected(fleet, monkeypatch):
@@ -424,24 +472,24 @@ async def test_nacos_clients_are_verified(fleet, kind, applies):
         assert await fleet.read_state() == (NEW if applies else OLD,)
 
 
-async def test_a_resumed_rollout_warns_if_a_registry_restart_has_erased_the_earlier_failures(tmp_path):
-    with structlog.testing.capture_logs():
-        async with replicas(tmp_path, 1) as cluster, running_application() as application:
-            (registry,) = await cluster.ready()
-            fleet = Fleet(registry, None)
-            await fleet.write("PUT", "", OLD)
-            await fleet.write("PUT", "/gray/beta?ips=127.0.0.1", NEW)
-            await registry.stop()
-            (fleet.registry,) = await cluster.ready(http_port=registry.server.http_port)
-            async with running_sidecar(fleet.registry.address, tmp_path / "files", application):
-                await fleet.wait_for_client("127.0.0.1", state="delivered")
-                assert (
-                    "Warning: a registry has restarted" in (await fleet.roll_out("--steps 100"))["progress"]
-                )
+@pytest.mark.parametrize("restarted", ["registry", "operator"])
+async def test_a_step_whose_history_is_lost_is_delivered_again(fleet, restarted):
+    """The content crashes an application once, when it arrives, so a longer pause would reveal nothing."""
+    for _ in range(2):
+        await (await fleet.add(announces={}, registers=False)).report(restarts=int(restarted == "operator"))
+    await fleet.write("PUT", "/gray/beta?clients=pod:pod-0", NEW)
+    await fleet.wait_for_client("pod:pod-0", md5=NEW_MD5, state="delivered")
+    if restarted == "registry":
+        fleet.registry.server.configs.subscriptions.disconnects.recorded_since = time.time()
+    fleet.pods[0].react = lambda pod: pod.report(restarts=2)
+    result = await fleet.roll_out("--require-health", fails="a container in its pod restarted")
+    assert "all steps repeat" in result["progress"]
+    assert (fleet.pods[0].seen[:4], await fleet.read_state()) == ([OLD_MD5, NEW_MD5] * 2, (OLD,))
 
 
-async def test_a_rollout_survives_a_restart_of_the_registry(tmp_path):
+async def test_a_rollout_survives_a_restart_of_the_registry(tmp_path, monkeypatch):
     with structlog.testing.capture_logs():
+        monkeypatch.setattr(judge, "RECONNECT_TIME", 1)
         async with replicas(tmp_path, 1) as cluster, running_application() as application:
             (registry,) = await cluster.ready()
             fleet = Fleet(registry, None)

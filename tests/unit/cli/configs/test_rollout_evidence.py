@@ -196,7 +196,7 @@ async def test_foreign_instances_can_fail_a_sidecar_but_never_count_as_its_healt
     await neighbor.register(entry)
     announces = {"ip": ip} if ip == "127.0.8.8" else {}
     await fleet.add(source="127.0.9.9", registers=False, announces=announces, react=react)
-    await fleet.roll_out("--require-health", fails="no health information")
+    await fleet.roll_out("--require-health", fails="no such health information")
     await fleet.roll_out(fails="an instance at its address turned unhealthy")
 
 
@@ -222,7 +222,7 @@ async def test_clients_with_better_evidence_are_selected_first(fleet):
     await add_consumers(fleet)
     await fleet.add(announces={"reloads": "true"})
     result = await fleet.roll_out(
-        "--require-health", fails="no health information is available for 2 clients"
+        "--require-health", fails="no such health information is available for 2 clients"
     )
     assert (result["steps"], fleet.list_reached()) == ([], [])
     result = await fleet.roll_out("--steps 25,50,100")
@@ -334,9 +334,9 @@ async def test_the_first_line_contains_a_command_that_ends_the_rollout(fleet, tm
 async def test_a_stop_just_before_the_promotion_is_final(fleet, monkeypatch, is_proposal):
     promote, loop = rollout_release.RolloutRelease.promote, asyncio.get_running_loop()
 
-    async def stop_and_promote(release):
+    async def stop_and_promote(release, evidence):
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(fleet.write("DELETE", "/gray/beta"), loop))
-        return await promote(release)
+        return await promote(release, evidence)
 
     monkeypatch.setattr(rollout_release.RolloutRelease, "promote", stop_and_promote)
     await fleet.add()

@@ -11,6 +11,7 @@ import pytest
 
 from rollbook.model.config_responses import ConfigClients, ListeningClient
 from rollbook_common.rollouts.judge import TERMINATION_GRACE, Progress, RolloutError, RolloutJudge
+from rollbook_common.rollouts.settings import RolloutOptions
 
 PAUSE, TIMEOUT = 20.0, 30.0
 KINDS = ("instance", "pod", "sdk in a pod", "nacos with an instance", "nacos")
@@ -95,7 +96,7 @@ def make_list(apps, now, *, has_operator=True, is_silent=False):
 
 def roll_out(apps, observe):
     """Yield the start and the end of each step that passes. ``observe`` returns the next time and list."""
-    judge, now = RolloutJudge("new", pause=PAUSE, timeout=TIMEOUT), 0.0
+    judge, now = RolloutJudge("new", RolloutOptions(pause=PAUSE, timeout=TIMEOUT)), 0.0
     found = make_list(apps, now)
     for percent in STEPS:
         progress = Progress.EMPTY
@@ -216,7 +217,7 @@ def test_time_without_observations_restarts_the_pause(change):
 @pytest.mark.parametrize(("field", "ends_at"), [("silent_for", 50.0), ("check_time", 120.5)])
 def test_a_frozen_process_or_a_slow_health_check_delays_the_end_of_the_pause(field, ends_at):
     apps = [App("instance", 0, "ip")]
-    judge = RolloutJudge("new", pause=PAUSE, timeout=TIMEOUT)
+    judge = RolloutJudge("new", RolloutOptions(pause=PAUSE, timeout=TIMEOUT))
 
     def observe(now):
         found = make_list(apps, now)
@@ -234,3 +235,31 @@ def test_a_brief_absence_between_long_polls_does_not_restart_the_pause():
     apps = [App("nacos", 0, "ip")]
     steps = roll_out(apps, lambda now: (now + 0.5, make_list([] if now == 10 else apps, now + 0.5)))
     assert next(steps)[1] == PAUSE + 0.5
+
+
+def test_a_rolling_restart_of_the_replicas_only_delays_a_step():
+    """Each replica disconnects the client when it stops, and is then silent for 25 seconds."""
+    apps = [App("nacos", 0, "ip")]
+
+    def observe(now):
+        now += 0.5
+        found = make_list(apps, now, is_silent=now < 120 and now % 40 > 15)
+        found.recorded_since = min(now // 40, 3)
+        found.disconnects = {"ip": [now // 40] if now < 120 and now % 40 >= 15 else []}
+        return now, found
+
+    assert next(roll_out(apps, observe))[1] >= 120 + PAUSE
+
+
+def test_a_stream_of_new_pods_cannot_prolong_a_step_forever():
+    judge = RolloutJudge("new", RolloutOptions(pause=PAUSE))
+    apps = [App("pod", number, "mesh", selected_at=number * 5) for number in range(100)]
+
+    def check(now):
+        found = make_list([app for app in apps if app.selected_at <= now], now)
+        for client in found.clients:
+            client.gray = "beta"
+        return judge.check(found, now)
+
+    judge.begin_step(make_list(apps[:1], 0), ["pod:new", "pod:0"], 5, 0)
+    assert next(now for now in range(400) if check(now) is Progress.PASSED) == 15 + PAUSE

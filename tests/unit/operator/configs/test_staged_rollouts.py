@@ -10,21 +10,25 @@ import time
 import click
 import msgspec
 import pytest
+from tests.support.registry.catalog import an_entry
 from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import starter, until
 from tests.support.sidecar.config_delivery import running_application, running_sidecar
 from tests.support.sidecar.rollout_fleet import APP, NEW, NEW_MD5, OLD, OLD_MD5, Fleet, Pod, running_fleet
 
-from rollbook import events, protocol
+from rollbook import Client, events, protocol
 from rollbook.errors import Problem
-from rollbook.model.configs import ConfigKey
+from rollbook.model.configs import SOURCE_HEADER, ConfigKey
 from rollbook_cli.manifests import config_map_wait
 from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_common.rollouts import driver, judge
 from rollbook_operator.configs import config_map_sync, map_rollout
 from rollbook_operator.configs.config_map_sync import ConfigPublisher
+from rollbook_operator.configs.core import config_map_parser
 from rollbook_operator.configs.core.config_map_parser import (
     OVERWRITE,
     PUBLISH_LABEL,
+    ROLLOUT_EVIDENCE,
     ROLLOUT_PAUSE,
     ROLLOUT_STEPS,
     parse_config_map,
@@ -101,6 +105,7 @@ class Operator:
         result = await self.fleet.run_cli("config wait -f - --timeout 20s", json.dumps(self.manifest))
         assert result.exit_code == (0 if fails is None else 1), (result.output, self.events)
         assert (fails or "published") in result.output
+        return result.output
 
     async def shows(self, text):
         await until(lambda: any(text in event for event in self.events), timeout=20)
@@ -123,8 +128,8 @@ async def operator(fleet, monkeypatch):
     monkeypatch.setattr(config_map_sync, "ROUND_PAUSE", 0.01)
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.01)
     monkeypatch.setattr(config_map_wait, "POLL_INTERVAL", 0.02)
-    for name, seconds in {"RECONNECT_TIME": 0, "RETURN_TIME": 30, "RETRY_INTERVAL": 0.1}.items():
-        monkeypatch.setattr(map_rollout, name, seconds)
+    monkeypatch.setattr(driver, "RETURN_TIME", 30)
+    monkeypatch.setattr(map_rollout, "RETRY_INTERVAL", 0.1)
     operator = Operator(fleet)
     await operator.start()
     operator.apply(OLD)
@@ -275,7 +280,7 @@ async def test_keys_that_change_together_reach_the_same_pods_and_share_the_outco
     operator.apply(NEW, **dict.fromkeys(names, "2"))
     await operator.wait(fails="unhealthy" if fails else None)
     await operator.reconcile()
-    assert rules == [["pod:pod-0"]] * 2
+    assert rules == [["pod:new", "pod:pod-0"]] * 2
     assert {await fleet.registry.text(f"/configs/{name}") for name in names} == {"1" if fails else "2"}
     assert len(await read_rollouts(fleet)) == (count + 1 if fails else 0)
     await until(
@@ -284,7 +289,7 @@ async def test_keys_that_change_together_reach_the_same_pods_and_share_the_outco
 
 
 async def test_each_key_is_verified_by_its_own_clients_from_the_first_step(fleet, operator, monkeypatch):
-    monkeypatch.setattr(map_rollout, "DEFAULT_TIMEOUT", 1)
+    monkeypatch.setattr(config_map_parser, "DEFAULT_TIMEOUT", 1)
     operator.apply(OLD, other="1")
     await operator.wait()
     await fleet.add(2, announces={})
@@ -301,17 +306,20 @@ async def test_new_and_unused_keys_are_published_directly(fleet, operator):
     operator.apply(NEW, SLOW, added="1")
     await operator.wait()
     await operator.shows(
-        "published app.yaml to public/DEFAULT_GROUP; nothing was verified, because no client"
+        "published app.yaml, added to public/DEFAULT_GROUP; nothing was verified, because no"
     )
-    await operator.shows("published added to public/DEFAULT_GROUP; nothing was verified")
+    operator.apply(NEW, SLOW, added="1", alone="1")
+    assert "published; nothing was verified" in await operator.wait()
+    assert (await fleet.registry.request("GET", "/configs/alone/history"))[1]["versions"][0]["version"] == 1
 
 
 async def test_clients_that_have_not_reconnected_yet_are_not_mistaken_for_none(fleet, operator, monkeypatch):
-    monkeypatch.setattr(map_rollout, "RECONNECT_TIME", 3600)
+    monkeypatch.setattr(judge, "RECONNECT_TIME", 3600)
     operator.apply(NEW)
     await until(lambda: fleet.registry.server.configs.catalog.rollouts)
     await operator.reconcile()
-    assert (await fleet.read_state(), await read_rollouts(fleet)) == ((OLD,), {"app.yaml": ("running", 0)})
+    assert await fleet.read_state() == (OLD, (NEW, ["pod:new"]))
+    assert await read_rollouts(fleet) == {"app.yaml": ("running", 0)}
 
 
 @pytest.mark.parametrize(
@@ -321,6 +329,7 @@ async def test_clients_that_have_not_reconnected_yet_are_not_mistaken_for_none(f
         ({ROLLOUT_STEPS: ""}, ROLLOUT_STEPS),
         (STAGED | {ROLLOUT_PAUSE: "soon"}, "a duration"),
         (STAGED | {ROLLOUT_PAUSE: "25h"}, "24h"),
+        (STAGED | {ROLLOUT_EVIDENCE: "true"}, "health or address"),
         ({"rollbook.io/rollout-step": "5,100"}, "unknown annotation"),
         ({"rollbook.io/rolout-steps": "5,100"}, "unknown annotation"),
     ],
@@ -359,7 +368,7 @@ async def test_a_recreated_config_map_is_staged_if_pods_have_kept_the_file(fleet
         await fleet.wait_for_client("pod:pod-1", state="file_kept")
         operator.apply(NEW, SLOW)
         await operator.shows("Step 5%")
-        assert await fleet.read_state() == (OLD, (NEW, ["pod:pod-1"]))
+        assert await fleet.read_state() == (OLD, (NEW, ["pod:new", "pod:pod-1"]))
 
 
 async def test_waiting_ends_when_a_newer_change_replaces_the_rollout(fleet, operator):
@@ -435,7 +444,7 @@ async def test_the_previous_content_is_restored_if_the_registry_loses_it(fleet, 
 
 @pytest.mark.parametrize("has_volume", [True, False])
 async def test_a_restart_of_the_registry_does_not_skip_the_verification(tmp_path, monkeypatch, has_volume):
-    monkeypatch.setattr(map_rollout, "RECONNECT_TIME", 3)
+    monkeypatch.setattr(judge, "RECONNECT_TIME", 3)
     async with replicas(tmp_path, 1) as cluster, running_application() as application:
         (registry,) = await cluster.ready()
         operator = Operator(fleet := Fleet(registry, None))
@@ -497,6 +506,8 @@ async def test_only_the_current_rollout_can_promote(fleet, operator):
     [
         (lambda manifest: manifest["metadata"].pop("namespace"), "metadata.namespace"),
         (lambda manifest: manifest["metadata"].pop("labels"), "contains no ConfigMap"),
+        (lambda manifest: manifest.pop("data"), "has no data"),
+        (lambda manifest: manifest.update(binaryData={"a": ""}), "binaryData"),
         (lambda manifest: manifest["data"].update(port=1), "Expected `str`"),
     ],
 )
@@ -512,3 +523,162 @@ async def test_waiting_does_not_succeed_before_the_operator_has_seen_the_change(
         "config wait -f - --timeout 0", json.dumps(operator.manifest | {"data": {"app.yaml": NEW}})
     )
     assert (result.exit_code, "timed out" in result.output) == (1, True)
+
+
+@pytest.mark.parametrize("name", ["group", "namespace", "config-type", "config-tags"])
+async def test_waiting_does_not_succeed_before_a_changed_annotation_has_been_applied(fleet, operator, name):
+    manifest = json.loads(json.dumps(operator.manifest))
+    manifest["metadata"]["annotations"][f"rollbook.io/{name}"] = "text"
+    result = await fleet.run_cli("config wait -f - --timeout 0", json.dumps(manifest))
+    assert (result.exit_code, "timed out" in result.output) == (1, True)
+    operator.apply(OLD, manifest["metadata"]["annotations"])
+    await operator.wait()
+
+
+async def test_going_back_is_immediate_but_the_abandoned_content_is_staged_again(fleet, operator):
+    await fleet.add(2, announces={})
+    operator.apply(NEW, removed_again="1")
+    await operator.wait()
+    for pod in fleet.pods:
+        await pod.crash()
+    operator.apply(OLD, SLOW)
+    assert "goes back to content that was served before" in await operator.wait()
+    assert await fleet.read_state() == (OLD,)
+    operator.events.clear()
+    operator.apply(NEW, SLOW)
+    await operator.shows("Step 5%")
+    assert (await fleet.read_state())[0] == OLD
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_a_fix_reaches_unhealthy_clients_and_passes_only_if_they_recover(
+    fleet, operator, monkeypatch, recovers
+):
+    async def restart(pod):
+        await pod.report(ready=False, restarts=1)
+        await pod.report(ready=recovers, restarts=1)
+
+    monkeypatch.setattr(config_map_parser, "DEFAULT_TIMEOUT", 60 if recovers else 0.5)
+    for _ in range(3):
+        await (await fleet.add(announces={}, registers=False, react=restart)).report(ready=False)
+    operator.apply(NEW)
+    await operator.wait(fails=None if recovers else "it has not become healthy with the new content")
+    assert len(fleet.list_reached()) == (3 if recovers else 1)
+
+
+@pytest.mark.parametrize(
+    ("reports", "reason"),
+    [
+        ([{"ready": True}], None),
+        ([{"ready": False, "terminating": True}], None),
+        ([{"ready": False, "restarts": 1}], "a container in its pod restarted"),
+        ([], "has not become healthy"),
+    ],
+)
+async def test_a_pod_that_starts_during_the_rollout_gets_the_content_and_must_become_ready(
+    fleet, operator, monkeypatch, reports, reason
+):
+    monkeypatch.setattr(config_map_parser, "DEFAULT_TIMEOUT", 60 if reports else 0.5)
+    for _ in range(4):
+        old = await fleet.add(announces={"reloads": "false", "uptime": "3600"}, registers=False)
+        await old.report()
+    operator.apply(NEW, STAGED | {ROLLOUT_PAUSE: "1s"})
+    await until(fleet.list_reached)
+    starting = {"announces": {"reloads": "false", "uptime": "0"}, "registers": False}
+    new = await fleet.add(react=lambda pod: pod.report(ready=False), **starting)
+    assert new.seen == [NEW_MD5]
+    catalog = fleet.registry.server.configs.catalog
+    await until(lambda: "pod:pod-4" in catalog.gray_versions(KEY)[0].record.rule.clients)
+    for report in reports:
+        await new.report(**report)
+    output = await operator.wait(fails=reason)
+    if reason is None:
+        has_left = "terminating" in reports[0]
+        assert ("nothing shows that any application has read the content" in output) == has_left
+
+
+async def test_a_config_map_can_require_the_health_of_the_pods_themselves(fleet, operator):
+    await fleet.operator.register(an_entry(ip="127.0.9.9"))
+    session = await fleet.open_session("127.0.9.9")
+    config = await session.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
+    await session.say(protocol.AckConfig(data_id="app.yaml", md5=config.md5))
+    await fleet.wait_for_client("127.0.9.9", evidence="address", state="delivered")
+    operator.apply(NEW, STAGED | {ROLLOUT_EVIDENCE: "health"})
+    await operator.wait(fails="health evidence is required")
+    assert await fleet.read_state() == (OLD,)
+    await fleet.add(announces={})
+    await session.ws.close()
+    await operator.shows("1 client stayed healthy")
+
+
+async def test_required_evidence_is_not_satisfied_by_the_absence_of_clients(operator):
+    operator.apply(NEW, STAGED | {ROLLOUT_EVIDENCE: "health"})
+    await operator.wait(fails="no connected client")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_new_key_reaches_only_the_selected_pods_and_shares_the_outcome(fleet, operator, fails):
+    statuses = []
+
+    async def react(pod):
+        for path in ("/gray/beta", "/gray/formal"):
+            statuses.append((await fleet.registry.request("GET", f"/configs/added{path}"))[0])
+        if fails:
+            await pod.crash()
+
+    await fleet.add(announces={}, react=react)
+    operator.apply(NEW, added="1")
+    await operator.wait(fails="unhealthy" if fails else None)
+    await operator.reconcile()
+    assert statuses == [200, 404]
+    catalog, added = fleet.registry.server.configs.catalog, KEY._replace(data_id="added")
+    assert (catalog.exists(added), catalog.gray_versions(added)) == (not fails, [])
+    operator.apply(OLD)
+    await operator.wait()
+    assert await read_rollouts(fleet) == {}
+
+
+async def test_a_new_key_is_checked_for_syntax_errors(fleet, operator):
+    operator.apply(OLD, **{"added.json": "{"})
+    await operator.wait(fails="added.json is not valid json")
+    assert (await fleet.registry.request("GET", "/configs/added.json"))[0] == 404
+    operator.apply(OLD, **{"added.json": "{}"})
+    await operator.wait()
+
+
+async def test_a_new_key_that_applications_are_already_watching_is_staged(fleet, operator):
+    async with Client(fleet.registry.address) as client, client.config("added") as config:
+        operator.apply(OLD, SLOW, added="1")
+        await config.wait_for(lambda version: version.gray == "beta")
+        await fleet.registry.request("DELETE", "/configs/added/gray/beta")
+        await operator.wait(fails="someone stopped")
+        await operator.stop()
+        await operator.start()
+        await operator.reconcile()
+        assert (await read_rollouts(fleet), config.exists) == ({"added": ("failed", 5)}, False)
+
+
+async def test_content_that_was_already_served_is_not_staged_again_after_a_restore(
+    fleet, operator, monkeypatch
+):
+    monkeypatch.setattr(config_map_sync, "is_way_back", lambda *_: False)
+    await fleet.add(announces={})
+    operator.apply(OLD, SLOW)
+    await operator.reconcile()
+    # A restore into an empty store brings older content, and a history that lacks the current content.
+    await fleet.registry.request("PUT", APP, data=b"pool: 0", headers={SOURCE_HEADER: SOURCE})
+    await operator.wait()
+    assert not [event for event in operator.events if "Step" in event]
+
+
+async def test_a_client_that_is_lost_with_a_replica_repeats_the_rollout(fleet, operator, monkeypatch):
+    async def lose_replica(pod):
+        fleet.registry.server.configs.subscriptions.disconnects.recorded_since += 0.001
+        await pod.disconnect()
+
+    monkeypatch.setattr(config_map_parser, "DEFAULT_TIMEOUT", 1)
+    await fleet.add(announces={}, react=lose_replica)
+    await fleet.add(announces={})
+    operator.apply(NEW)
+    await operator.wait()
+    await operator.shows("The rollout starts again")

@@ -8,7 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from rollbook.model.config_responses import ConfigClients, ListeningClient, PodDeliveries, VersionClients
+from rollbook.model.config_responses import (
+    UNHEALTHY,
+    ConfigClients,
+    ListeningClient,
+    PodDeliveries,
+    VersionClients,
+)
 from rollbook.model.configs import BETA, MAX_GRAY_IPS
 from rollbook_common.api.config_delivery import DELIVERED
 from rollbook_registry.api.http.configs.client_evidence import add_evidence
@@ -137,6 +143,7 @@ class ConfigClientsApi:
             return [answer for answer in answers.values() if answer is not None]
 
         found.terminated_ago = await add_evidence(clients, targets, self._registry, collect_pod_health)
+        found.clients = [client for client, _ in clients if _is_listed(client)]
         return make_json_response(found)
 
     def _summarize_reports(
@@ -165,6 +172,12 @@ class ConfigClientsApi:
         ]
         clients.sort(key=lambda pair: (pair[0].state == DELIVERED, pair[0].current, pair[0].name, pair[0].ip))
         del clients[size:]
+        # A pod can read through one replica and watch through another.
+        reads = [(state, ordinal) for ordinal, report in answered.items() for state in report.readers]
+        latest = {pair[0].id: pair for pair in sorted(reads, key=lambda pair: pair[0].since)}
+        for id_ in sorted(latest.keys() - {client.id for client, _ in clients})[: size - len(clients)]:
+            state, ordinal = latest[id_]
+            clients.append((_describe_client(state, ordinal, current.get(state.gray, "")), state))
         found = ConfigClients(
             version=formal.version if formal is not None else 0,
             md5=current.get(FORMAL, ""),
@@ -178,7 +191,7 @@ class ConfigClientsApi:
                 for gray in sorted(totals.keys() | current.keys())
             ],
             silent_replicas=sorted(reports.keys() - answered.keys()),
-            clients=[client for client, _ in clients],
+            clients=[],
             disconnects=_merge_disconnects(answered.values()),
             last_left_at=max((report.last_left_at for report in answered.values()), default=0.0),
             recorded_since=max((report.recorded_since for report in answered.values()), default=0.0),
@@ -201,9 +214,19 @@ def _describe_client(reported: ConfigClientState, replica: int, current_md5: str
         reason=reported.reason if state == reported.state else "",
         id=reported.id,
         may_be_unread=reported.may_be_unread,
+        is_new=reported.is_new,
         check_time=reported.check_time,
         silent_for=reported.silent_for,
     )
+
+
+def _is_listed(client: ListeningClient) -> bool:
+    """Omit a pod that only reads, unless it has received a gray release or will soon read again."""
+    if client.protocol != "read":
+        return True
+    if client.restarts is None:
+        return False  # The pod is gone, or nothing is known about it.
+    return (client.gray == BETA and client.current) or (client.health == UNHEALTHY and client.restarts > 0)
 
 
 def _merge_disconnects(reports: Iterable[ListeningReport]) -> dict[str, list[float]] | None:

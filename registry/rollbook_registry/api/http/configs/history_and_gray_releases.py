@@ -17,6 +17,7 @@ from rollbook.model.configs import (
     BETA,
     ENCRYPTED_DATA_KEY_HEADER,
     GRAY_NAME_REGEX,
+    STAGED_HEADER,
     TAG_PREFIX,
     ConfigKey,
     check_gray_clients,
@@ -459,7 +460,7 @@ class ConfigVersionsApi:
             condition=make_write_condition(request, author),
             details=ConfigDetails(encrypted_data_key=request.headers.get(ENCRYPTED_DATA_KEY_HEADER)),
             gray=gray,
-            rule=_make_rule(gray, values[IPS], values[CLIENTS]),
+            rule=_make_rule(gray, values[IPS], values[CLIENTS], is_staged=STAGED_HEADER in request.headers),
         )
         if before is not None and before.md5 == config.record.md5 and before.rule != config.record.rule:
             audit_as("config.retarget")
@@ -508,7 +509,9 @@ class ConfigVersionsApi:
         return make_json_response(describe_written(config, author))
 
 
-def _make_rule(gray: str, ips: tuple[str, ...], clients: tuple[str, ...]) -> GrayRule:
+def _make_rule(
+    gray: str, ips: tuple[str, ...], clients: tuple[str, ...], *, is_staged: bool = False
+) -> GrayRule:
     if gray != BETA:
         if given := ips or clients:
             field = "ips" if ips else "clients"
@@ -516,7 +519,7 @@ def _make_rule(gray: str, ips: tuple[str, ...], clients: tuple[str, ...]) -> Gra
         return GrayRule(tag=gray.removeprefix(TAG_PREFIX))
     if not ips and not clients:
         raise missing_value("ips", "a comma-separated list of client IP addresses")
-    return GrayRule(ips=ips, clients=clients)
+    return GrayRule(ips=ips, clients=clients, is_staged=is_staged)
 
 
 def _describe_gray_version(config: StoredConfig, version: ConfigInfo) -> GrayVersion:

@@ -29,7 +29,7 @@ from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request
 from rollbook_registry.auth.core.permissions import check_is_operator
 from rollbook_registry.configs.core.records import GrayRule
-from rollbook_registry.configs.core.write_validation import BATCH_LIMIT
+from rollbook_registry.configs.core.write_validation import BATCH_LIMIT, MAX_NOTE_LENGTH
 
 if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
@@ -120,6 +120,8 @@ class RolloutsApi:
                 [target for target in update.targets if is_client_id(target)], "targets"
             ),
         )
+        if update.state == "promoted":
+            author = author._replace(note=clean_text(update.detail)[:MAX_NOTE_LENGTH])
         audit_as(_AUDIT_ACTIONS[update.state])
         audited = get_audited_request()
         audited.target = author.source

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from rollbook_registry.auth.core.identity import Role
-from rollbook_registry.configs.core.gray_release_matching import make_client_id
+from rollbook_registry.configs.core.gray_release_matching import make_client_id, read_start_time
 from rollbook_registry.configs.core.listener import ClientProcess
 
 if TYPE_CHECKING:
@@ -24,12 +24,13 @@ class ClientDescription(NamedTuple):
     id: str = ""
     is_application: bool = True
     process: ClientProcess = ClientProcess()
+    started_at: float = 0.0
 
 
 UNDESCRIBED: Final = ClientDescription()
 
 
-def read_description(header: str, identity: ClientIdentity) -> ClientDescription:
+def read_description(header: str, identity: ClientIdentity, now: float) -> ClientDescription:
     fields = dict(parse_qsl(header))
     # Any client could name another pod, so the token decides, unless the registry has no authentication.
     pod_uid = fields.get("pod", "") if identity.role is Role.UNRESTRICTED else identity.application_pod
@@ -43,6 +44,7 @@ def read_description(header: str, identity: ClientIdentity) -> ClientDescription
         id=make_client_id(pod_uid, fields.get("process", "")),
         is_application=identity.role is not Role.BRIDGE and fields.get("application") != "false",
         process=process,
+        started_at=read_start_time(fields.get("uptime", ""), now),
     )
 
 

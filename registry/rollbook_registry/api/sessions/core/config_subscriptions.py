@@ -202,7 +202,8 @@ class TaggedConfigs(ConfigListener):
     ) -> None:
         is_application = transport.description.is_application
         # A bridge copies the regular version, even if a gray release selects its address.
-        client = ConfigClient(transport.client_ip if is_application else "", tag, id=transport.description.id)
+        ip, description = transport.client_ip if is_application else "", transport.description
+        client = ConfigClient(ip, tag, id=description.id, started_at=description.started_at)
         super().__init__(
             client, identity=identity, name=identity.name, protocol="session", is_application=is_application
         )

@@ -1,0 +1,281 @@
+"""Drives a rollout from start to promotion, for both the CLI and the operator.
+
+They only supply the requests to the registry. The gray release is the whole state of a rollout, so any
+process can resume one. Several configurations can be rolled out together. They share one selection of
+clients, but each has its own judge, because a client can watch any subset of them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from rollbook.model.config_responses import TERMINATING
+from rollbook.model.configs import MAX_GRAY_IPS, NEW_PODS, is_client_id
+from rollbook_common.program.wording import format_count
+from rollbook_common.rollouts import judge as judging
+from rollbook_common.rollouts.findings import summarize
+from rollbook_common.rollouts.judge import NothingToVerifyError, Progress, RolloutError, RolloutJudge
+from rollbook_common.rollouts.selection import count_share, find_reached, list_candidates
+from rollbook_common.rollouts.watched_client import is_working
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from rollbook.model.config_responses import ConfigClients, GrayVersion, ListeningClient
+    from rollbook_common.rollouts.change import StagedChange
+    from rollbook_common.rollouts.settings import RolloutOptions
+
+POLL_INTERVAL: Final = 0.5
+
+CLIENTS_PER_SECOND: Final = 2000
+"""Slows down the polling of long client lists, to limit the load on the registry."""
+_CLIENTS_PER_REQUEST: Final = 100
+"""A request costs the registry about as much as this many listed clients."""
+
+RETURN_TIME: Final = 120.0
+"""Seconds after a configuration has lost its last client during which its pods may merely be restarting."""
+
+WAY_BACK: Final = "not staged, because the change goes back to content that was served before"
+UNUSED: Final = "nothing was verified, because no client is using the content"
+
+
+class Report(enum.Enum):
+    ROLLOUT = "rollout"  # a step has begun, or something affects the whole rollout
+    STEP = "step"  # the progress of the current step
+
+
+class Release(Protocol):
+    """The gray releases of the configurations."""
+
+    async def read_release(self) -> GrayVersion | None:
+        """Return the release that an earlier attempt at this rollout has left, if any."""
+
+    async def poll_clients(self, delay: float) -> tuple[list[ConfigClients], float]:
+        """Wait for ``delay`` seconds, and return each configuration's clients and the monotonic time."""
+
+    async def extend(self, targets: list[str], percent: float, /) -> None: ...
+
+    async def withdraw(self) -> object: ...
+
+    async def promote(self, evidence: str, /) -> None: ...
+
+
+@dataclasses.dataclass
+class RolloutDriver:
+    """Extends the release step by step, and raises `RolloutError` unless every step passes.
+
+    Attributes:
+        changes: The changes, in the order of the client lists.
+        has_reached_clients: Whether this attempt or an earlier one has given the content to any client.
+        steps: A record of each step that has started, in the format of the CLI's result.
+    """
+
+    release: Release
+    changes: Sequence[StagedChange]
+    options: RolloutOptions
+    report: Callable[[Report, str], None]
+    wall: Callable[[], float]
+    has_reached_clients: bool = False
+    steps: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._judges = [RolloutJudge(change.md5, self.options) for change in self.changes]
+        self._lists: list[ConfigClients] = []
+        self._now = self._percent = 0.0
+
+    async def run(self) -> str:
+        """Promote the content, and return a description of the evidence."""
+        # Never delay a way back. It is needed when the current content has made the clients unhealthy.
+        evidence = WAY_BACK if all(change.is_way_back for change in self.changes) else await self._verify()
+        await self.release.promote(evidence)
+        return evidence
+
+    async def _verify(self) -> str:
+        options, percents = self.options, self.options.steps
+        # Many clients keep their previous values if they cannot parse the content, and so they stay healthy.
+        for change in self.changes:
+            if change.syntax_error:
+                self._fail_unless_forced(change.syntax_error, "correct the syntax")
+        if (beta := await self.release.read_release()) is not None:
+            percents = await self._resume(beta)
+        await self._wait_for_clients()
+        # If a client had received the content, the lists might be empty because the content crashed it.
+        may_skip = options.is_unattended and not options.evidence and not self.has_reached_clients
+        if may_skip and not any(map(list_candidates, self._lists)):
+            return UNUSED
+        for percent in percents:
+            await self._run_step(percent)
+        return "; ".join(summarize(self._judges).describe())
+
+    def _fail_unless_forced(self, reason: str, remedy: str) -> None:
+        if not self.options.force:
+            raise RolloutError(
+                f"{reason}; {remedy}{'' if self.options.is_unattended else ', or use --force'}"
+            )
+        self.report(Report.ROLLOUT, f"Warning: {reason}")
+
+    async def _resume(self, beta: GrayVersion) -> tuple[float, ...]:
+        """Take over a release, and return the steps that remain."""
+        self.report(Report.STEP, "Resuming the gray release")
+        lists, now = await self.release.poll_clients(0)
+        since = now - max(0, self.wall() - beta.version.changed_at)
+        clients = [client for found in lists for client in found.clients]
+        known = {NEW_PODS, *(name for client in clients for name in (client.id, client.ip))}
+        for number, (judge, found) in enumerate(zip(self._judges, lists, strict=True)):
+            # It is unknown which configuration a missing client was watching, so the first judge expects it.
+            missing = [] if number else [target for target in beta.targets if target not in known]
+            judge.resume(beta.targets, missing, found, since)
+
+        # A registry that restarts forgets the failures, and a new operator cannot date container restarts.
+        has_restarted = any(found.recorded_since > beta.version.changed_at for found in lists)
+        if has_restarted or any(
+            c.restarts and c.failed_ago is None for c in find_reached(clients, beta.targets)
+        ):
+            if any(map(is_working, clients)):
+                await self._poll_while(Progress.WAITING)  # A failure that persists still counts.
+            await self._start_over()
+            return self.options.steps
+
+        # Repeat the last step that was reached, because its pause may not have ended.
+        candidates = _merge_clients([list_candidates(found) for found in lists])
+        reached = len(find_reached(candidates, beta.targets))
+        done = sum(count_share(len(candidates), percent) <= reached for percent in self.options.steps)
+        remaining = self.options.steps[max(0, done - 1) :]
+        self._percent = remaining[0]
+        return remaining
+
+    async def _start_over(self) -> None:
+        """Withdraw the content, because it may harm a client only at the moment when it arrives."""
+        self.report(Report.ROLLOUT, "A restart has erased the history of the last step, so all steps repeat")
+        await self.release.withdraw()
+        self.__post_init__()
+        await self._poll(0)
+        deadline, md5s = self._now + self.options.timeout, {change.md5 for change in self.changes}
+        while self._now < deadline and any(c.md5 in md5s for found in self._lists for c in found.clients):
+            await self._poll(POLL_INTERVAL)
+
+    async def _wait_for_clients(self) -> None:
+        """Wait until the lists can be trusted to be complete."""
+        progress = await self._poll(0)
+        started = self._now
+        while progress is Progress.WAITING or self._may_gain_clients(self._now - started):
+            if self.options.new_pods and not self._list_targets():
+                await self._extend([NEW_PODS])  # Pods can start while the rollout is waiting.
+            progress = await self._poll(self._choose_delay())
+
+    def _may_gain_clients(self, waited: float) -> bool:
+        if not self.options.is_unattended:
+            return False
+        uptime = self.wall() - max(found.recorded_since for found in self._lists)
+        if max(uptime, waited) < judging.RECONNECT_TIME:
+            return True
+        is_draining = any(c.health == TERMINATING for found in self._lists for c in found.clients)
+        has_just_left = self.wall() - max(found.last_left_at for found in self._lists) < RETURN_TIME
+        return (is_draining or has_just_left) and not any(map(list_candidates, self._lists))
+
+    async def _run_step(self, percent: float) -> None:
+        while True:
+            await self._begin_step(percent)
+            progress = await self._poll_while(Progress.WAITING)
+            if progress is Progress.WATCHING:
+                pause = max(judge.longest_pause for judge in self._judges)
+                self.report(Report.STEP, f"Delivered; watching for {pause:g}s")
+                progress = await self._poll_while(Progress.WAITING, Progress.WATCHING)
+            if progress is Progress.PASSED:
+                break
+            self.report(Report.ROLLOUT, "The selected pods have terminated, so this step starts again")
+            await self._wait_for_clients()
+        findings = summarize(self._judges)
+        self.steps[-1] |= {"passed": True, "seen": dataclasses.asdict(findings)}
+        for line in findings.describe():
+            self.report(Report.STEP, line)
+
+    async def _begin_step(self, percent: float) -> None:
+        pairs = list(zip(self._judges, self._lists, strict=True))
+        used = [(judge, found) for judge, found in pairs if list_candidates(found)]
+        # Each judge builds on the previous selection, so that the same pods receive all the configurations.
+        targets = self._list_targets() + [NEW_PODS] * self.options.new_pods
+        for judge, found in used or pairs:  # A judge without clients raises an error.
+            targets = judge.select(found, percent, targets)
+        steps = [judge.begin_step(found, targets, percent, self._now) for judge, found in pairs]
+        for step in steps:
+            if step.is_much_larger:
+                self._fail_unless_forced(
+                    f"step {percent:g}% reaches {len(step.clients):,} clients instead of {step.wanted:,}, "
+                    "because some of them share an address or a pod and can only be selected together",
+                    "choose larger steps",
+                )
+        reached = _merge_clients([step.clients for step in steps])
+        addresses = [target for target in targets if not is_client_id(target)]
+        self.steps.append(
+            {
+                "percent": percent,
+                "clients": len(reached),
+                "ips": list(dict.fromkeys([*addresses, *(client.ip for client in reached)])),
+                "ids": [target for target in targets if is_client_id(target) and target != NEW_PODS],
+                "passed": False,
+                "seen": None,
+            }
+        )
+        self._percent, self.has_reached_clients = percent, True
+        await self._extend(targets)
+        total = format_count(len(_merge_clients([found.clients for found in self._lists])), "client")
+        self.report(Report.ROLLOUT, f"Step {percent:g}%: releasing to {len(reached):,} of {total}")
+        if not any(map(is_working, reached)):
+            self.report(Report.STEP, "No client is healthy, so the step waits until its clients recover")
+
+    def _list_targets(self) -> list[str]:
+        """Return the targets of the release, without those whose pods have terminated."""
+        return [t for t in self._judges[0].targets if all(t in judge.targets for judge in self._judges)]
+
+    async def _extend(self, targets: list[str]) -> None:
+        for judge in self._judges:
+            judge.targets = dict.fromkeys(targets)
+        await self.release.extend(targets, self._percent)
+
+    async def _poll_while(self, *states: Progress) -> Progress:
+        progress = await self._poll(0)
+        while progress in states:
+            progress = await self._poll(self._choose_delay())
+        return progress
+
+    def _choose_delay(self) -> float:
+        load = sum(found.total + _CLIENTS_PER_REQUEST for found in self._lists)
+        return max(POLL_INTERVAL, load / CLIENTS_PER_SECOND)
+
+    async def _poll(self, delay: float) -> Progress:
+        were_silent = any(found.silent_replicas for found in self._lists)
+        self._lists, self._now = await self.release.poll_clients(delay)
+        states = set()
+        for judge, found in zip(self._judges, self._lists, strict=True):
+            if found.disconnects is None:
+                raise NothingToVerifyError("the registry is too old to report health; upgrade all replicas")
+            if found.total > len(found.clients):
+                limit = f"at most {MAX_GRAY_IPS:,} clients, not {found.total:,}"
+                raise NothingToVerifyError(f"a rollout can watch {limit}")
+            progress = judge.check(found, self._now, delay=delay)
+            # A configuration that nobody uses cannot be verified, and must not hold up the others.
+            if progress is not Progress.EMPTY or list_candidates(found):
+                states.add(progress)
+        if not were_silent and any(found.silent_replicas for found in self._lists):
+            self.report(Report.STEP, "A replica is not responding; waiting for its clients to move")
+
+        # Name each new pod in the release, so that the registry reports on it even after it has left.
+        targets = self._list_targets()
+        unnamed = {name for judge in self._judges for name in judge.watched if name not in judge.targets}
+        if unnamed and NEW_PODS in targets:
+            self._percent, self.has_reached_clients = self._percent or self.options.steps[0], True
+            await self._extend([*targets, *sorted(unnamed)])
+        order = (Progress.WAITING, Progress.EMPTY, Progress.WATCHING, Progress.PASSED)
+        return next((state for state in order if state in states), Progress.EMPTY)
+
+
+def _merge_clients(lists: list[list[ListeningClient]]) -> list[ListeningClient]:
+    """Return the clients of several configurations, without repeating those that watch more than one."""
+    merged: list[ListeningClient] = []
+    for clients in lists:
+        known = {client.id or client.ip for client in merged}
+        merged += [client for client in clients if (client.id or client.ip) not in known]
+    return merged

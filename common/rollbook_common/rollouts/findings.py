@@ -1,0 +1,73 @@
+"""Summarizes what the judges of a rollout have seen."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+from rollbook.model.config_responses import (
+    ADDRESS_EVIDENCE,
+    CONNECTION_EVIDENCE,
+    EVIDENCE_KINDS,
+    HEALTH_EVIDENCE,
+)
+from rollbook_common.program.wording import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook_common.rollouts.judge import RolloutJudge
+
+
+@dataclasses.dataclass
+class Findings:
+    """The numbers of selected clients, by what a step knows about them.
+
+    Attributes:
+        evidence: The clients that must stay healthy, by their kind of evidence.
+        unverified: The clients that were already in trouble and have not recovered.
+    """
+
+    evidence: dict[str, int]
+    may_be_unread: int
+    unverified: int
+    disconnects: int
+
+    def describe(self) -> list[str]:
+        """Return a sentence for each kind of client that the step included."""
+        unread = "Warning: {} triggered no reload, so the application may not have read the content"
+        if self.may_be_unread == sum(self.evidence.values()):
+            unread = (
+                "Warning: nothing shows that any application has read the content: {} triggered no reload"
+            )
+        sentences = [
+            (self.evidence[HEALTH_EVIDENCE], "{} stayed healthy"),
+            (self.may_be_unread, unread),
+            (
+                self.evidence[ADDRESS_EVIDENCE],
+                "{} stayed connected, with healthy instances at the same address",
+            ),
+            (
+                self.evidence[CONNECTION_EVIDENCE],
+                "Warning: {} stayed connected, but nothing shows that the application works",
+            ),
+            (
+                self.unverified,
+                "Warning: {} could not be verified because of problems that began before selection",
+            ),
+        ]
+        lines = [text.format(format_count(count, "client")) for count, text in sentences if count]
+        if self.disconnects:
+            lines.append(f"Warning: this rollout has seen {format_count(self.disconnects, 'disconnect')}")
+        return lines
+
+
+def summarize(judges: Iterable[RolloutJudge]) -> Findings:
+    """Describe the watched clients. One that watches several of the configurations is counted once."""
+    findings = Findings(dict.fromkeys(EVIDENCE_KINDS, 0), may_be_unread=0, unverified=0, disconnects=0)
+    for watched in {target: each for judge in judges for target, each in judge.watched.items()}.values():
+        findings.evidence[watched.evidence] += watched.clients
+        findings.may_be_unread += watched.clients if watched.may_be_unread else 0
+        findings.unverified += watched.troubled.total() or not (watched.clients or watched.is_optional)
+        findings.disconnects += len(watched.disconnects)
+    return findings

@@ -1,0 +1,65 @@
+"""Keeps a restore from changing what ConfigMaps and staged rollouts have decided since the backup.
+
+A ConfigMap, rather than the backup, is the source of its configurations. Overwriting them would give old
+content to all pods until the operator notices. A gray release from a rollout is worse, because its content
+may have been withdrawn as harmful, and no process would stop it again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.model.configs import BETA, FORMAL
+from rollbook_common.rollouts.settings import SOURCE_PREFIX
+from rollbook_registry.configs.core.records import CONFIG_TEXTS, CONFIGS, ConfigChange, ConfigTextChange
+from rollbook_registry.record_kinds import RECORD_CODEC
+from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.tools.records.write_order import name_unit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.tools.records.digests import IndexedStore
+    from rollbook_registry.tools.records.import_input import ImportInput
+
+
+async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[str]:
+    """Return the units (see `name_unit`) that a ConfigMap owns in the store and that the input would change.
+
+    A damaged configuration is not kept, so that a restore can repair it.
+    """
+    kept = set()
+    for key in _list_versions(target.digests, FORMAL):
+        record = await _read_record(target, key)
+        if record is None or not record.source.startswith(SOURCE_PREFIX):
+            continue
+        if wanted.digests.get(key) == target.digests[key] and record.rollout is None:
+            continue
+        text_key = CONFIG_TEXTS.name + key.removeprefix(CONFIGS.name)
+        found = RECORD_CODEC.decode_record(KeyChange(text_key, await target.read_value(text_key)))
+        if isinstance(found, ConfigTextChange) and (found.text.md5 if found.text else "") == record.md5:
+            kept.add(name_unit(key))
+    return kept
+
+
+async def drop_rollout_releases(wanted: ImportInput) -> list[str]:
+    """Remove the gray releases that were steps of a rollout from the input, and return their units."""
+    units = set()
+    for key in _list_versions(wanted.digests, BETA):
+        record = await _read_record(wanted, key)
+        if record and record.rule and (record.rule.is_staged or record.source.startswith(SOURCE_PREFIX)):
+            units.add(name_unit(key))
+    for key in list(wanted.digests):
+        if name_unit(key) in units and key.split("/")[4:5] == [BETA]:
+            del wanted.digests[key]
+    return sorted(units)
+
+
+def _list_versions(keys: Iterable[str], gray: str) -> list[str]:
+    return [key for key in keys if key.startswith(f"{CONFIGS.name}/") and key.endswith(f"/{gray}")]
+
+
+async def _read_record(source: ImportInput | IndexedStore, key: str) -> ConfigRecord | None:
+    found = RECORD_CODEC.decode_record(KeyChange(key, await source.read_value(key)))
+    return found.record if isinstance(found, ConfigChange) else None
