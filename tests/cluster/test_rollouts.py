@@ -6,6 +6,7 @@ import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 from click.testing import CliRunner
@@ -232,3 +233,98 @@ def test_the_operator_stops_a_harmful_config_map_and_finishes_a_good_one_after_a
     assert sum(step.startswith("Step 25%") for step in list_events("ConfigRolloutStep")) == 2
     assert json.loads(fleet.registry.call("GET", f"/configs/{fleet.config}/gray")) == {"gray": []}
     assert (fleet.list_restarted(), failed_requests(stage, callers)) == ([victim], [])
+
+
+def write_chart(directory, fleet):
+    """Write a chart that restarts its pods when its ConfigMap changes, as most charts do."""
+    annotations = {"rollbook.io/rollout-steps": "5%,100%", "rollbook.io/rollout-pause": "10s"}
+    metadata = {"name": "app", "namespace": fleet.stage.namespace, "labels": {"rollbook.io/publish": "true"}}
+    config_map = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": metadata | {"annotations": annotations},
+        "data": {fleet.config: "pool: {{ .Values.pool }}"},
+    }
+    probe = {"httpGet": {"port": 8080}, "periodSeconds": 1, "failureThreshold": 2}
+    template = {
+        "metadata": {
+            "labels": {"app": SERVICE},
+            "annotations": {
+                "rollbook.io/configs": f"{fleet.config}=app.yaml",
+                "checksum/config": "{{ .Values.pool }}",
+            },
+        },
+        "spec": fleet.stage._pod_spec("reads_once.py", SERVICE, readinessProbe=probe)
+        | {"terminationGracePeriodSeconds": 1},
+    }
+    spec = {"replicas": 2, "selector": {"matchLabels": {"app": SERVICE}}, "template": template}
+    deployment = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": SERVICE}, "spec": spec}
+    (directory / "templates").mkdir(parents=True)
+    (directory / "Chart.yaml").write_text("{apiVersion: v2, name: app, version: 1.0.0}")
+    for manifest in (config_map, deployment):
+        (directory / f"templates/{manifest['kind']}.yaml").write_text(json.dumps(manifest))
+
+
+@pytest.mark.thorough
+def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outage_blocks_the_way_back(
+    fleet, stage, helm, tmp_path
+):
+    def change(*command):
+        helm(*command, namespace=stage.namespace)
+
+    def upgrade(pool):
+        change("upgrade", "--install", "app", str(tmp_path / "chart"), f"--set=pool={pool}")
+
+    def wait():
+        manifest = helm("get", "manifest", "app", namespace=stage.namespace)
+        result = fleet.run_cli("config", "wait", "-f", "-", "--timeout", "5m", content=manifest)
+        print(result.stdout)
+        return result.exit_code, result.output
+
+    def call_pods(method):
+        stage.wait_for_rollout(SERVICE)
+        pods = [pod for pod in stage.pods(SERVICE) if "deletionTimestamp" not in pod["metadata"]]
+        requests = [Request(f"http://{pod['status']['podIP']}:8080", method=method) for pod in pods]
+        return [
+            build_opener(ProxyHandler({})).open(request, timeout=10).read().decode() for request in requests
+        ]
+
+    def break_pods():
+        call_pods("POST")
+        wait_until(
+            lambda: {client["health"] for client in fleet.list_clients()} == {"unhealthy"},
+            what="all pods are unready",
+            seconds=60,
+        )
+
+    def read_served():
+        releases = json.loads(fleet.registry.call("GET", f"/configs/{fleet.config}/gray"))["gray"]
+        return fleet.registry.call("GET", f"/configs/{fleet.config}/gray/formal"), releases
+
+    write_chart(tmp_path / "chart", fleet)
+    upgrade(1)
+    assert (wait()[0], call_pods("GET")) == (0, ["pool: 1"] * 2)
+
+    # The running pods ignore the harmful content, but the first new pod crashes.
+    upgrade(0)
+    wait_until(lambda: read_served()[1], what="a gray release", seconds=30)
+    backup = fleet.registry.records("export")
+    code, output = wait()
+    assert (code, "a container in its pod restarted" in output) == (1, True)
+    assert read_served() == ("pool: 1", [])
+
+    upgrade(2)
+    code, output = wait()
+    assert (code, "nothing shows" in output, call_pods("GET")) == (0, False, ["pool: 2"] * 2)
+
+    fleet.registry.records("import", "--replace", given=backup)
+    assert read_served() == ("pool: 2", [])
+
+    break_pods()
+    change("rollback", "app", "1")
+    code, output = wait()
+    assert (code, "goes back" in output, call_pods("GET")) == (0, True, ["pool: 1"] * 2)
+
+    break_pods()
+    upgrade(3)
+    assert (wait()[0], call_pods("GET")) == (0, ["pool: 3"] * 2)

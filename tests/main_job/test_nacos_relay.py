@@ -457,3 +457,30 @@ async def test_older_registry_and_a_client_with_tls_are_explained(scene, launche
     assert (
         "remove its TLS options" in (await scene.sidecar.wait_for_log_event("nacos_relay_failed"))["reason"]
     )
+
+
+async def test_a_rollout_sees_a_new_pod_that_reads_the_content_and_crashes_before_it_watches(scene):
+    async def read():
+        return await scene.http(
+            "GET", "/nacos/v1/cs/configs", tenant="shop", group="DEFAULT_GROUP", dataId="app.yaml"
+        )
+
+    async def list_clients(**health):
+        pods = {UID: PodHealth(uid=UID, **health)}
+        scene.operator.report_pod_health(pods)
+        await until(lambda: scene.registry.server.configs.pod_health.describe_pods([UID]).pods == pods)
+        found = await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop")
+        return [(c["protocol"], c["gray"], c["is_new"], c["health"]) for c in found["clients"]]
+
+    await scene.start()
+    await scene.report_pod()
+    await scene.publish("shop", "old")
+    await scene.as_operator("PUT", "/configs/app.yaml/gray/beta?namespace=shop&clients=pod:new", b"new")
+    assert await read() == (200, "old")
+    assert await list_clients(ready=True) == []
+    assert await list_clients(restarts=1) == [("read", "formal", False, "unhealthy")]
+
+    await scene.sidecar.stop()
+    await scene.start_sidecar()
+    assert await read() == (200, "new")
+    assert await list_clients() == [("read", "beta", True, "unhealthy")]

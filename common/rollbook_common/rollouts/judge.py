@@ -116,6 +116,8 @@ class RolloutJudge:
         self._checked_at: float | None = None
         self._replicas: tuple[float, list[int]] | None = None
         self._moving_until = -math.inf
+        self._is_fix = False
+        """Whether a step has begun without any working client."""
         self._unobserved, self._newcomers = 0.0, 0
 
     def resume(
@@ -161,12 +163,13 @@ class RolloutJudge:
                 known.note_evidence(clients)
             elif known is None or any(map(is_working, clients)):
                 self._watch(target, clients, now)
-        is_recovery = not any(watched.clients for watched in self.watched.values())
+        must_recover = not any(watched.clients for watched in self.watched.values())
+        self._is_fix |= must_recover and bool(self.watched)
         for watched in self.watched.values():
             watched.well_since, watched.waited, watched.is_optional = None, 0.0, False
-            if is_recovery and not watched.must_recover:
+            if self._is_fix and not watched.clients and not watched.must_recover:
                 # A restart may be how the application reads the fix.
-                watched.must_recover, watched.restarts = True, None
+                watched.must_recover, watched.restarts = must_recover, None
         return Step(reached, count_share(len(list_candidates(found)), percent), set(targets))
 
     def _watch(self, target: str, clients: list[ListeningClient], now: float) -> WatchedClient:

@@ -104,11 +104,11 @@ class WatchedClient:
         self.troubled = Counter(c.name for c in clients if c.state in _FAILED_STATES or is_down(c))
         self.was_unhealthy = any(client.health == UNHEALTHY for client in clients)
         self.note_evidence(clients)
-        # A restart is a failure even if the pod is still starting. If the pod is down and has already
-        # restarted, however, it is probably in a crash loop, so further restarts are not blamed on the
-        # content.
+        # A restart is a failure even if the pod is still starting. If the pod is down and has failed
+        # before, however, it is probably in a crash loop, so further restarts are not blamed on the content.
         restarts = _count_restarts(clients)
-        self.restarts = None if restarts and not self.clients else restarts
+        has_failed = restarts or any(client.failed_ago is not None for client in clients)
+        self.restarts = None if has_failed and not self.clients else restarts
 
     def note_evidence(self, clients: list[ListeningClient]) -> None:
         self.evidence = find_weakest(client.evidence for client in clients)

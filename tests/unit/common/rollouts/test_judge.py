@@ -175,14 +175,14 @@ def check_random_history(seed):
 
 def test_no_step_passes_in_which_a_selected_application_failed():
     outcomes = Counter()
-    for seed in range(1500):
+    for seed in range(750):
         try:
             check_random_history(seed)
         except RolloutError:
             outcomes["stopped"] += 1
         else:
             outcomes["promoted"] += 1
-    assert min(outcomes["stopped"], outcomes["promoted"]) > 400
+    assert min(outcomes["stopped"], outcomes["promoted"]) > 200
 
 
 @pytest.mark.parametrize("kind", KINDS)

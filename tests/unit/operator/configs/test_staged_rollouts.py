@@ -585,7 +585,8 @@ async def test_a_pod_that_starts_during_the_rollout_gets_the_content_and_must_be
     operator.apply(NEW, STAGED | {ROLLOUT_PAUSE: "1s"})
     await until(fleet.list_reached)
     starting = {"announces": {"reloads": "false", "uptime": "0"}, "registers": False}
-    new = await fleet.add(react=lambda pod: pod.report(ready=False), **starting)
+    await fleet.operator.say(protocol.PodStatus(id=6, pods=[protocol.PodHealth(uid="pod-4")]))
+    new = await fleet.add(**starting)
     assert new.seen == [NEW_MD5]
     catalog = fleet.registry.server.configs.catalog
     await until(lambda: "pod:pod-4" in catalog.gray_versions(KEY)[0].record.rule.clients)
@@ -621,8 +622,8 @@ async def test_a_new_key_reaches_only_the_selected_pods_and_shares_the_outcome(f
     statuses = []
 
     async def react(pod):
-        for path in ("/gray/beta", "/gray/formal"):
-            statuses.append((await fleet.registry.request("GET", f"/configs/added{path}"))[0])
+        paths = ("/configs/added/gray/beta", "/configs/added/gray/formal")
+        statuses.extend([(await fleet.registry.request("GET", path))[0] for path in paths])
         if fails:
             await pod.crash()
 
