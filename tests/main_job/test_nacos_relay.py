@@ -480,7 +480,7 @@ async def test_a_rollout_sees_a_new_pod_that_reads_the_content_and_crashes_befor
     assert await list_clients(ready=True) == []
     assert await list_clients(restarts=1) == [("read", "formal", False, "unhealthy")]
 
-    await scene.sidecar.stop()
+    await scene.sidecar.end()
     await scene.start_sidecar()
     assert await read() == (200, "new")
     assert await list_clients() == [("read", "beta", True, "unhealthy")]
