@@ -680,7 +680,7 @@ class Client:
         self._connection.client_fields.update(fields)
 
     def _report_config_status(self, configs: list[protocol.ConfigDelivery], *, owner: str = "") -> None:
-        """Report what has reached the application. This is not part of the SDK's public API."""
+        """Report the delivery status of configurations. This is not part of the SDK's public API."""
         self.session.config_watches.set_config_status(configs, owner)
         self._connection.request_send()
 

@@ -266,7 +266,7 @@ def write_chart(directory, fleet):
 
 
 @pytest.mark.thorough
-def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outage_blocks_the_way_back(
+def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outage_blocks_a_rollback(
     fleet, stage, helm, tmp_path
 ):
     def change(*command):
@@ -315,7 +315,7 @@ def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outa
 
     upgrade(2)
     code, output = wait()
-    assert (code, "nothing shows" in output, call_pods("GET")) == (0, False, ["pool: 2"] * 2)
+    assert (code, "no evidence" in output, call_pods("GET")) == (0, False, ["pool: 2"] * 2)
 
     fleet.registry.records("import", "--replace", given=backup)
     assert read_served() == ("pool: 2", [])
@@ -323,7 +323,7 @@ def test_helm_upgrades_are_verified_at_startup_and_neither_a_restore_nor_an_outa
     break_pods()
     change("rollback", "app", "1")
     code, output = wait()
-    assert (code, "goes back" in output, call_pods("GET")) == (0, True, ["pool: 1"] * 2)
+    assert (code, "reverts to" in output, call_pods("GET")) == (0, True, ["pool: 1"] * 2)
 
     break_pods()
     upgrade(3)

@@ -19,7 +19,7 @@ from rollbook_cli.configs.rollout_release import RolloutRelease
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import JSON, TABLE, YAML, print_result
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.rollouts.driver import WAY_BACK, Report, RolloutDriver
+from rollbook_common.rollouts.driver import ROLLBACK, Report, RolloutDriver
 from rollbook_common.rollouts.judge import RolloutError
 from rollbook_common.rollouts.settings import (
     DEFAULT_PAUSE,
@@ -94,11 +94,11 @@ def _interrupt_on_termination() -> Iterator[None]:
 @click.option(
     "--require-evidence",
     type=click.Choice(REQUIRABLE_EVIDENCE),
-    help="Fail if any client has weaker evidence of its health than this.",
+    help="Fail if the evidence of any client's health is weaker than this level.",
 )
 @click.option("--require-health", is_flag=True, hidden=True)  # an alias of --require-evidence address
 @click.option(
-    "--new-pods", is_flag=True, help="Also give the content to the pods that start during the rollout."
+    "--new-pods", is_flag=True, help="Also release the content to pods that start during the rollout."
 )
 @click.option(
     "--force",
@@ -137,7 +137,7 @@ async def roll_out_config(
 
     Each step extends the gray release `beta` to a share of the connected clients, waits until they have the
     content of FILE or standard input, and watches them. After the last step, the content becomes the regular
-    version. Content that was served before is published immediately.
+    version. A rollback to previously served content is published immediately.
 
     A step passes only if its clients stay connected and healthy for the whole pause. Otherwise, the command
     stops the gray release and exits with 1. `rollbook config gray stop` ends the rollout from anywhere. After
@@ -182,9 +182,9 @@ async def _run_and_print(release: RolloutRelease, options: RolloutOptions, *, ou
             if (
                 change
                 and await RolloutDriver(release, [change], options, report, time.time, steps=steps).run()
-                == WAY_BACK
+                == ROLLBACK
             ):
-                _report(f"Published immediately: {WAY_BACK}")
+                _report(f"Published immediately: {ROLLBACK}")
             result |= {"status": "promoted" if change else "unchanged", "version": release.version}
         except (RolloutError, click.ClickException) as caught:
             error = caught if isinstance(caught, RolloutError) else RolloutError(caught.message)

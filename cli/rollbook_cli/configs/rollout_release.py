@@ -33,7 +33,7 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
-from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_way_back
+from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_rollback
 from rollbook_common.rollouts.judge import RolloutError
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 RETRY_INTERVAL: Final = 0.5
 STOP_TIME: Final = 30.0
-"""Seconds before the login expires at which the rollout stops its gray release."""
+"""The rollout stops its gray release this many seconds before the login expires."""
 _CONFLICTS: Final = ("precondition_failed", "not_found")
 
 
@@ -70,7 +70,7 @@ class RolloutRelease:
     ) -> None:
         self._api, self._path, self._options = api, config_url_path(data_id), options
         self.data_id, self.text, self.etag = data_id, text, etag
-        # If the registry accepts a token that has expired, it does not check the token.
+        # A registry that accepts an expired token does not check tokens, so the expiry does not matter.
         self._login_expires = api.token_expires if api.token_expires > time.time() else math.inf
         self._note = {"note": note} if note else {}
         self.stop_command = format_stop_command(make_key(api, data_id), BETA)
@@ -95,7 +95,7 @@ class RolloutRelease:
         )
 
     async def prepare(self) -> StagedChange | None:
-        """Check that the content can replace the regular version. Return ``None`` if it already is that."""
+        """Check that the content can replace the regular version. Return ``None`` if it is unchanged."""
         history = await self._fetch_history()
         regular = history[0]
         self._replaced_md5, self.version = regular.md5, regular.version
@@ -107,15 +107,15 @@ class RolloutRelease:
                 f"the configuration is managed by {regular.source}; make the change there instead"
             )
         syntax_error = find_syntax_error(self.data_id, regular.type, self.text, b"", quote=True)
-        change = StagedChange(self.text, b"", is_way_back(self.md5, history), syntax_error)
+        change = StagedChange(self.text, b"", is_rollback(self.md5, history), syntax_error)
         beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
         if beta is not None and beta.version.md5 != self.md5:
-            if is_unchanged or not change.is_way_back:
+            if is_unchanged or not change.is_rollback:
                 raise RolloutError(
                     f"the gray release {BETA} already exists with different content; {stop_first}"
                 )
         elif beta is not None and not is_unchanged:
-            if regular.changed_at > beta.version.created_at and not change.is_way_back:
+            if regular.changed_at > beta.version.created_at and not change.is_rollback:
                 raise RolloutError(
                     f"version {regular.version} was published after this rollout began; {stop_first}"
                 )
@@ -138,10 +138,10 @@ class RolloutRelease:
         return self.beta
 
     def _check_login_lasts(self, seconds: float) -> None:
-        """Fail while the login is still valid, because stopping the gray release requires it."""
+        """Fail while the login is still valid, because stopping the gray release requires a login."""
         if time.time() + seconds + STOP_TIME > self._login_expires:
             raise RolloutError(
-                "your login expires before the rollout can finish; log in again, and repeat the command"
+                "your login expires before the rollout can finish; log in again and repeat the command"
             )
 
     async def poll_clients(self, delay: float) -> tuple[list[ConfigClients], float]:
@@ -209,7 +209,7 @@ class RolloutRelease:
         elif self.beta is not None:
             path, headers = f"/gray/{BETA}/promote", self._require_own_release()
             query["md5"] = self._replaced_md5
-        else:  # A way back has no gray release.
+        else:  # A rollback has no gray release.
             method, path, body, headers = "PUT", "", self.text, make_precondition(self._replaced_md5)
         try:
             published = await self._send(method, path, ConfigInfo, body, query=query, headers=headers)

@@ -100,7 +100,7 @@ class _Wait:
         self.configs: list[ConfigInfo] = []
 
     def _has_attributes(self, config: ConfigInfo) -> bool:
-        """Return whether a configuration has the attributes that the annotations ask for."""
+        """Return whether a configuration has the attributes that the annotations specify."""
         given = {name: value.strip() for name, value in self._annotations.items()}
         tags = {tag.strip() for tag in given.get(CONFIG_TAGS, "").split(",")} - {""}
         return (
@@ -118,7 +118,7 @@ class _Wait:
         latest = max(self.configs, key=lambda config: config.changed_at)
         path, scope = config_url_path(latest.data_id), {"namespace": latest.namespace, "group": latest.group}
         history = await api.fetch_json(f"{path}/history", ConfigHistory, query=scope)
-        # A change of the type or the tags follows the promotion as a separate version.
+        # A change to the type or the tags is published as a separate version after the promotion.
         versions = itertools.takewhile(lambda version: version.md5 == latest.md5, history.versions)
         return next((version.note for version in versions if version.note), "nothing was verified")
 

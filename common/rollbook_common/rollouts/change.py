@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 
 
 class StagedChange(NamedTuple):
-    """The new content of a configuration. ``previous`` is empty if there is none, or if it is not known."""
+    """The new content of a configuration. ``previous`` is empty if the old content is absent or unknown."""
 
     content: bytes
     previous: bytes
-    is_way_back: bool
+    is_rollback: bool
     syntax_error: str
 
     def __repr__(self) -> str:
@@ -41,11 +41,11 @@ def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes,
     return f"{data_id} is not valid {type_} at line {findings[0].line}, column {findings[0].column}"
 
 
-def is_way_back(md5: str, history: Sequence[ConfigInfo]) -> bool:
-    """Return whether content was served before, and has not been abandoned by going back from it.
+def is_rollback(md5: str, history: Sequence[ConfigInfo]) -> bool:
+    """Return whether publishing the content is a rollback: it was served before and was not reverted.
 
-    After the versions A, B, and A, publishing B again is not a way back, because B was probably harmful.
-    ``history`` has the newest version first.
+    After the versions A, B, and A, publishing B again is not a rollback, because B was probably harmful.
+    ``history`` lists the newest version first.
     """
     path: dict[str, None] = {}
     for version in reversed(history):

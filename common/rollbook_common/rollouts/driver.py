@@ -1,8 +1,8 @@
 """Drives a rollout from start to promotion, for both the CLI and the operator.
 
-They only supply the requests to the registry. The gray release is the whole state of a rollout, so any
-process can resume one. Several configurations can be rolled out together. They share one selection of
-clients, but each has its own judge, because a client can watch any subset of them.
+The CLI and the operator supply only the requests to the registry. The gray release holds the entire state of
+a rollout, so any process can resume it. Several configurations can be rolled out together. They share one
+selection of clients, but each has its own judge, because a client can watch any subset of them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,13 @@ from rollbook.model.configs import MAX_GRAY_IPS, NEW_PODS, is_client_id
 from rollbook_common.program.wording import format_count
 from rollbook_common.rollouts import judge as judging
 from rollbook_common.rollouts.findings import summarize
-from rollbook_common.rollouts.judge import NothingToVerifyError, Progress, RolloutError, RolloutJudge
+from rollbook_common.rollouts.judge import (
+    NothingToVerifyError,
+    Progress,
+    RolloutError,
+    RolloutJudge,
+    UnobservedError,
+)
 from rollbook_common.rollouts.selection import count_share, find_reached, list_candidates
 from rollbook_common.rollouts.watched_client import is_working
 
@@ -34,10 +40,12 @@ CLIENTS_PER_SECOND: Final = 2000
 _CLIENTS_PER_REQUEST: Final = 100
 """A request costs the registry about as much as this many listed clients."""
 
-RETURN_TIME: Final = 120.0
-"""Seconds after a configuration has lost its last client during which its pods may merely be restarting."""
+MAX_REPETITIONS: Final = 3
 
-WAY_BACK: Final = "not staged, because the change goes back to content that was served before"
+RETURN_TIME: Final = 120.0
+"""Seconds to wait after a configuration has lost its last client, in case its pods are only restarting."""
+
+ROLLBACK: Final = "not staged, because the change reverts to previously served content"
 UNUSED: Final = "nothing was verified, because no client is using the content"
 
 
@@ -50,7 +58,7 @@ class Release(Protocol):
     """The gray releases of the configurations."""
 
     async def read_release(self) -> GrayVersion | None:
-        """Return the release that an earlier attempt at this rollout has left, if any."""
+        """Return the release that an earlier attempt at this rollout left behind, if any."""
 
     async def poll_clients(self, delay: float) -> tuple[list[ConfigClients], float]:
         """Wait for ``delay`` seconds, and return each configuration's clients and the monotonic time."""
@@ -87,19 +95,26 @@ class RolloutDriver:
 
     async def run(self) -> str:
         """Promote the content, and return a description of the evidence."""
-        # Never delay a way back. It is needed when the current content has made the clients unhealthy.
-        evidence = WAY_BACK if all(change.is_way_back for change in self.changes) else await self._verify()
+        # Never delay a rollback. It is needed when the current content has made the clients unhealthy.
+        evidence = ROLLBACK if all(change.is_rollback for change in self.changes) else await self._verify()
         await self.release.promote(evidence)
         return evidence
 
     async def _verify(self) -> str:
-        options, percents = self.options, self.options.steps
         # Many clients keep their previous values if they cannot parse the content, and so they stay healthy.
         for change in self.changes:
             if change.syntax_error:
                 self._fail_unless_forced(change.syntax_error, "correct the syntax")
-        if (beta := await self.release.read_release()) is not None:
-            percents = await self._resume(beta)
+        for _ in range(MAX_REPETITIONS):
+            try:
+                return await self._run_steps()
+            except UnobservedError as error:
+                await self._start_over(str(error))
+        return await self._run_steps()
+
+    async def _run_steps(self) -> str:
+        options, beta = self.options, await self.release.read_release()
+        percents = options.steps if beta is None else await self._resume(beta)
         await self._wait_for_clients()
         # If a client had received the content, the lists might be empty because the content crashed it.
         may_skip = options.is_unattended and not options.evidence and not self.has_reached_clients
@@ -128,15 +143,15 @@ class RolloutDriver:
             missing = [] if number else [target for target in beta.targets if target not in known]
             judge.resume(beta.targets, missing, found, since)
 
-        # A registry that restarts forgets the failures, and a new operator cannot date container restarts.
+        # A restarted registry has lost its record of failures, and a restarted operator cannot tell when a
+        # container restarted.
         has_restarted = any(found.recorded_since > beta.version.changed_at for found in lists)
         if has_restarted or any(
             c.restarts and c.failed_ago is None for c in find_reached(clients, beta.targets)
         ):
             if any(map(is_working, clients)):
-                await self._poll_while(Progress.WAITING)  # A failure that persists still counts.
-            await self._start_over()
-            return self.options.steps
+                await self._poll_while(Progress.WAITING)  # A persistent failure still fails the rollout.
+            raise UnobservedError("a restart may have hidden a failure")
 
         # Repeat the last step that was reached, because its pause may not have ended.
         candidates = _merge_clients([list_candidates(found) for found in lists])
@@ -146,9 +161,9 @@ class RolloutDriver:
         self._percent = remaining[0]
         return remaining
 
-    async def _start_over(self) -> None:
-        """Withdraw the content, because it may harm a client only at the moment when it arrives."""
-        self.report(Report.ROLLOUT, "A restart has erased the history of the last step, so all steps repeat")
+    async def _start_over(self, reason: str) -> None:
+        """Withdraw the content so that it is delivered again, because some failures occur only on arrival."""
+        self.report(Report.ROLLOUT, f"Repeating all steps: {reason}")
         await self.release.withdraw()
         self.__post_init__()
         await self._poll(0)
@@ -157,7 +172,7 @@ class RolloutDriver:
             await self._poll(POLL_INTERVAL)
 
     async def _wait_for_clients(self) -> None:
-        """Wait until the lists can be trusted to be complete."""
+        """Wait until the client lists can be assumed to be complete."""
         progress = await self._poll(0)
         started = self._now
         while progress is Progress.WAITING or self._may_gain_clients(self._now - started):
@@ -260,9 +275,9 @@ class RolloutDriver:
             if progress is not Progress.EMPTY or list_candidates(found):
                 states.add(progress)
         if not were_silent and any(found.silent_replicas for found in self._lists):
-            self.report(Report.STEP, "A replica is not responding; waiting for its clients to move")
+            self.report(Report.STEP, "A replica is not responding; waiting for its clients to reconnect")
 
-        # Name each new pod in the release, so that the registry reports on it even after it has left.
+        # Add each new pod to the targets, so that the registry reports on it even after it disconnects.
         targets = self._list_targets()
         unnamed = {name for judge in self._judges for name in judge.watched if name not in judge.targets}
         if unnamed and NEW_PODS in targets:

@@ -38,7 +38,8 @@ class Findings:
         unread = "Warning: {} triggered no reload, so the application may not have read the content"
         if self.may_be_unread == sum(self.evidence.values()):
             unread = (
-                "Warning: nothing shows that any application has read the content: {} triggered no reload"
+                "Warning: {} triggered no reload, so there is no evidence that any application has read "
+                "the content"
             )
         sentences = [
             (self.evidence[HEALTH_EVIDENCE], "{} stayed healthy"),

@@ -50,16 +50,17 @@ MAX_GAP: Final = 6.0
 """Seconds by which a client list can be late before the clients count as unobserved."""
 
 RECONNECT_TIME: Final = 30.0
-"""Seconds after a registry replica has stopped or started during which its clients may still be missing."""
+"""Seconds that clients may need to reconnect after a registry replica has stopped or started."""
 
 PATIENCE: Final = 10
 """How many timeouts a step waits for a pod to start or recover, or for Rollbook's own components to return.
 
-The default comes to ten minutes. The kubelet delays the restart of a crashing container by up to five.
+With the default timeout, this is ten minutes, which covers the five-minute maximum of the kubelet's restart
+backoff.
 """
 
 MAX_AWAITED_NEWCOMERS: Final = 3
-"""Further new pods can fail a step but do not prolong it, because a step could otherwise last forever."""
+"""New pods beyond this number can fail a step but do not prolong it. Otherwise, a step could last forever."""
 
 
 class RolloutError(Exception):
@@ -74,7 +75,7 @@ class NothingToVerifyError(RolloutError):
     """The rollout cannot use the clients or the registry, which is not the fault of the content."""
 
 
-class UnobservedError(RolloutError):
+class UnobservedError(NothingToVerifyError):
     """A fault in Rollbook's own components has interrupted the step, which can be repeated."""
 
 
@@ -103,7 +104,7 @@ class Step(NamedTuple):
 class RolloutJudge:
     """Watches the clients that receive the content with the hash ``md5``.
 
-    It watches them for the whole rollout, so that a late failure stops a later step too.
+    Clients are watched for the entire rollout, so that a delayed failure also stops a later step.
     """
 
     def __init__(self, md5: str, options: RolloutOptions) -> None:
@@ -168,7 +169,7 @@ class RolloutJudge:
         for watched in self.watched.values():
             watched.well_since, watched.waited, watched.is_optional = None, 0.0, False
             if self._is_fix and not watched.clients and not watched.must_recover:
-                # A restart may be how the application reads the fix.
+                # The application may have to restart to read the fix.
                 watched.must_recover, watched.restarts = must_recover, None
         return Step(reached, count_share(len(list_candidates(found)), percent), set(targets))
 
@@ -182,9 +183,7 @@ class RolloutJudge:
         lacking = [client for client in clients if rank_evidence(client.evidence) > rank_evidence(required)]
         if lacking:
             count = format_count(len(lacking), "client")
-            reason = (
-                f"{required} evidence is required, but no such health information is available for {count}"
-            )
+            reason = f"{required} evidence is required, but only weaker evidence is available for {count}"
             raise NothingToVerifyError(reason, lacking[0].name, lacking[0].ip)
 
     def check(self, found: ConfigClients, now: float, *, delay: float = 0.0) -> Progress:
@@ -236,7 +235,7 @@ class RolloutJudge:
         gap = 0.0 if self._checked_at is None else now - self._checked_at
         self._checked_at = now
         elapsed = min(gap, max_gap)
-        # When a replica stops or restarts, its clients are missing until they have connected to another.
+        # When a replica stops or restarts, its clients are missing until they have reconnected.
         before, self._replicas = self._replicas, (found.recorded_since, found.silent_replicas)
         if before != self._replicas and (before is not None or found.silent_replicas):
             self._moving_until = now + min(RECONNECT_TIME, self._timeout)
@@ -251,11 +250,11 @@ class RolloutJudge:
         # A single gap only restarts the pause, however long it was.
         self._unobserved += elapsed
         if self._unobserved > PATIENCE * self._timeout + max_gap:
-            raise UnobservedError("the registry was unavailable too often to watch the clients")
+            raise NothingToVerifyError("the registry was unavailable too often to watch the clients")
         return elapsed, False
 
     def _watch_newcomers(self, found: ConfigClients, now: float) -> None:
-        """Watch new pods, and clients that have appeared at a selected address. They must start to work."""
+        """Watch new pods, and clients that have appeared at a selected address. They must become healthy."""
         for target, clients in group_by_target(find_reached(found.clients, self.targets)).items():
             if target not in self.watched and target not in self._draining:
                 self._check_evidence(clients)
@@ -341,7 +340,8 @@ class RolloutJudge:
         if watched.waited <= self._timeout * (PATIENCE if reason in {NOT_RECOVERED, UNREPORTED} else 1):
             return False
         # The content is not to blame if the registry has lost a client or the reports about it.
-        is_lost = reason == DISAPPEARED and (watched.was_moved or not watched.clients)
-        raise (UnobservedError if is_lost or reason == UNREPORTED else RolloutError)(
+        if reason == DISAPPEARED and (watched.was_moved or not watched.clients):
+            raise UnobservedError(reason, watched.name, watched.ip)
+        raise (NothingToVerifyError if reason == UNREPORTED else RolloutError)(
             reason, watched.name, watched.ip
         )

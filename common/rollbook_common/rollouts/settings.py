@@ -33,9 +33,9 @@ class RolloutOptions(NamedTuple):
     """How a rollout runs.
 
     Attributes:
-        pause: The seconds for which each client must stay healthy in each step.
-        timeout: The most seconds that a step waits for a client to apply the content or reconnect.
-        evidence: The weakest evidence that a client can have, or an empty string to accept any.
+        pause: The number of seconds that each client must stay healthy in each step.
+        timeout: The maximum number of seconds that a step waits for a client to apply content or reconnect.
+        evidence: The weakest evidence that is accepted for a client, or an empty string to accept any kind.
         force: Whether to accept a syntax error, or a step that is much larger than requested.
         new_pods: Whether the pods that start during the rollout receive the content.
         is_unattended: Whether to wait for clients that may return, and to promote unused content.

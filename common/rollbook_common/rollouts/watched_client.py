@@ -63,11 +63,11 @@ class WatchedClient:
         check_time: The seconds that the client's health check needs to detect a failure.
         troubled: The names of the clients that were already failing.
         was_unhealthy: Whether something was already unhealthy, so that further failures prove nothing.
-        must_recover: Whether the step waits for the client even if it does not work yet.
+        must_recover: Whether the step waits for the client even if it is not healthy yet.
         is_optional: Whether the step can pass without waiting for the client.
         was_moved: Whether a registry replica has stopped or started, which may have disconnected the client.
         disconnects: The times at which the registry saw a connection end.
-        excused_disconnects: How many of those are not blamed on the content.
+        excused_disconnects: The number of disconnects that are not blamed on the content.
         failure: When the first failure was noticed, and its reason.
         well_since: The start of the current period without any problem.
         heard_at: The last time at which the client is known to have been running.

@@ -25,7 +25,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_common.program.pacing import Pacer
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_way_back
+from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_rollback
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
@@ -144,7 +144,7 @@ class ConfigPublisher:
         self._pacer = Pacer()
         self._attempts: dict[ResourceName, _Attempt] = {}
         self._served: dict[ResourceName, bytes] = {}
-        """The digest of each ConfigMap at the last time that the registry served all of its content."""
+        """The digest of each ConfigMap when the registry last served all of its content."""
         self._ended_sources: set[str] = set()
         """Sources whose ConfigMaps were seen being deleted, and are therefore exempt from the removal limit.
         """
@@ -352,7 +352,8 @@ class ConfigPublisher:
     ) -> None:
         """Start a rollout for the keys whose content changes, and publish the others."""
         summary = current.summary
-        # Content that was already served is missing only after a restore or a loss of data, so put it back.
+        # Content that was already served can be missing only after a restore or data loss, so republish it
+        # without a rollout.
         settings = None if self._served.get(summary.name) == summary.digest else summary.rollout
         staged, refused = {}, set()
         if settings is None:
@@ -391,9 +392,8 @@ class ConfigPublisher:
             return None
         stored = await self._registry_client.read_content(key)
         if stored is not None and published is None and not summary.overwrite:
-            return (
-                None  # Without that annotation, a ConfigMap cannot replace content that it did not publish.
-            )
+            # Without the overwrite annotation, a ConfigMap cannot replace content that it did not publish.
+            return None
         previous = stored or self._rollouts.find_previous(summary.source, key)
         if previous is None and published is None:
             previous = await self._registry_client.read_kept_content(key)
@@ -408,13 +408,13 @@ class ConfigPublisher:
             await self._publish(key, kept, claims, overwrite=summary.overwrite)
         if claims.find_conflict(key):
             return None
-        goes_back = is_way_back(desired.published.md5, await self._registry_client.read_history(key))
+        rolls_back = is_rollback(desired.published.md5, await self._registry_client.read_history(key))
         contents = desired.content, previous or b""
         # A parser's message can quote the content, which Events must not do.
         error = await asyncio.to_thread(
             find_syntax_error, key.data_id, desired.published.type, *contents, quote=False
         )
-        return StagedChange(*contents, goes_back, error)
+        return StagedChange(*contents, rolls_back, error)
 
     async def _look_up_owner(self, key: ConfigKey) -> None:
         if not self._owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):

@@ -1,4 +1,4 @@
-"""Connects the rollout of one change to a ConfigMap with the registry, and reports it in Events.
+"""Sends the registry requests for the rollout of one ConfigMap change, and reports its progress in Events.
 
 The registry stores the state of the rollout with each configuration, and changes it in the same commit as the
 gray release. Any operator can therefore continue where another one stopped, and knows which change has
@@ -16,7 +16,7 @@ from rollbook.model.config_responses import ROLLOUT_FAILED, ROLLOUT_RUNNING, Rol
 from rollbook.model.configs import BETA, compute_md5
 from rollbook_common.api.rollout_updates import MAX_DETAIL_LENGTH, RolloutState, RolloutUpdate
 from rollbook_common.rollouts.driver import Report, RolloutDriver
-from rollbook_common.rollouts.judge import NothingToVerifyError, RolloutError, UnobservedError
+from rollbook_common.rollouts.judge import NothingToVerifyError, RolloutError
 from rollbook_common.rollouts.settings import ROLLOUT_STEPS
 from rollbook_operator import retry
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
@@ -61,7 +61,7 @@ class MapRollout:
     """Runs a rollout until it is promoted. After a failure, it keeps running in order to report it.
 
     Args:
-        pods_listed: Set once the operator has reported the health of all pods, which is evidence for a step.
+        pods_listed: Set once the operator has reported the health of all pods, which the steps rely on.
         earlier: A previous attempt at the same change. What it knows outlives a registry that loses its data.
     """
 
@@ -94,14 +94,10 @@ class MapRollout:
             if not _is_final(self.status):
                 try:
                     return await self._roll_out()
-                except UnobservedError as error:
-                    self._record_event(STEP_STARTED, f"The rollout starts again: {error}")
-                    await self.withdraw()
                 except RolloutError as error:
                     percent = 0 if isinstance(error, NothingToVerifyError) else self._percent
                     self._set_status(ROLLOUT_FAILED, percent, str(error))
-            if self.status is not None and self.status.state == ROLLOUT_FAILED:
-                await self._report_failure(self.status)
+            await self._report_failure()
             await asyncio.sleep(REPEAT_AFTER if _is_final(self.status) else RETRY_INTERVAL)
 
     async def _load_status(self) -> None:
@@ -123,7 +119,7 @@ class MapRollout:
         if self.status is None:
             await self.withdraw()  # This records that the rollout has begun.
         changes = list(self.changes.values())
-        if not all(change.is_way_back for change in changes):
+        if not all(change.is_rollback for change in changes):
             if self.settings.problem:
                 raise RolloutError(self.settings.problem)
             if len(changes) > MAX_KEYS:
@@ -173,7 +169,9 @@ class MapRollout:
         if kind is Report.ROLLOUT:
             self._record_event(STEP_STARTED, message)
 
-    async def _report_failure(self, status: RolloutStatus) -> None:
+    async def _report_failure(self) -> None:
+        status = self.status
+        assert status is not None  # noqa: S101  # a failure has been recorded
         detail = status.detail
         try:
             await self._send(ROLLOUT_FAILED)
@@ -199,7 +197,7 @@ class MapRollout:
             detail=self.status.detail if self.status else "",
             targets=list(targets),
         )
-        # The registry records the rollout of a new key only if the request has its content.
+        # The registry records the rollout of a new key only if the request includes its content.
         needs_content, is_running = bool(targets) or state == "promoted", state == ROLLOUT_RUNNING
         contents = [
             (key, change.content if needs_content or (is_running and not change.previous) else b"")

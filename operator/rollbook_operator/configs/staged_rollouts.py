@@ -73,7 +73,7 @@ class StagedRollouts:
         return (change.previous or None) if change is not None else None
 
     async def can_skip(self, source: str, changes: Mapping[ConfigKey, StagedChange]) -> bool:
-        """Return whether all keys are new, valid, and unused, as in a first installation whose pods wait."""
+        """Return whether all keys are new, valid, and unused, as when new pods wait for their first files."""
         for key, change in changes.items():
             if change.previous or change.syntax_error or key in self._marked.get(source, ()):
                 return False

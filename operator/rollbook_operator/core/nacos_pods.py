@@ -103,7 +103,7 @@ def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             yield "IncompleteDrain", note
     if not any(each["name"] == GUARD_CONTAINER for each in spec.get("initContainers") or []):
         note = (
-            f"the pod is not drained while its sidecar is down, because it has no {GUARD_CONTAINER} "
+            f"the pod cannot be drained while its sidecar is down, because it has no {GUARD_CONTAINER} "
             "container; make sure that its resource quota leaves room for one, and recreate the pod"
         )
         yield "IncompleteDrain", note

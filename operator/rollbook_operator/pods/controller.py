@@ -631,7 +631,7 @@ def _keep_invalid_services(desired: DesiredState, known: TrackedPod, pod: Mappin
 
 def _read_health(pod: Mapping[str, Any]) -> PodHealth:
     metadata = pod["metadata"]
-    # The pod of a Job turns unready when it has completed, which is not a failure.
+    # A Job's pod becomes unready when it completes, which is not a failure.
     states = [each.get("state") or {} for each in (pod.get("status") or {}).get("containerStatuses") or ()]
     exit_codes = {(state.get("terminated") or {}).get("exitCode") for state in states}
     has_completed = exit_codes == {0} and pod["spec"].get("restartPolicy", "Always") != "Always"

@@ -99,7 +99,8 @@ class ConfigTable:
             # the raw content, so old versions would waste memory.
             case events.ConfigChanged(_, old, _) if old is not None and shared.users:
                 shared.parsed.add_replaced_version(old)
-                # An application that keeps its last valid value stays healthy, so a rollout must be told.
+                # The application keeps its last valid value and stays healthy, so a rollout would not notice
+                # invalid content unless the SDK reported it.
                 new = shared.view.current
                 is_invalid = new and shared.parsed.has_value and shared.parsed.parse_newest(new)[1]
                 self._set_unparsable(event.config, new if is_invalid else None)

@@ -172,7 +172,7 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     `id` selects this client in a gray release, regardless of its address. It is empty for clients that can
     be selected only by address, such as Nacos clients that do not connect through a sidecar. `protocol` is
     `read` for a pod that has read the configuration but is not watching it. Such a pod is listed only if it
-    keeps restarting or has read the release `beta`, and the totals do not include it.
+    keeps restarting or has read the gray release `beta`, and the totals do not include it.
 
     `health` is `unhealthy` if the client's pod is not ready or any of its instances is unhealthy,
     `terminating` if its pod is being deleted, empty if nothing is known, and otherwise `healthy`.
@@ -184,9 +184,9 @@ class ListeningClient(msgspec.Struct, kw_only=True):
     for instances at its address that may belong to another application, and `connection` if nothing shows
     whether the application works. `may_be_unread` is true if a sidecar receives the content without
     reloading the application. `is_new` is true if the client's pod started with the content of the gray
-    release. `check_time` is the number of seconds that a sidecar needs to detect a failure,
-    and `silent_for` is the number of seconds since a session's last message. Older registries omit the fields
-    from `health` on.
+    release. `check_time` is the number of seconds that a sidecar needs to detect a failure, and `silent_for`
+    is the number of seconds since a session's last message. Older registries omit the fields from `health`
+    on.
     """
 
     name: str

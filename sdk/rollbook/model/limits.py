@@ -38,7 +38,7 @@ MAX_BODY_BYTES: Final = 1024 * 1024
 """Maximum size of an HTTP request body."""
 
 MAX_REPORTED_CONFIGS: Final = 64
-"""The most configurations whose delivery one session can report."""
+"""Maximum number of configurations whose delivery status one session can report."""
 
 MAX_CONFIG_BYTES: Final = 1024 * 1024
 """Maximum size of a configuration's content, encoded as UTF-8."""

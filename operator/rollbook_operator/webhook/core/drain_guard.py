@@ -1,9 +1,9 @@
-"""Builds the container that holds back SIGTERM if a Nacos client's pod terminates while its sidecar is down.
+"""Builds the container that delays SIGTERM if a Nacos client's pod terminates while its sidecar is down.
 
 Such a pod stays in service without its sidecar, but the kubelet sends SIGTERM as soon as a ``preStop`` hook
 fails to connect. The guard therefore listens on the same port as the sidecar. The sidecar binds specific
 addresses and the guard binds the wildcard address, so the kernel gives the guard a connection only while the
-sidecar is down. The guard just waits, while the operator takes the pod out of service.
+sidecar is down. The guard only delays its response while the operator takes the pod out of service.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ while True:
 def make_guard_container(
     spec: Mapping[str, Any], sidecar: Mapping[str, Any], times: TerminationTimes, policies: ResourcePolicies
 ) -> dict[str, Any] | None:
-    """Return the guard for a pod that is about to get this sidecar, or ``None`` if no resources are left."""
+    """Return the guard to inject with this sidecar, or ``None`` if no resources are left for it."""
     with_sidecar = {**spec, "initContainers": [sidecar, *(spec.get("initContainers") or [])]}
     try:
         resources = fit_sidecar_resources(with_sidecar, _RESOURCES, policies)

@@ -1,8 +1,8 @@
-"""Remembers what a rollout cannot see in a list of the clients that are watching a configuration.
+"""Records the disconnects and reads that a rollout cannot see in a configuration's list of current clients.
 
 A client that crashes and restarts between two queries would otherwise look as if it had been connected all
 along. For a client without instances, this is often the only sign that new content is harmful. A Spring
-application that crashes while it starts has read the content but never watches it, so reads are recorded too.
+application that crashes during startup has read the content but never watches it, so reads are recorded too.
 """
 
 from __future__ import annotations

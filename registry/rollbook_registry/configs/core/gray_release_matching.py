@@ -86,7 +86,7 @@ def is_new_pod(release: ConfigRecord, client: ConfigClient) -> bool:
 
 
 def read_start_time(uptime: str, now: float) -> float:
-    """Convert the uptime that a sidecar has announced, which does not depend on its node's clock."""
+    """Convert a sidecar's uptime to a start time. Unlike a timestamp, uptime is unaffected by clock skew."""
     return now - float(uptime) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", uptime) else 0.0
 
 

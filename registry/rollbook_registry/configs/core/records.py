@@ -121,7 +121,7 @@ class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
         changed_at: The time of the last change, in Unix seconds.
         rule: The rule that selects clients. Only gray releases have one.
         rollout: The unfinished rollout of the ConfigMap that manages a regular version. This is the only
-            field that changes without a new version. For a new key, a tombstone carries it.
+            field that changes without a new version. For a new key, it is stored in a tombstone.
     """
 
     version: int

@@ -162,7 +162,7 @@ class ConfigPlanner:
         formal = self._catalog.find_record(key)
         is_new_key = formal is None or formal.is_deleted
         if is_new_key and content and update.state == ROLLOUT_RUNNING and not update.targets:
-            # A new key has no regular version until it is promoted, so a tombstone carries the state.
+            # A new key has no regular version until it is promoted, so a tombstone stores the state.
             tombstone = formal or ConfigRecord(version=1, changed_by=author.name)
             formal = msgspec.structs.replace(tombstone, source=author.source, changed_at=self._wall())
         if not check_rollout_update(config, formal, self._catalog.find_record(beta_key), update, author):

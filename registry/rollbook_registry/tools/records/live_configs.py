@@ -1,8 +1,8 @@
-"""Keeps a restore from changing what ConfigMaps and staged rollouts have decided since the backup.
+"""Prevents a restore from undoing changes that ConfigMaps and staged rollouts have made since the backup.
 
-A ConfigMap, rather than the backup, is the source of its configurations. Overwriting them would give old
-content to all pods until the operator notices. A gray release from a rollout is worse, because its content
-may have been withdrawn as harmful, and no process would stop it again.
+A ConfigMap is the source of truth for its configurations. Overwriting them from a backup would serve old
+content to all pods until the operator notices. Restoring a rollout's gray release would be worse, because its
+content may have been withdrawn as harmful, and no process would stop the release again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Runs in a pod: an application that reads its configuration only when it starts, and serves it.
 
-It exits if the pool is empty. A POST breaks it for as long as it runs, which stands for a late failure.
+It exits if the pool is empty. After a POST, it returns 500 until it restarts, to simulate a delayed failure.
 """
 
 from http.server import BaseHTTPRequestHandler, HTTPServer

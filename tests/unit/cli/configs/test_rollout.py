@@ -304,7 +304,7 @@ async def test_a_silent_replica_only_delays_the_rollout(fleet, monkeypatch, poll
 
 
 @pytest.mark.parametrize("is_proposal", [False, True])
-async def test_going_back_is_immediate_even_if_all_clients_are_unhealthy(fleet, is_proposal):
+async def test_a_rollback_is_immediate_even_if_all_clients_are_unhealthy(fleet, is_proposal):
     await (await fleet.add()).crash()
     await fleet.write("PUT", "", NEW)
     await fleet.write("PUT", "/gray/beta?ips=127.0.9.9", "pool: 9")
@@ -483,7 +483,7 @@ async def test_a_step_whose_history_is_lost_is_delivered_again(fleet, restarted)
         fleet.registry.server.configs.subscriptions.disconnects.recorded_since = time.time()
     fleet.pods[0].react = lambda pod: pod.report(restarts=2)
     result = await fleet.roll_out("--require-health", fails="a container in its pod restarted")
-    assert "all steps repeat" in result["progress"]
+    assert "Repeating all steps" in result["progress"]
     assert (fleet.pods[0].seen[:4], await fleet.read_state()) == ([OLD_MD5, NEW_MD5] * 2, (OLD,))
 
 

@@ -535,14 +535,14 @@ async def test_waiting_does_not_succeed_before_a_changed_annotation_has_been_app
     await operator.wait()
 
 
-async def test_going_back_is_immediate_but_the_abandoned_content_is_staged_again(fleet, operator):
+async def test_a_rollback_is_immediate_but_the_reverted_content_is_staged_again(fleet, operator):
     await fleet.add(2, announces={})
     operator.apply(NEW, removed_again="1")
     await operator.wait()
     for pod in fleet.pods:
         await pod.crash()
     operator.apply(OLD, SLOW)
-    assert "goes back to content that was served before" in await operator.wait()
+    assert "reverts to previously served content" in await operator.wait()
     assert await fleet.read_state() == (OLD,)
     operator.events.clear()
     operator.apply(NEW, SLOW)
@@ -595,7 +595,7 @@ async def test_a_pod_that_starts_during_the_rollout_gets_the_content_and_must_be
     output = await operator.wait(fails=reason)
     if reason is None:
         has_left = "terminating" in reports[0]
-        assert ("nothing shows that any application has read the content" in output) == has_left
+        assert ("no evidence that any application has read the content" in output) == has_left
 
 
 async def test_a_config_map_can_require_the_health_of_the_pods_themselves(fleet, operator):
@@ -662,7 +662,7 @@ async def test_a_new_key_that_applications_are_already_watching_is_staged(fleet,
 async def test_content_that_was_already_served_is_not_staged_again_after_a_restore(
     fleet, operator, monkeypatch
 ):
-    monkeypatch.setattr(config_map_sync, "is_way_back", lambda *_: False)
+    monkeypatch.setattr(config_map_sync, "is_rollback", lambda *_: False)
     await fleet.add(announces={})
     operator.apply(OLD, SLOW)
     await operator.reconcile()
@@ -672,7 +672,7 @@ async def test_content_that_was_already_served_is_not_staged_again_after_a_resto
     assert not [event for event in operator.events if "Step" in event]
 
 
-async def test_a_client_that_is_lost_with_a_replica_repeats_the_rollout(fleet, operator, monkeypatch):
+async def test_the_rollout_restarts_if_a_client_is_lost_with_its_replica(fleet, operator, monkeypatch):
     async def lose_replica(pod):
         fleet.registry.server.configs.subscriptions.disconnects.recorded_since += 0.001
         await pod.disconnect()
@@ -682,4 +682,4 @@ async def test_a_client_that_is_lost_with_a_replica_repeats_the_rollout(fleet, o
     await fleet.add(announces={})
     operator.apply(NEW)
     await operator.wait()
-    await operator.shows("The rollout starts again")
+    await operator.shows("Repeating all steps")

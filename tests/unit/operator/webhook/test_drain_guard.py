@@ -25,7 +25,7 @@ def admit(annotations, policies=ResourcePolicies(), **fields):  # noqa: B008
     return apply(pod, inject_sidecar(pod, SETTINGS, "secret", policies=policies).patch)
 
 
-def test_the_guard_runs_as_the_sidecar_and_receives_nothing_that_is_meant_for_the_application():
+def test_the_guard_runs_as_the_same_user_as_the_sidecar_and_receives_no_application_settings():
     pod = admit(NACOS | {"rollbook.io/configs": "app.yaml", "rollbook.io/xds": "true"})
     sidecar, guard = pod["spec"]["initContainers"]
     assert (guard["name"], guard["securityContext"]) == (GUARD_CONTAINER, sidecar["securityContext"])

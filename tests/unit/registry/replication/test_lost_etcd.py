@@ -327,7 +327,7 @@ async def test_a_deleted_user_cannot_log_in_through_a_replica_without_etcd(tmp_p
 @pytest.mark.parametrize(
     "last", ["third", pytest.param(None, marks=pytest.mark.thorough)], ids=["published", "deleted"]
 )
-async def test_a_client_never_goes_back_when_it_moves_to_a_replica_that_lags(
+async def test_a_client_never_rolls_back_when_it_moves_to_a_replica_that_lags(
     tmp_path, links, last, monkeypatch
 ):
     monkeypatch.setattr(store_lag, "CATCH_UP_TIME", 3600.0)

@@ -98,7 +98,7 @@ async def site(tmp_path, run):
     [("app", "old", "new"), ("app?", "old", None), ("app?", None, "new")],
     ids=["changed", "deleted", "created"],
 )
-async def test_file_goes_back_only_when_the_store_confirms_it(site, tmp_path, mount, old, new, cache):
+async def test_file_rolls_back_only_when_the_store_confirms_it(site, tmp_path, mount, old, new, cache):
     site.mounts = ("marker", mount)
     await set_content(site.lagging, old)
     await site.deliver(old)

@@ -221,7 +221,7 @@ def _describe_client(reported: ConfigClientState, replica: int, current_md5: str
 
 
 def _is_listed(client: ListeningClient) -> bool:
-    """Omit a pod that only reads, unless it has received a gray release or will soon read again."""
+    """Omit a pod that reads without watching, unless it has received a gray release or keeps restarting."""
     if client.protocol != "read":
         return True
     if client.restarts is None:

@@ -58,7 +58,7 @@ async def test_a_restore_repairs_damaged_content_that_a_config_map_owns(tmp_path
 
 
 @pytest.mark.parametrize("is_empty", [False, True])
-async def test_a_restore_brings_back_manual_gray_releases_but_not_the_steps_of_rollouts(tmp_path, is_empty):
+async def test_a_restore_includes_manual_gray_releases_but_not_the_steps_of_rollouts(tmp_path, is_empty):
     site, releases = BackupSite(tmp_path), {"operator": OWNED, "cli": {STAGED_HEADER: "true"}, "manual": {}}
     async with site.registry() as registry:
         for name, headers in releases.items():
