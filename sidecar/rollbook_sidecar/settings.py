@@ -344,14 +344,7 @@ class SidecarSettings(SidecarTuning):
         return frozenset(host.lower() for host in self.proxy_hosts)
 
     @property
-    def shares_hooks_port(self) -> bool:
-        """Whether the pod's drain guard takes over the port while the sidecar is down."""
-        return bool(self.nacos_client and self.drain_secret and not self.hooks_host)
-
-    @property
     def hooks_address(self) -> str:
-        if self.shares_hooks_port:
-            return self.ip
         if self.hooks_host:
             return self.hooks_host
         if not self.drain_secret:

@@ -32,6 +32,7 @@ from rollbook_common.kubernetes.nacos_pods import (
     make_pod_report,
 )
 from rollbook_common.net import nacos_relay
+from rollbook_registry.api.nacos import relay_restarts
 from rollbook_registry.auth import revocation
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import make_user_identity
@@ -318,6 +319,31 @@ async def test_instance_follows_its_port_while_the_sidecar_is_down(scene, protoc
     await asyncio.sleep(6)  # longer than the instance would last without heartbeats
     assert scene.instances() == [(POD_IP, True)]
     application.close()
+    await until(lambda: not scene.instances())
+
+
+async def test_instances_are_removed_when_the_drain_guard_says_that_the_application_is_stopping(
+    scene, monkeypatch
+):
+    asked, status = asyncio.Event(), 404
+
+    async def respond(request):
+        assert request.path_qs == "/stopping?8080"
+        asked.set()
+        return web.Response(status=status)
+
+    application = web.Application()
+    application.router.add_get("/stopping", respond)
+    guard = await scene.stack.enter_async_context(TestServer(application))
+    monkeypatch.setattr(relay_restarts, "HOOKS_PORT", guard.port)
+    await scene.start(unhealthy_after=60, remove_after=120)
+    await register(await scene.connect())
+    scene.sidecar.process.kill()
+    for _ in range(2):
+        asked.clear()
+        await asked.wait()
+    assert scene.instances() == [(POD_IP, True)]
+    status = 200
     await until(lambda: not scene.instances())
 
 

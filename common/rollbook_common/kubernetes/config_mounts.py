@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SIDECAR_CONTAINER: Final = "rollbook-sidecar"
+HOOKS_PORT: Final = 8850
 GUARD_CONTAINER: Final = "rollbook-drain-guard"
 INJECTED_CONTAINERS: Final = frozenset({SIDECAR_CONTAINER, GUARD_CONTAINER})
 

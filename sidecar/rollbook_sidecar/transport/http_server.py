@@ -160,10 +160,7 @@ class SidecarHttpServer:
         self._listener: asyncio.Server | None = None
 
     async def listen_on(self, host: str, port: int, flag: str, *, is_shared: bool = False) -> None:
-        """Start listening. Port 0 selects a free port.
-
-        Args:
-            is_shared: Whether to listen on loopback too, and let another process bind the wildcard address.
+        """Start listening. Port 0 selects a free port. If it ``is_shared``, another process can bind it too.
 
         Raises:
             ListenError: the port is in use, or the address does not belong to this machine.
@@ -233,10 +230,9 @@ async def open_listener(
     flag: str,
     is_shared: bool = False,
 ) -> asyncio.Server:
-    hosts = [host, "::1" if ":" in host else "127.0.0.1"] if is_shared else [host]
     try:
         return await asyncio.get_running_loop().create_server(
-            make_connection, hosts, port, backlog=128, reuse_port=is_shared
+            make_connection, host, port, backlog=128, reuse_port=is_shared
         )
     except OSError as error:
         raise ListenError(

@@ -1,13 +1,8 @@
-"""Builds the container that delays SIGTERM if a Nacos client's pod terminates while its sidecar is down.
-
-Such a pod stays in service without its sidecar, but the kubelet sends SIGTERM as soon as a ``preStop`` hook
-fails to connect. The guard therefore listens on the same port as the sidecar. The sidecar binds specific
-addresses and the guard binds the wildcard address, so the kernel gives the guard a connection only while the
-sidecar is down. The guard only delays its response while the operator takes the pod out of service.
-"""
+"""Builds the container that runs `drain_guard_program` in the pod of a Nacos client."""
 
 from __future__ import annotations
 
+from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
@@ -21,35 +16,10 @@ if TYPE_CHECKING:
     from rollbook_operator.webhook.core.drain_hooks import TerminationTimes
     from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
 
-_RESOURCES: Final = {"requests": {"cpu": "1m", "memory": "8Mi"}, "limits": {"memory": "32Mi"}}
+_RESOURCES: Final = {"requests": {"cpu": "1m", "memory": "8Mi"}, "limits": {"cpu": "50m", "memory": "32Mi"}}
 
-# The program is inline so that it needs nothing but Python from the image. An older sidecar does not share
-# its port, and the guard then stays idle. The hooks of all containers share one deadline.
-GUARD_PROGRAM: Final = f"""\
-import os, signal, socket, sys, time
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-port, seconds, deadline = int(sys.argv[1]), float(sys.argv[2]), 0
-family = socket.AF_INET6 if ":" in os.environ["ROLLBOOK_IP"] else socket.AF_INET
-try:
-    listener = socket.create_server((b"", port), family=family, reuse_port=True)
-except OSError as error:
-    print("cannot guard the drain:", error, flush=True)
-    signal.pause()
-while True:
-    try:
-        with listener.accept()[0] as connection:
-            connection.settimeout(1)
-            status = b"503 Service Unavailable"
-            if os.environb[b"{DRAIN_SECRET_VARIABLE}"] in connection.recv(4096):
-                if time.monotonic() > deadline + 1:
-                    deadline = time.monotonic() + seconds
-                    print("the sidecar is down; delaying SIGTERM by", seconds, "seconds", flush=True)
-                time.sleep(max(0, deadline - time.monotonic()))
-                status = b"200 OK"
-            connection.sendall(b"HTTP/1.0 " + status + b"\\r\\n\\r\\n")
-    except OSError:
-        pass
-"""
+_SOURCE: Final = files("rollbook_common.kubernetes").joinpath("drain_guard_program.py").read_text("utf-8")
+GUARD_PROGRAM: Final = _SOURCE.split('"""\n', 1)[1]  # without the docstring
 
 
 def make_guard_container(

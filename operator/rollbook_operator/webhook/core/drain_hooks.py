@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rollbook_common.kubernetes.config_mounts import HOOKS_PORT as HOOKS_PORT  # noqa: PLC0414  # shared with the registry
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 
 if TYPE_CHECKING:
@@ -11,7 +12,6 @@ if TYPE_CHECKING:
 
     from rollbook_operator.core.pod_annotations import PodConfig
 
-HOOKS_PORT: Final = 8850
 DRAIN_HEADER: Final = "X-Rollbook-Drain"
 DEFAULT_GRACE_PERIOD: Final = 30.0  # the Kubernetes default
 

@@ -6,7 +6,8 @@ operator's report that the pod is ready or, while the operator is down, an open 
 
 The operator notices an exit only if the container stops being ready, so the registry also removes the
 instances when their ports close. Some network policies refuse connections too, so a refused probe indicates
-an exit only if an earlier probe succeeded.
+an exit only if an earlier probe succeeded. The pod's drain guard also reports an exit that preceded the first
+probe, and an application that is about to receive SIGTERM.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Final
 
+from rollbook_common.kubernetes.config_mounts import HOOKS_PORT
 from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.bulk_writes import release_soon
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeTarget
@@ -79,20 +81,24 @@ class RelayRestarts:
         if not self._is_waiting(lease_id) or self._registry.now() > application.until:
             return
         self._pods.probed_applications[lease_id] = application
-        probes = [
-            self._prober.probe_target(ProbeTarget("tcp", ip, port), timeout=PROBE_TIMEOUT)
-            for ip, port in application.endpoints[:MAX_PORTS_PER_LEASE]
-        ]
-        outcomes = {result.outcome for result in await asyncio.gather(*probes)}
+        endpoints = application.endpoints[:MAX_PORTS_PER_LEASE]
+        ports = ",".join(str(port) for _, port in endpoints)
+        targets = [ProbeTarget("http", endpoints[0][0], HOOKS_PORT, f"/stopping?{ports}")]
+        targets += [ProbeTarget("tcp", ip, port) for ip, port in endpoints]
+        guard, *results = await asyncio.gather(
+            *(self._prober.probe_target(t, timeout=PROBE_TIMEOUT) for t in targets)
+        )
+        outcomes = {result.outcome for result in results}
         if not self._is_waiting(lease_id):
             return
-        if ProbeOutcome.PASSED in outcomes:
+        has_exited = application.was_listening and outcomes == {ProbeOutcome.REFUSED}
+        if has_exited or guard.outcome is ProbeOutcome.PASSED:
+            release_soon(self._registry, lease_id, EventReason.DETACHED)
+        elif ProbeOutcome.PASSED in outcomes:
             application.was_listening = True
             pod = self._pods.index.find_pod(application.pod)
             if pod is not None and pod.report.silent and not pod.is_stopping:
                 self._renew_lease(lease_id)
-        elif application.was_listening and outcomes == {ProbeOutcome.REFUSED}:
-            release_soon(self._registry, lease_id, EventReason.DETACHED)
 
     def _is_waiting(self, lease_id: LeaseId) -> bool:
         lease = self._registry.catalog.get_lease(lease_id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
 
@@ -15,7 +16,6 @@ from rollbook_operator.core.nacos_pods import find_setup_problems
 from rollbook_operator.webhook.core.drain_guard import GUARD_PROGRAM
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
-from rollbook_sidecar.transport.http_server import open_listener
 
 NACOS = {"rollbook.io/nacos-client": "other"}
 
@@ -50,45 +50,81 @@ def test_a_pod_whose_quota_has_room_for_only_the_sidecar_is_reported():
     assert [reason for reason, _ in find_setup_problems(pod)] == ["IncompleteDrain"]
 
 
-class _Sidecar(asyncio.Protocol):
-    def connection_made(self, transport):
-        self.transport = transport
+class Guarded:
+    """The guard's process, and a sidecar that responds with ``response`` or dies without responding."""
 
-    def data_received(self, data):
-        self.transport.write(b"sidecar")
-        self.transport.close()
+    response = b"sidecar"
 
+    async def start_sidecar(self, port):
+        async def handle(reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(self.response)
+            writer.close()
 
-@pytest.mark.slow
-async def test_the_guard_responds_only_while_the_sidecar_is_down():
-    async def call(secret):
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"GET /drain/wait HTTP/1.1\r\nX-Rollbook-Drain: %s\r\n\r\n" % secret)
+        self.sidecar = await asyncio.start_server(handle, "127.0.0.1", port, reuse_port=True)
+        self.port = self.sidecar.sockets[0].getsockname()[1]
+
+    async def get(self, path, secret="secret"):
+        reader, writer = await asyncio.open_connection("127.0.0.2", self.port)
+        writer.write(f"GET {path} HTTP/1.1\r\nX-Rollbook-Drain: {secret}\r\n\r\n".encode())
         response = await reader.read()
         writer.close()
-        return response
+        return response.removeprefix(b"HTTP/1.0 ").strip().decode()
 
-    def start_sidecar(port):
-        return open_listener(_Sidecar, host="127.0.0.1", port=port, flag="", is_shared=True)
 
-    sidecar = await start_sidecar(0)
-    port = sidecar.sockets[0].getsockname()[1]
-    program = GUARD_PROGRAM.replace("while True:", "print(flush=True)\nwhile True:")
-    guard = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-IS", "-c", program, str(port), "0.5"),
-        env={"ROLLBOOK_IP": "127.0.0.1", "ROLLBOOK_DRAIN_SECRET": "secret"},
+@contextlib.asynccontextmanager
+async def guarded(seconds):
+    scene = Guarded()
+    await scene.start_sidecar(0)
+    scene.guard = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-IS", "-c", GUARD_PROGRAM, str(scene.port), str(seconds)),
+        env={"ROLLBOOK_IP": "127.0.0.2", "ROLLBOOK_DRAIN_SECRET": "secret"},
         stdout=asyncio.subprocess.PIPE,
     )
     try:
-        await guard.stdout.readline()
-        assert {await call(b"secret") for _ in range(20)} == {b"sidecar"}
-        sidecar.close()
-        assert (await call(b"wrong")).startswith(b"HTTP/1.0 503")
-        started = time.monotonic()
-        assert await asyncio.gather(call(b"secret"), call(b"secret")) == [b"HTTP/1.0 200 OK\r\n\r\n"] * 2
-        assert time.monotonic() - started >= 0.5
-        async with await start_sidecar(port):
-            assert await call(b"secret") == b"sidecar"
+        assert await scene.guard.stdout.readline() == b"guarding the drain\n"
+        yield scene
     finally:
-        guard.terminate()
-        assert await guard.wait() == 0
+        scene.sidecar.close()
+        scene.guard.terminate()
+        assert await scene.guard.wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["is down", "dies during the drain"])
+async def test_the_guard_delays_a_hook_that_the_sidecar_does_not_complete(fault):
+    async with guarded(0.5) as scene:
+        assert await scene.get("/drain/wait") == "sidecar"
+        if fault == "is down":
+            scene.sidecar.close()
+        scene.response = b""
+        assert await scene.get("/drain/wait", "wrong") == "503"
+        started = time.monotonic()
+        assert await asyncio.gather(scene.get("/drain/wait"), scene.get("/drain/wait")) == ["200"] * 2
+        assert time.monotonic() - started >= 0.5
+
+
+@pytest.mark.slow
+async def test_the_guard_tells_the_registry_when_the_application_is_stopping():
+    async with (
+        guarded(600) as scene,
+        await asyncio.start_server(lambda _, w: w.close(), "127.0.0.2", 0) as app,
+    ):
+        port = app.sockets[0].getsockname()[1]
+        paths = (f"/stopping?{port},1", "/stopping?1", "/stopping?x")
+        assert [await scene.get(path) for path in paths] == ["404", "404", ""]
+        scene.sidecar.close()
+        hook = asyncio.create_task(scene.get("/drain/wait"))
+        assert b"delaying SIGTERM" in await scene.guard.stdout.readline()
+        assert await scene.get(paths[0]) == "200"
+        await scene.start_sidecar(scene.port)
+        assert await hook == "sidecar"
+
+
+@pytest.mark.slow
+async def test_the_guard_reports_a_port_that_has_closed():
+    async with guarded(1) as scene:
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.2", 0) as app:
+            path = f"/stopping?{app.sockets[0].getsockname()[1]}"
+            assert await scene.get(path) == "404"
+        assert await scene.get(path) == "200"

@@ -1,0 +1,92 @@
+"""The program of the drain guard, which holds back SIGTERM if a Nacos client's sidecar is down.
+
+Such a pod stays in service without its sidecar, but the kubelet sends SIGTERM as soon as a ``preStop`` hook
+fails. The guard therefore binds the hook port at the pod's address, and forwards requests to the sidecar,
+which binds the wildcard address and receives them directly if the guard is down. If the sidecar does not
+complete a drain, the guard responds only after the time that the drain could have taken.
+
+The webhook passes this source on the command line, so that it also runs in an older sidecar image. It must
+use only the standard library, and as little of it as possible to save memory.
+"""
+
+import _thread
+import os
+import signal
+import socket
+import sys
+import time
+
+THREADS = 16
+STARTUP_SECONDS = 600
+removal_until = 0.0
+seen_ports: set[int] = set()
+
+
+def forward(request: bytes, deadline: float) -> bytes:
+    try:
+        with socket.socket(family) as sidecar:
+            sidecar.settimeout(max(0.1, deadline - time.monotonic()))
+            sidecar.connect(("::1" if ":" in ip else "127.0.0.1", port))
+            sidecar.sendall(request.replace(b"\r\n", b"\r\nConnection: close\r\n", 1))
+            return b"".join(iter(lambda: sidecar.recv(65536), b""))
+    except OSError:
+        return b""
+
+
+def find_closed_ports() -> set[int]:
+    """Return the ports that have stopped listening. A port that was never open is no sign of an exit."""
+    listening: set[int] = set()
+    for path in filter(os.path.exists, ("/proc/net/tcp", "/proc/net/tcp6")):
+        with open(path, "rb") as table:  # noqa: PTH123
+            listening.update(int(row[1][-4:], 16) for row in map(bytes.split, table) if row[3] == b"0A")
+    seen_ports.update(listening)
+    return seen_ports - listening
+
+
+def respond(request: bytes) -> bytes:
+    global removal_until  # noqa: PLW0603
+    path, _, query = request.split(b" ")[1].partition(b"?")
+    if path == b"/stopping":  # The registry asks whether it should remove the instances at these ports.
+        ports = set(map(int, query.split(b",")))
+        is_stopping = time.monotonic() < removal_until or ports <= find_closed_ports()
+        return b"HTTP/1.0 %d \r\n\r\n" % (200 if is_stopping else 404)
+    deadline = time.monotonic() + seconds
+    while not (response := forward(request, deadline + 2)):
+        if secret not in request:
+            return b"HTTP/1.0 503 \r\n\r\n"
+        if time.monotonic() >= deadline:
+            return b"HTTP/1.0 200 \r\n\r\n"
+        if not query and removal_until < deadline:  # An auxiliary container does not drain the pod.
+            os.write(1, b"the sidecar is down; delaying SIGTERM\n")
+            removal_until = deadline
+        time.sleep(0.2)
+    return response
+
+
+def serve() -> None:
+    while True:
+        try:
+            with listener.accept()[0] as connection:
+                connection.settimeout(2)
+                connection.sendall(respond(connection.recv(8192)))
+        except (OSError, ValueError, IndexError):
+            pass
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    port, seconds, ip = int(sys.argv[1]), float(sys.argv[2]), os.environ["ROLLBOOK_IP"]
+    secret, family = os.environb[b"ROLLBOOK_DRAIN_SECRET"], socket.AF_INET6 if ":" in ip else socket.AF_INET
+    try:
+        listener = socket.create_server((ip, port), family=family, reuse_port=True)
+    except OSError as error:  # An older sidecar does not share its port.
+        os.write(1, f"cannot guard the drain: {error}\n".encode())
+    else:
+        os.write(1, b"guarding the drain\n")
+        for _ in range(THREADS):
+            _thread.start_new_thread(serve, ())
+        for _ in range(STARTUP_SECONDS // 2):  # Learn the application's ports while it starts.
+            find_closed_ports()
+            time.sleep(2)
+    while True:
+        signal.pause()
