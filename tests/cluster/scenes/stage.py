@@ -18,6 +18,7 @@ SCRIPTS = Path(__file__).with_name("pod_programs")
 POD_SCRIPTS = (
     "configs.py",
     "fragile.py",
+    "reads_once.py",
     "orders.py",
     "receiver.py",
     "recorder.py",
