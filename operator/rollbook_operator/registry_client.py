@@ -23,7 +23,16 @@ from rollbook.model.config_responses import (
     GrayVersions,
     PodDeliveries,
 )
-from rollbook.model.configs import BETA, FORMAL, MAX_GRAY_IPS, SOURCE_HEADER, ConfigKey, make_precondition
+from rollbook.model.configs import (
+    BETA,
+    FORMAL,
+    MAX_GRAY_IPS,
+    SOURCE_HEADER,
+    STAGED_FIX,
+    STAGED_HEADER,
+    ConfigKey,
+    make_precondition,
+)
 from rollbook.model.identifiers import ServiceKey
 from rollbook.model.records import (
     EPOCH_HEADER,
@@ -277,7 +286,12 @@ class RegistryClient(HttpClient):
         return next((release for release in found.gray if release.gray == BETA), None)
 
     async def update_rollout(
-        self, source: str, update: RolloutUpdate, contents: Sequence[tuple[ConfigKey, bytes]]
+        self,
+        source: str,
+        update: RolloutUpdate,
+        contents: Sequence[tuple[ConfigKey, bytes]],
+        *,
+        is_fix: bool = False,
     ) -> None:
         """Apply an update to the configurations in one commit or, if they do not fit, in several."""
         if len(contents) <= MAX_CONFIGS_PER_UPDATE:
@@ -288,6 +302,7 @@ class RegistryClient(HttpClient):
                 headers = (
                     _make_source_headers(source) if any(c.text for c in configs) else {SOURCE_HEADER: source}
                 )
+                headers |= {STAGED_HEADER: STAGED_FIX} if is_fix else {}
                 await self.write("POST", "/config-rollouts", body, {}, headers)
             except Problem as problem:
                 if problem.code != "too_large" or len(contents) == 1:
@@ -295,8 +310,8 @@ class RegistryClient(HttpClient):
             else:
                 return
         middle = len(contents) // 2
-        await self.update_rollout(source, update, contents[:middle])
-        await self.update_rollout(source, update, contents[middle:])
+        await self.update_rollout(source, update, contents[:middle], is_fix=is_fix)
+        await self.update_rollout(source, update, contents[middle:], is_fix=is_fix)
 
     async def delete_config(self, key: ConfigKey, source: str) -> None:
         await self.delete_if_present(

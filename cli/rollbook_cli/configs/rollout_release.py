@@ -25,6 +25,7 @@ from rollbook.model.configs import (
     ENCRYPTED_DATA_KEY_HEADER,
     IF_VERSION_HEADER,
     MAX_GRAY_IPS,
+    STAGED_FIX,
     STAGED_HEADER,
     compute_md5,
     make_gray_query,
@@ -33,7 +34,7 @@ from rollbook.model.configs import (
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.kept_clients import format_stop_command, make_key
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
-from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_rollback
+from rollbook_common.rollouts.change import Precedent, StagedChange, find_precedent, find_syntax_error
 from rollbook_common.rollouts.judge import RolloutError
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ class RolloutRelease:
         self._replaced_md5, self.version = "", 0
         self.md5 = compute_md5(text)
         self.beta: GrayVersion | None = None
-        self.may_exist = False
+        self.may_exist = self.is_fix = False
 
     async def _send(self, method: str, path: str, type_: type[T], body: object = None, **options: Any) -> T:
         deadline = time.monotonic() + self._options.timeout
@@ -107,15 +108,15 @@ class RolloutRelease:
                 f"the configuration is managed by {regular.source}; make the change there instead"
             )
         syntax_error = find_syntax_error(self.data_id, regular.type, self.text, b"", quote=True)
-        change = StagedChange(self.text, b"", is_rollback(self.md5, history), syntax_error)
+        change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error)
         beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
         if beta is not None and beta.version.md5 != self.md5:
-            if is_unchanged or not change.is_rollback:
+            if is_unchanged or change.precedent is Precedent.NONE:
                 raise RolloutError(
                     f"the gray release {BETA} already exists with different content; {stop_first}"
                 )
         elif beta is not None and not is_unchanged:
-            if regular.changed_at > beta.version.created_at and not change.is_rollback:
+            if regular.changed_at > beta.version.created_at and change.precedent is not Precedent.SERVED:
                 raise RolloutError(
                     f"version {regular.version} was published after this rollout began; {stop_first}"
                 )
@@ -171,6 +172,10 @@ class RolloutRelease:
             return RolloutError("someone stopped the gray release")
         return RolloutError("someone else changed the gray release, so it was left as it is")
 
+    @property
+    def _marker(self) -> dict[str, str]:
+        return {STAGED_HEADER: STAGED_FIX if self.is_fix else "true"}
+
     def _require_own_release(self) -> dict[str, str]:
         if self.beta is None:
             return make_precondition("")
@@ -180,7 +185,7 @@ class RolloutRelease:
         if self.beta is None:
             self._check_login_lasts(len(self._options.steps) * self._options.pause)
         query = make_gray_query(targets) | self._note
-        headers = self._require_own_release() | {STAGED_HEADER: "true"}
+        headers = self._require_own_release() | self._marker
         if self.etag is not None:
             proposal = await self._send("GET", "/proposal", Proposal)
             if proposal.etag != self.etag:
@@ -212,13 +217,15 @@ class RolloutRelease:
         else:  # A rollback has no gray release.
             method, path, body, headers = "PUT", "", self.text, make_precondition(self._replaced_md5)
         try:
-            published = await self._send(method, path, ConfigInfo, body, query=query, headers=headers)
+            published = await self._send(
+                method, path, ConfigInfo, body, query=query, headers=headers | self._marker
+            )
         except RefusedError as error:
             if error.code not in _CONFLICTS:
                 raise
             published = (await self._fetch_history())[0]
             if published.md5 != self.md5:
-                if self.beta is not None and await self._fetch_beta() is None:
+                if self.beta and published.md5 == self._replaced_md5 and await self._fetch_beta() is None:
                     raise self._abandon(None) from None
                 raise
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.model.configs import compute_md5
@@ -12,12 +13,20 @@ if TYPE_CHECKING:
     from rollbook.model.config_responses import ConfigInfo
 
 
+class Precedent(enum.Enum):
+    """What the history of a configuration says about its new content."""
+
+    NONE = "none"
+    SERVED = "served"
+    ABANDONED = "abandoned"  # It was served, but a rollback or a fix replaced it, so it may be harmful.
+
+
 class StagedChange(NamedTuple):
-    """The new content of a configuration. ``previous`` is empty if the old content is absent or unknown."""
+    """The new content of a configuration. ``previous`` is empty if there is none, or if it is not known."""
 
     content: bytes
     previous: bytes
-    is_rollback: bool
+    precedent: Precedent
     syntax_error: str
 
     def __repr__(self) -> str:
@@ -41,16 +50,16 @@ def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes,
     return f"{data_id} is not valid {type_} at line {findings[0].line}, column {findings[0].column}"
 
 
-def is_rollback(md5: str, history: Sequence[ConfigInfo]) -> bool:
-    """Return whether publishing the content is a rollback: it was served before and was not reverted.
-
-    After the versions A, B, and A, publishing B again is not a rollback, because B was probably harmful.
-    ``history`` lists the newest version first.
-    """
+def find_precedent(md5: str, history: Sequence[ConfigInfo]) -> Precedent:
+    """Look up content in a history that has the newest version first."""
     path: dict[str, None] = {}
     for version in reversed(history):
+        if version.is_fix and path:
+            path.popitem()
         while version.md5 in path:
             path.popitem()
         if version.md5:
             path[version.md5] = None
-    return md5 in path
+    if md5 in path:
+        return Precedent.SERVED
+    return Precedent.ABANDONED if any(version.md5 == md5 for version in history) else Precedent.NONE

@@ -15,6 +15,7 @@ from rollbook.model.config_responses import TERMINATING
 from rollbook.model.configs import MAX_GRAY_IPS, NEW_PODS, is_client_id
 from rollbook_common.program.wording import format_count
 from rollbook_common.rollouts import judge as judging
+from rollbook_common.rollouts.change import Precedent
 from rollbook_common.rollouts.findings import summarize
 from rollbook_common.rollouts.judge import (
     NothingToVerifyError,
@@ -24,7 +25,7 @@ from rollbook_common.rollouts.judge import (
     UnobservedError,
 )
 from rollbook_common.rollouts.selection import count_share, find_reached, list_candidates
-from rollbook_common.rollouts.watched_client import is_working
+from rollbook_common.rollouts.watched_client import is_failing, is_working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -55,7 +56,9 @@ class Report(enum.Enum):
 
 
 class Release(Protocol):
-    """The gray releases of the configurations."""
+    """The gray releases of the configurations. ``is_fix`` is stored with each version that they write."""
+
+    is_fix: bool
 
     async def read_release(self) -> GrayVersion | None:
         """Return the release that an earlier attempt at this rollout left behind, if any."""
@@ -95,10 +98,17 @@ class RolloutDriver:
 
     async def run(self) -> str:
         """Promote the content, and return a description of the evidence."""
-        # Never delay a rollback. It is needed when the current content has made the clients unhealthy.
-        evidence = ROLLBACK if all(change.is_rollback for change in self.changes) else await self._verify()
+        evidence = ROLLBACK if await self._is_rollback() else await self._verify()
         await self.release.promote(evidence)
         return evidence
+
+    async def _is_rollback(self) -> bool:
+        """Never delay a rollback, unless its content is suspect and the clients have something to lose."""
+        if any(change.precedent is Precedent.NONE for change in self.changes):
+            return False
+        if all(change.precedent is Precedent.SERVED and not change.syntax_error for change in self.changes):
+            return True
+        return _is_outage((await self.release.poll_clients(0))[0])
 
     async def _verify(self) -> str:
         # Many clients keep their previous values if they cannot parse the content, and so they stay healthy.
@@ -120,6 +130,8 @@ class RolloutDriver:
         may_skip = options.is_unattended and not options.evidence and not self.has_reached_clients
         if may_skip and not any(map(list_candidates, self._lists)):
             return UNUSED
+        if beta is None:
+            self.release.is_fix = _is_outage(self._lists)
         for percent in percents:
             await self._run_step(percent)
         return "; ".join(summarize(self._judges).describe())
@@ -135,13 +147,14 @@ class RolloutDriver:
         """Take over a release, and return the steps that remain."""
         self.report(Report.STEP, "Resuming the gray release")
         lists, now = await self.release.poll_clients(0)
-        since = now - max(0, self.wall() - beta.version.changed_at)
+        is_fix = self.release.is_fix = beta.version.is_fix
+        since = now if is_fix else now - max(0, self.wall() - beta.version.changed_at)
         clients = [client for found in lists for client in found.clients]
         known = {NEW_PODS, *(name for client in clients for name in (client.id, client.ip))}
         for number, (judge, found) in enumerate(zip(self._judges, lists, strict=True)):
             # It is unknown which configuration a missing client was watching, so the first judge expects it.
             missing = [] if number else [target for target in beta.targets if target not in known]
-            judge.resume(beta.targets, missing, found, since)
+            judge.resume(beta.targets, missing, found, since, is_fix=is_fix)
 
         # A restarted registry has lost its record of failures, and a restarted operator cannot tell when a
         # container restarted.
@@ -285,6 +298,12 @@ class RolloutDriver:
             await self._extend([*targets, *sorted(unnamed)])
         order = (Progress.WAITING, Progress.EMPTY, Progress.WATCHING, Progress.PASSED)
         return next((state for state in order if state in states), Progress.EMPTY)
+
+
+def _is_outage(lists: list[ConfigClients]) -> bool:
+    """Return whether most of the clients are failing."""
+    clients = _merge_clients([list_candidates(found) for found in lists])
+    return 2 * sum(map(is_failing, clients)) > len(clients)
 
 
 def _merge_clients(lists: list[list[ListeningClient]]) -> list[ListeningClient]:

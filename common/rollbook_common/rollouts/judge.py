@@ -122,19 +122,30 @@ class RolloutJudge:
         self._unobserved, self._newcomers = 0.0, 0
 
     def resume(
-        self, targets: Iterable[str], missing: Iterable[str], found: ConfigClients, since: float
+        self,
+        targets: Iterable[str],
+        missing: Iterable[str],
+        found: ConfigClients,
+        since: float,
+        *,
+        is_fix: bool,
     ) -> None:
-        """Take over targets that were selected at ``since``. Any trouble there is blamed on the content.
+        """Take over targets that were selected at ``since``. Trouble there is blamed on the content.
 
-        The clients of the ``missing`` targets are not connected, and must return.
+        The clients of the ``missing`` targets are not connected, and must return. If the content ``is_fix``,
+        clients may still be recovering.
         """
-        self.targets = dict.fromkeys(targets)
+        self.targets, self._is_fix = dict.fromkeys(targets), is_fix
         for target in missing:
             name, ip = (target, "") if is_client_id(target) else ("the client", target)
             self.watched[target] = WatchedClient(name, ip, since, clients=1)
         for target, clients in group_by_target(find_reached(found.clients, self.targets)).items():
             watched = self._watch(target, clients, since)
-            watched.troubled, watched.must_recover = Counter(), True
+            watched.must_recover = True
+            if is_fix:
+                watched.restarts = watched.restarts if watched.clients else None
+                continue
+            watched.troubled = Counter()
             # A new pod may still be starting, unless it has already failed.
             if not all(client.is_new and client.failed_ago is None for client in clients):
                 watched.clients, watched.was_unhealthy = len(clients), False
@@ -162,7 +173,7 @@ class RolloutJudge:
             if known is not None and known.clients:
                 # Keep the earlier expectations. New ones would excuse any damage that the content has done.
                 known.note_evidence(clients)
-            elif known is None or any(map(is_working, clients)):
+            elif known is None or known.has_recovered(clients, self._md5):
                 self._watch(target, clients, now)
         must_recover = not any(watched.clients for watched in self.watched.values())
         self._is_fix |= must_recover and bool(self.watched)
@@ -317,7 +328,7 @@ class RolloutJudge:
     def _is_well(
         self, watched: WatchedClient, clients: list[ListeningClient], now: float, elapsed: float
     ) -> bool:
-        if not watched.clients and any(is_working(c) and c.md5 == self._md5 for c in clients):
+        if not watched.clients and watched.has_recovered(clients, self._md5):
             # It has recovered or finished starting, so it must keep working from now on.
             watched.expect(clients, now)
             watched.waited, watched.excused_disconnects = 0.0, len(watched.disconnects)

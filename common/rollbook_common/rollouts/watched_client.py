@@ -30,6 +30,10 @@ def is_down(client: ListeningClient) -> bool:
     return client.health == UNHEALTHY and not client.healthy_instances
 
 
+def is_failing(client: ListeningClient) -> bool:
+    return client.state in _FAILED_STATES or is_down(client)
+
+
 def is_working(client: ListeningClient) -> bool:
     return client.state == DELIVERED and not is_down(client)
 
@@ -101,7 +105,7 @@ class WatchedClient:
         self.since = now
         self.clients = sum(map(is_working, clients))
         self.instances = _count_instances(clients)
-        self.troubled = Counter(c.name for c in clients if c.state in _FAILED_STATES or is_down(c))
+        self.troubled = Counter(c.name for c in clients if is_failing(c))
         self.was_unhealthy = any(client.health == UNHEALTHY for client in clients)
         self.note_evidence(clients)
         # A restart is a failure even if the pod is still starting. If the pod is down and has failed
@@ -114,6 +118,10 @@ class WatchedClient:
         self.evidence = find_weakest(client.evidence for client in clients)
         self.may_be_unread = any(client.may_be_unread for client in clients)
         self.check_time = max((client.check_time for client in clients), default=0.0)
+
+    def has_recovered(self, clients: list[ListeningClient], md5: str) -> bool:
+        """Require evidence of health, because a client also looks fine once its instance has expired."""
+        return any(is_working(c) and c.md5 == md5 and (c.health or not self.was_unhealthy) for c in clients)
 
     def has_restarted(self, clients: list[ListeningClient]) -> bool:
         restarts = _count_restarts(clients)

@@ -25,7 +25,7 @@ from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_common.program.pacing import Pacer
 from rollbook_common.program.waiting import wait_for_event
-from rollbook_common.rollouts.change import StagedChange, find_syntax_error, is_rollback
+from rollbook_common.rollouts.change import StagedChange, find_precedent, find_syntax_error
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
 from rollbook_operator.configs import map_rollout
@@ -408,13 +408,13 @@ class ConfigPublisher:
             await self._publish(key, kept, claims, overwrite=summary.overwrite)
         if claims.find_conflict(key):
             return None
-        rolls_back = is_rollback(desired.published.md5, await self._registry_client.read_history(key))
+        precedent = find_precedent(desired.published.md5, await self._registry_client.read_history(key))
         contents = desired.content, previous or b""
         # A parser's message can quote the content, which Events must not do.
         error = await asyncio.to_thread(
             find_syntax_error, key.data_id, desired.published.type, *contents, quote=False
         )
-        return StagedChange(*contents, rolls_back, error)
+        return StagedChange(*contents, precedent, error)
 
     async def _look_up_owner(self, key: ConfigKey) -> None:
         if not self._owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):

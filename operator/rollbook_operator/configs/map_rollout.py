@@ -15,6 +15,7 @@ from rollbook.errors import Problem
 from rollbook.model.config_responses import ROLLOUT_FAILED, ROLLOUT_RUNNING, RolloutStatus
 from rollbook.model.configs import BETA, compute_md5
 from rollbook_common.api.rollout_updates import MAX_DETAIL_LENGTH, RolloutState, RolloutUpdate
+from rollbook_common.rollouts.change import Precedent
 from rollbook_common.rollouts.driver import Report, RolloutDriver
 from rollbook_common.rollouts.judge import NothingToVerifyError, RolloutError
 from rollbook_common.rollouts.settings import ROLLOUT_STEPS
@@ -82,6 +83,7 @@ class MapRollout:
         self.has_reached_clients: bool = earlier is not None and earlier.has_reached_clients
         self._previous_md5s = [compute_md5(c.previous) if c.previous else "" for c in changes.values()]
         self._reported = "", 0.0
+        self.is_fix = False
 
     @property
     def _percent(self) -> float:
@@ -119,7 +121,7 @@ class MapRollout:
         if self.status is None:
             await self.withdraw()  # This records that the rollout has begun.
         changes = list(self.changes.values())
-        if not all(change.is_rollback for change in changes):
+        if any(change.precedent is not Precedent.SERVED for change in changes):
             if self.settings.problem:
                 raise RolloutError(self.settings.problem)
             if len(changes) > MAX_KEYS:
@@ -203,7 +205,9 @@ class MapRollout:
             (key, change.content if needs_content or (is_running and not change.previous) else b"")
             for key, change in self.changes.items()
         ]
-        await self._call(lambda: self._registry.update_rollout(self._source, update, contents))
+        await self._call(
+            lambda: self._registry.update_rollout(self._source, update, contents, is_fix=self.is_fix)
+        )
 
     async def _call(self, request: Callable[[], Awaitable[T]]) -> T:
         """Retry a request for as long as the registry is unavailable. The judges notice the gap."""

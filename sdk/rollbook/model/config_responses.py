@@ -47,7 +47,8 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
     ConfigMap or remote registry that manages the configuration, if any. `note` is the author's description of
     the change. `restored_version` is the version that a rollback restored, or 0. `proposed_by` is the author
     of the proposal that `changed_by` published, if any. `rollout` is set while the configuration differs from
-    its ConfigMap because of a staged rollout. Timestamps are in Unix seconds.
+    its ConfigMap because of a staged rollout. `is_fix` is true if a rollout of this version began while most
+    clients were failing. Timestamps are in Unix seconds.
     """
 
     namespace: str
@@ -72,6 +73,7 @@ class ConfigInfo(msgspec.Struct, kw_only=True):
     note: str = ""
     restored_version: int = 0
     proposed_by: str = ""
+    is_fix: bool = False
     rollout: RolloutStatus | None = None
 
 

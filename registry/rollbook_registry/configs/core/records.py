@@ -29,6 +29,7 @@ from rollbook.model.config_responses import RolloutStatus  # msgspec needs this 
 from rollbook.model.configs import BETA, GRAY_NAME_REGEX, TAG_PREFIX, ConfigKey, compute_md5, make_config_key
 from rollbook.model.configs import FORMAL as FORMAL  # noqa: PLC0414  # part of the stored form
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook_common.rollouts.settings import SOURCE_PREFIX
 from rollbook_registry.storage.core.record_kind import RecordKind
 
 if TYPE_CHECKING:
@@ -98,6 +99,7 @@ class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     Attributes:
         proposed_by: The author of the proposal that was published as this version.
         base_version: The number of the regular version at the time that this proposal was made.
+        is_fix: Whether a rollout of this version began while most clients were failing.
     """
 
     version: int
@@ -105,6 +107,7 @@ class Annotation(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     restored_version: int = 0
     proposed_by: str = ""
     base_version: int = 0
+    is_fix: bool = False
 
 
 class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -162,6 +165,17 @@ class ConfigRecord(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_def
         """The author of the proposal that this version came from, if any."""
         annotation = self.annotation
         return annotation.proposed_by if annotation and annotation.version == self.version else ""
+
+    @property
+    def is_fix(self) -> bool:
+        return (
+            self.annotation is not None and self.annotation.version == self.version and self.annotation.is_fix
+        )
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether this is the gray release of a rollout, rather than one that a person has started."""
+        return self.rule is not None and (self.rule.is_staged or self.source.startswith(SOURCE_PREFIX))
 
     @property
     def is_deleted(self) -> bool:

@@ -228,6 +228,8 @@ class ConfigPlanner:
                     field="beta_version",
                 )
             changes += self._plan_deletion(beta, author)
+        else:
+            changes += self._plan_rollout_end(config, author)
         return WritePlan(changes + _plan_erasure(proposal.key), published)
 
     def plan_proposal_removal(
@@ -295,14 +297,17 @@ class ConfigPlanner:
             return [], current
         self._check_limits(key, current, record.size)
         changes = self._plan_replacement(key, current, record, text)
-        if before is not None and before.rollout is not None:
-            changes += self._plan_rollout_end(key.config, author)  # A new version supersedes the rollout.
+        if key.gray == FORMAL and before is not None and (before.rollout or before.md5 != text.md5):
+            changes += self._plan_rollout_end(key.config, author)  # A new version supersedes a rollout.
         return changes, StoredConfig(key, record, text.content)
 
     def _plan_rollout_end(self, config: ConfigKey, author: Author) -> list[RecordChange]:
-        """Plan to stop the gray release of a rollout. A release that a person has started has no source."""
-        beta = self._find_current(VersionKey(config, BETA))
-        return self._plan_deletion(beta, author) if beta is not None and beta.record.source else []
+        """Plan to stop the gray release of a rollout, if there is one."""
+        key = VersionKey(config, BETA)
+        record = self._catalog.find_record(key)
+        return (
+            self._plan_deletion(StoredConfig(key, record, b""), author) if record and record.is_staged else []
+        )
 
     def _find_gray_version(self, key: VersionKey) -> StoredConfig:
         version = self._catalog.find_version(key)

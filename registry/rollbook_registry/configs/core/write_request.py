@@ -29,6 +29,7 @@ class Author(NamedTuple):
         note: The author's description of the change, which is shown in the history.
         restored_version: The version that the change rolls back to, if any.
         proposed_by: The author of the proposal that the change publishes, if any.
+        is_fix: See `Annotation`.
     """
 
     name: str = ""
@@ -40,6 +41,7 @@ class Author(NamedTuple):
     restored_version: int = 0
     sees_authors: bool = False
     proposed_by: str = ""
+    is_fix: bool = False
 
     @classmethod
     def from_identity(cls, identity: ClientIdentity, ip: str, source: str = "") -> Author:
@@ -50,13 +52,14 @@ class Author(NamedTuple):
         return cls(name, unmap_ipv4(ip), source)
 
     def annotate(self, version: int) -> Annotation | None:
-        if not (self.note or self.restored_version or self.proposed_by):
+        if not (self.note or self.restored_version or self.proposed_by or self.is_fix):
             return None
         return Annotation(
             version=version,
             note=self.note,
             restored_version=self.restored_version,
             proposed_by=self.proposed_by,
+            is_fix=self.is_fix,
         )
 
     def is_author_of(self, record: ConfigRecord) -> bool:

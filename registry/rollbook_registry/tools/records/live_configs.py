@@ -48,7 +48,7 @@ async def drop_rollout_releases(wanted: ImportInput) -> list[str]:
     units = set()
     for key in _list_versions(wanted.digests, BETA):
         record = await _read_record(wanted, key)
-        if record and record.rule and (record.rule.is_staged or record.source.startswith(SOURCE_PREFIX)):
+        if record is not None and record.is_staged:
             units.add(name_unit(key))
     for key in list(wanted.digests):
         if name_unit(key) in units and key.split("/")[4:5] == [BETA]:

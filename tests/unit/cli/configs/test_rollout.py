@@ -33,7 +33,7 @@ from tests.support.sidecar.rollout_fleet import (
 )
 
 from rollbook import Client
-from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER
+from rollbook.model.configs import ENCRYPTED_DATA_KEY_HEADER, SOURCE_HEADER, STAGED_FIX, STAGED_HEADER
 from rollbook_cli.commands import main
 from rollbook_cli.configs import rollout_release
 from rollbook_cli.connection import api_client
@@ -190,7 +190,7 @@ async def test_a_change_just_before_the_promotion_is_kept(fleet, monkeypatch, pa
 
     monkeypatch.setattr(rollout_release.RolloutRelease, "promote", change_and_promote)
     await fleet.add()
-    await fleet.roll_out("--steps 100", fails="has changed")
+    await fleet.roll_out("--steps 100", fails="has changed" if path else "")
     assert await fleet.read_state() == state
 
 
@@ -313,6 +313,48 @@ async def test_a_rollback_is_immediate_even_if_all_clients_are_unhealthy(fleet, 
     result = await fleet.roll_out(options, content=OLD)
     assert (result["status"], result["steps"], result["evidence"]) == ("promoted", [], None)
     assert (await fleet.read_state())[0] == OLD
+
+
+async def test_content_that_a_fix_replaced_is_staged_unless_the_clients_are_failing(fleet):
+    pod = await fleet.add(react=Pod.flap)
+    await pod.crash()
+    await fleet.wait_for_client("pod-0", health="unhealthy")
+    assert "recover" in (await fleet.roll_out())["progress"]
+    assert (await fleet.roll_out(content=OLD))["steps"]
+    await pod.crash()
+    await fleet.wait_for_client("pod-0", health="unhealthy")
+    assert (await fleet.roll_out())["steps"] == []
+
+
+async def test_earlier_content_with_a_syntax_error_does_not_bypass_the_check(fleet):
+    await fleet.add()
+    await fleet.write("PUT", "", "pool: [")
+    await fleet.write("PUT", "", NEW)
+    await fleet.roll_out(content="pool: [", fails="--force")
+
+
+async def test_an_unhealthy_instance_that_disappears_has_not_recovered(fleet):
+    await (await fleet.add(react=Pod.deregister)).crash()
+    await fleet.wait_for_client("pod-0", health="unhealthy")
+    await fleet.roll_out(SHORT_TIMEOUT, fails="has not become healthy")
+
+
+async def test_a_resumed_fix_keeps_waiting_for_its_clients_to_recover(fleet):
+    pod = await fleet.add()
+    await pod.crash()
+    headers = {STAGED_HEADER: STAGED_FIX}
+    await fleet.registry.request("PUT", f"{APP}/gray/beta?ips={pod.ip}", data=NEW.encode(), headers=headers)
+    await fleet.wait_for_client("pod-0", health="unhealthy", md5=NEW_MD5)
+    await fleet.roll_out(SHORT_TIMEOUT, fails="has not become healthy")
+
+
+@pytest.mark.parametrize("command", ["rollout app.yaml", "put app.yaml", "rollback app.yaml 1"])
+async def test_a_new_regular_version_ends_an_interrupted_rollout(fleet, command):
+    await fleet.write("PUT", "", NEW)
+    headers = {STAGED_HEADER: "true"}
+    await fleet.registry.request("PUT", f"{APP}/gray/beta?ips=127.0.0.1", data=b"pool: 0", headers=headers)
+    assert (await fleet.run_cli(f"config {command}", OLD)).exit_code == 0
+    assert await fleet.read_state() == (OLD,)
 
 
 @pytest.mark.parametrize("has_started", [False, True])

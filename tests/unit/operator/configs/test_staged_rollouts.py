@@ -22,6 +22,7 @@ from rollbook.model.configs import SOURCE_HEADER, ConfigKey
 from rollbook_cli.manifests import config_map_wait
 from rollbook_common.api.rollout_updates import RolloutUpdate
 from rollbook_common.rollouts import driver, judge
+from rollbook_common.rollouts.change import Precedent
 from rollbook_operator.configs import config_map_sync, map_rollout
 from rollbook_operator.configs.config_map_sync import ConfigPublisher
 from rollbook_operator.configs.core import config_map_parser
@@ -544,6 +545,9 @@ async def test_a_rollback_is_immediate_but_the_reverted_content_is_staged_again(
     operator.apply(OLD, SLOW)
     assert "reverts to previously served content" in await operator.wait()
     assert await fleet.read_state() == (OLD,)
+    for pod in fleet.pods:
+        await pod.flap()
+        await fleet.wait_for_client(pod.name, health="healthy")
     operator.events.clear()
     operator.apply(NEW, SLOW)
     await operator.shows("Step 5%")
@@ -564,6 +568,7 @@ async def test_a_fix_reaches_unhealthy_clients_and_passes_only_if_they_recover(
     operator.apply(NEW)
     await operator.wait(fails=None if recovers else "it has not become healthy with the new content")
     assert len(fleet.list_reached()) == (3 if recovers else 1)
+    assert (await fleet.write("GET", "/history"))["versions"][0]["is_fix"] is recovers
 
 
 @pytest.mark.parametrize(
@@ -662,7 +667,7 @@ async def test_a_new_key_that_applications_are_already_watching_is_staged(fleet,
 async def test_content_that_was_already_served_is_not_staged_again_after_a_restore(
     fleet, operator, monkeypatch
 ):
-    monkeypatch.setattr(config_map_sync, "is_rollback", lambda *_: False)
+    monkeypatch.setattr(config_map_sync, "find_precedent", lambda *_: Precedent.NONE)
     await fleet.add(announces={})
     operator.apply(OLD, SLOW)
     await operator.reconcile()

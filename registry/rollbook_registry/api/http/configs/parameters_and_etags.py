@@ -17,6 +17,8 @@ from rollbook.model.configs import (
     IF_VERSION_HEADER,
     MAX_TAG_LENGTH,
     SOURCE_HEADER,
+    STAGED_FIX,
+    STAGED_HEADER,
     TAG_REGEX,
     TYPE_HEADER,
     VERSION_HEADER,
@@ -84,6 +86,7 @@ def make_config_info(key: ConfigKey, record: ConfigRecord) -> ConfigInfo:
         note=record.note,
         restored_version=record.restored_version,
         proposed_by=record.proposed_by,
+        is_fix=record.is_fix,
         rollout=record.rollout,
     )
 
@@ -321,6 +324,7 @@ async def authorize_author(
     return author._replace(
         is_write_only=not center.access.can_read(identity, key),
         note=note,
+        is_fix=request.headers.get(STAGED_HEADER) == STAGED_FIX,
         sees_authors=center.can_see_authors(identity),
     )
 
