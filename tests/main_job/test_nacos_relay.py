@@ -144,22 +144,22 @@ async def ask_about_config(client, kind, data_id="app.yaml", group="DEFAULT_GROU
 
 
 async def test_grpc_client_registers_only_its_own_address_in_its_own_namespace(scene):
-    await scene.start(variables={"IP": "10.0.0.7"})
-    await scene.report_pod("10.0.0.7")
+    await scene.start(variables={"IP": "127.0.0.7"})
+    await scene.report_pod("127.0.0.7")
     client = await scene.connect()
     for kind in ("InstanceRequest", "BatchInstanceRequest"):
-        assert await register(client, kind=kind, ip="10.0.0.8") == 403
-        assert await register(client, kind=kind, ip="10.0.0.7", namespace="bank") == 403
-        assert await register(client, kind=kind, ip="10.0.0.7") == 0
-    assert await register(client, kind="PersistentInstanceRequest", ip="10.0.0.7") == 403
-    assert scene.instances() == [("10.0.0.7", True)]
+        assert await register(client, kind=kind, ip="127.0.0.8") == 403
+        assert await register(client, kind=kind, ip="127.0.0.7", namespace="bank") == 403
+        assert await register(client, kind=kind, ip="127.0.0.7") == 0
+    assert await register(client, kind="PersistentInstanceRequest", ip="127.0.0.7") == 403
+    assert scene.instances() == [("127.0.0.7", True)]
 
 
 async def test_sidecar_cannot_claim_the_address_of_another_pod(scene):
-    await scene.start(variables={"IP": "10.0.0.8"})
-    await scene.report_pod("10.0.0.8", uid="other")
+    await scene.start(variables={"IP": "127.0.0.8"})
+    await scene.report_pod("127.0.0.8", uid="other")
     client = await scene.connect()
-    assert await register(client, ip="10.0.0.8") == 403
+    assert await register(client, ip="127.0.0.8") == 403
     # Without a report from the operator, the source of the connection is the pod's address.
     assert await register(client) == 0
 
@@ -172,10 +172,10 @@ async def test_http_client_changes_only_the_instances_at_its_own_address(scene):
     await scene.start()
     beat = "/nacos/v1/ns/instance/beat"
     for method in ("POST", "PUT", "PATCH", "DELETE"):
-        assert await call(method, ip="10.0.0.8") == 403
+        assert await call(method, ip="127.0.0.8") == 403
         assert await call(method, namespaceId="bank") == 403
         assert await call(method, ephemeral="false") == 403
-    assert await call("PUT", beat, beat=json.dumps({"ip": "10.0.0.8", "port": 8080})) == 403
+    assert await call("PUT", beat, beat=json.dumps({"ip": "127.0.0.8", "port": 8080})) == 403
     assert await call("PUT", "/nacos/v1/ns/instance/metadata/batch", metadata="a=b") == 403
     assert await call("POST", "/nacos/v1/ns/service") == 403
     assert scene.instances() == []
@@ -322,8 +322,9 @@ async def test_instance_follows_its_port_while_the_sidecar_is_down(scene, protoc
     await until(lambda: not scene.instances())
 
 
+@pytest.mark.parametrize("protocol", ["grpc", "http"])
 async def test_instances_are_removed_when_the_drain_guard_says_that_the_application_is_stopping(
-    scene, monkeypatch
+    scene, monkeypatch, protocol
 ):
     asked, status = asyncio.Event(), 404
 
@@ -337,8 +338,13 @@ async def test_instances_are_removed_when_the_drain_guard_says_that_the_applicat
     guard = await scene.stack.enter_async_context(TestServer(application))
     monkeypatch.setattr(relay_restarts, "HOOKS_PORT", guard.port)
     await scene.start(unhealthy_after=60, remove_after=120)
-    await register(await scene.connect())
-    scene.sidecar.process.kill()
+    await scene.report_pod()
+    if protocol == "grpc":
+        await register(await scene.connect())
+        scene.sidecar.process.kill()
+    else:
+        instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": "8080"}
+        await scene.http("POST", "/nacos/v1/ns/instance", **instance)
     for _ in range(2):
         asked.clear()
         await asked.wait()
@@ -427,15 +433,15 @@ async def test_relay_adds_no_permissions_if_the_registry_cannot_identify_pods(sc
 
 
 async def test_rollouts_see_the_pod_and_gray_releases_select_it_by_id_or_address(scene):
-    await scene.start(variables={"IP": "10.0.0.7"})
-    await scene.report_pod("10.0.0.7")
+    await scene.start(variables={"IP": "127.0.0.7"})
+    await scene.report_pod("127.0.0.7")
     scene.operator.report_pod_health({UID: PodHealth(uid=UID, ready=True)})
     await scene.publish("shop", "a: 1")
     client = await scene.connect()
     context = {"dataId": "app.yaml", "group": "DEFAULT_GROUP", "tenant": "shop", "md5": ""}
     await client.send(encode_nacos_message("ConfigBatchListenRequest", configListenContexts=[context]))
     (listed,) = (await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop"))["clients"]
-    assert [listed[field] for field in ("name", "ip", "evidence")] == [POD_NAME, "10.0.0.7", "health"]
+    assert [listed[field] for field in ("name", "ip", "evidence")] == [POD_NAME, "127.0.0.7", "health"]
     assert listed["id"].endswith(UID)
     for n, target in enumerate((f"clients={listed['id']}", "ips=10.0.0.7")):
         await scene.as_operator(
@@ -448,7 +454,7 @@ async def test_rollouts_see_the_pod_and_gray_releases_select_it_by_id_or_address
 
 async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene):
     await scene.start()
-    await scene.report_pod("10.0.0.9", uid="young")
+    await scene.report_pod("127.0.0.9", uid="young")
     await scene.report_pod(age=61)
     assert await scene.problems() == [], "the pod may have connected before the registry started"
     scene.registry.server.nacos_context.relayed_pods.recorded_since -= 120

@@ -17,7 +17,6 @@ import sys
 import time
 
 THREADS = 16
-STARTUP_SECONDS = 600
 removal_until = 0.0
 seen_ports: set[int] = set()
 
@@ -33,25 +32,27 @@ def forward(request: bytes, deadline: float) -> bytes:
         return b""
 
 
-def find_closed_ports() -> set[int]:
-    """Return the ports that have stopped listening. A port that was never open is no sign of an exit."""
-    listening: set[int] = set()
+def has_closed(number: int) -> bool:
+    """Return whether a port has stopped listening. A port that was never open is no sign of an exit."""
     for path in filter(os.path.exists, ("/proc/net/tcp", "/proc/net/tcp6")):
-        with open(path, "rb") as table:  # noqa: PTH123
-            listening.update(int(row[1][-4:], 16) for row in map(bytes.split, table) if row[3] == b"0A")
-    seen_ports.update(listening)
-    return seen_ports - listening
+        # Listeners come first, and a small buffer keeps the kernel from walking the table of connections.
+        with open(path, "rb", buffering=128) as table:  # noqa: PTH123
+            if any(row[3] == b"0A" and int(row[1][-4:], 16) == number for row in map(bytes.split, table)):
+                seen_ports.add(number)
+                return False
+    return number in seen_ports
 
 
 def respond(request: bytes) -> bytes:
     global removal_until  # noqa: PLW0603
     path, _, query = request.split(b" ")[1].partition(b"?")
     if path == b"/stopping":  # The registry asks whether it should remove the instances at these ports.
-        ports = set(map(int, query.split(b",")))
-        is_stopping = time.monotonic() < removal_until or ports <= find_closed_ports()
+        closed = [has_closed(int(number)) for number in query.split(b",")[:4]]
+        is_stopping = time.monotonic() < removal_until or all(closed)
         return b"HTTP/1.0 %d \r\n\r\n" % (200 if is_stopping else 404)
     deadline = time.monotonic() + seconds
-    while not (response := forward(request, deadline + 2)):
+    # Other requests time out quickly, so that a frozen sidecar cannot tie up all threads.
+    while not (response := forward(request, deadline + 2 if secret in request else time.monotonic() + 3)):
         if secret not in request:
             return b"HTTP/1.0 503 \r\n\r\n"
         if time.monotonic() >= deadline:
@@ -85,8 +86,5 @@ if __name__ == "__main__":
         os.write(1, b"guarding the drain\n")
         for _ in range(THREADS):
             _thread.start_new_thread(serve, ())
-        for _ in range(STARTUP_SECONDS // 2):  # Learn the application's ports while it starts.
-            find_closed_ports()
-            time.sleep(2)
     while True:
         signal.pause()

@@ -331,6 +331,7 @@ class RegistryServer(RegistryComponents):
         restarts = RelayRestarts(self.registry, nacos_context.relayed_pods, self.prober)
         self._start_task(restarts.follow_pod_reports(), "relay renewals")
         self._start_task(restarts.probe_applications(), "relay probes")
+        self._start_task(restarts.watch_http_clients(), "relayed HTTP clients")
         serve_grpc = functools.partial(
             self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator), relays
         )

@@ -6,8 +6,8 @@ operator's report that the pod is ready or, while the operator is down, an open 
 
 The operator notices an exit only if the container stops being ready, so the registry also removes the
 instances when their ports close. Some network policies refuse connections too, so a refused probe indicates
-an exit only if an earlier probe succeeded. The pod's drain guard also reports an exit that preceded the first
-probe, and an application that is about to receive SIGTERM.
+an exit only if an earlier probe succeeded. The pod's drain guard reports closed ports too, and also an
+application that is about to receive SIGTERM.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ HTTP_PROBE_TIME: Final = 30.0
 
 
 class RelayRestarts:
-    """Renews and probes the leases that this replica owns. Both methods run as essential tasks."""
+    """Renews and probes the leases that this replica owns. Its public methods run as essential tasks."""
 
     def __init__(self, registry: Registry, pods: RelayedPods, prober: Prober) -> None:
         self._registry = registry
@@ -75,6 +75,33 @@ class RelayRestarts:
                 self._pods.has_probed_applications.clear()
             await asyncio.sleep(PROBE_INTERVAL)
 
+    async def watch_http_clients(self) -> None:
+        """Notice the exit of an HTTP client, which has no connection to lose, before its heartbeats do."""
+        while True:
+            await asyncio.sleep(RENEWAL_INTERVAL)
+            list_leases = self._registry.catalog.registrations.list_waiting_leases
+            leases = [
+                lease
+                async for uid in paced(list(self._pods.connected))
+                for lease in list_leases(uid)
+                if lease.kind.is_http
+            ]
+            for start in range(0, len(leases), MAX_LEASES_PER_ROUND):
+                some = leases[start : start + MAX_LEASES_PER_ROUND]
+                await asyncio.gather(
+                    *(self._ask_guard(each.id, [(r.ip, r.port) for r in each.entries]) for each in some)
+                )
+                await asyncio.sleep(PROBE_INTERVAL)
+
+    async def _ask_guard(self, lease_id: LeaseId, endpoints: list[tuple[str, int]]) -> None:
+        """Remove the instances if the drain guard says so. The application does not notice this request."""
+        if endpoints:
+            path = "/stopping?" + ",".join(str(port) for _, port in endpoints)
+            target = ProbeTarget("http", endpoints[0][0], HOOKS_PORT, path)
+            result = await self._prober.probe_target(target, timeout=PROBE_TIMEOUT)
+            if result.outcome is ProbeOutcome.PASSED and self._is_waiting(lease_id):
+                release_soon(self._registry, lease_id, EventReason.DETACHED)
+
     async def _probe_application(self, lease_id: LeaseId) -> None:
         # Reinsert the lease at the end, so that the next round starts with the other leases.
         application = self._pods.probed_applications.pop(lease_id)
@@ -82,17 +109,14 @@ class RelayRestarts:
             return
         self._pods.probed_applications[lease_id] = application
         endpoints = application.endpoints[:MAX_PORTS_PER_LEASE]
-        ports = ",".join(str(port) for _, port in endpoints)
-        targets = [ProbeTarget("http", endpoints[0][0], HOOKS_PORT, f"/stopping?{ports}")]
-        targets += [ProbeTarget("tcp", ip, port) for ip, port in endpoints]
-        guard, *results = await asyncio.gather(
-            *(self._prober.probe_target(t, timeout=PROBE_TIMEOUT) for t in targets)
+        probes = (
+            self._prober.probe_target(ProbeTarget("tcp", *each), timeout=PROBE_TIMEOUT) for each in endpoints
         )
+        results, _ = await asyncio.gather(asyncio.gather(*probes), self._ask_guard(lease_id, endpoints))
         outcomes = {result.outcome for result in results}
         if not self._is_waiting(lease_id):
             return
-        has_exited = application.was_listening and outcomes == {ProbeOutcome.REFUSED}
-        if has_exited or guard.outcome is ProbeOutcome.PASSED:
+        if application.was_listening and outcomes == {ProbeOutcome.REFUSED}:
             release_soon(self._registry, lease_id, EventReason.DETACHED)
         elif ProbeOutcome.PASSED in outcomes:
             application.was_listening = True
