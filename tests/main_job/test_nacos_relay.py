@@ -443,7 +443,7 @@ async def test_rollouts_see_the_pod_and_gray_releases_select_it_by_id_or_address
     (listed,) = (await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop"))["clients"]
     assert [listed[field] for field in ("name", "ip", "evidence")] == [POD_NAME, "127.0.0.7", "health"]
     assert listed["id"].endswith(UID)
-    for n, target in enumerate((f"clients={listed['id']}", "ips=10.0.0.7")):
+    for n, target in enumerate((f"clients={listed['id']}", "ips=127.0.0.7")):
         await scene.as_operator(
             "PUT", f"/configs/app.yaml/gray/beta?namespace=shop&{target}", b"a: %d" % (n + 2)
         )
