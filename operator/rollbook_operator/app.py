@@ -28,6 +28,7 @@ from rollbook_operator import settings
 from rollbook_operator.cluster_claim import ClusterClaim, read_cluster_id
 from rollbook_operator.configs.config_map_sync import ConfigPublisher
 from rollbook_operator.configs.delivery_events import DeliveryEvents
+from rollbook_operator.configs.map_rollout import PodKnowledge
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
 from rollbook_operator.core.resource_kinds import ResourceKind
 from rollbook_operator.core.service_registrations import ServiceRegistrations
@@ -326,7 +327,7 @@ class OperatorApp:
                 admin_namespace=namespace,
                 interval=interval,
                 max_removal_share=chosen.max_removal_share,
-                pods_listed=reconciler.listed,
+                pods=PodKnowledge(reconciler.listed, pod_controller.has_starting_pod),
             )
             client.listen(publisher.handle_session_event)
             tasks["configurations"] = publisher.publish_changes

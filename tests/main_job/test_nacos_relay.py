@@ -516,3 +516,18 @@ async def test_a_rollout_sees_a_new_pod_that_reads_the_content_and_crashes_befor
     await scene.start_sidecar()
     assert await read() == (200, "new")
     assert await list_clients() == [("read", "beta", True, "unhealthy")]
+
+
+async def test_a_long_poll_replaces_the_previous_one_even_on_a_new_connection(scene):
+    await scene.start()
+    for _ in range(3):
+        form = {"Listening-Configs": "app.yaml\x02DEFAULT_GROUP\x02\x02shop\x01"}
+        headers = {"Long-Pulling-Timeout": "30000", "Connection": "close"}
+        poll = asyncio.create_task(
+            scene.http("POST", "/nacos/v1/cs/configs/listener", headers=headers, **form)
+        )
+        await until(lambda: scene.registry.server.configs.subscriptions.count)
+        await scene.publish("shop", "a: 1")
+        await poll
+        await scene.as_operator("DELETE", "/configs/app.yaml?namespace=shop")
+    assert (await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop"))["total"] == 1

@@ -135,6 +135,9 @@ class RolloutRelease:
             "`rollbook config put`"
         )
 
+    def has_starting_pod(self) -> bool:
+        return False  # The CLI has no access to Kubernetes.
+
     async def read_release(self) -> GrayVersion | None:
         return self.beta
 

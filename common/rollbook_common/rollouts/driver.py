@@ -43,11 +43,15 @@ _CLIENTS_PER_REQUEST: Final = 100
 
 MAX_REPETITIONS: Final = 3
 
+CREATION_TIME: Final = 15.0
+"""Seconds within which the tool that has changed a ConfigMap is expected to create any new pods."""
+
 RETURN_TIME: Final = 120.0
 """Seconds to wait after a configuration has lost its last client, in case its pods are only restarting."""
 
 ROLLBACK: Final = "not staged, because the change reverts to previously served content"
 UNUSED: Final = "nothing was verified, because no client is using the content"
+NO_NEW_POD: Final = "Warning: no pod started with the content, so its effect on startup is unknown"
 
 
 class Report(enum.Enum):
@@ -59,6 +63,9 @@ class Release(Protocol):
     """The gray releases of the configurations. ``is_fix`` is stored with each version that they write."""
 
     is_fix: bool
+
+    def has_starting_pod(self) -> bool:
+        """Return whether a pod that is not a client yet may be about to read the content."""
 
     async def read_release(self) -> GrayVersion | None:
         """Return the release that an earlier attempt at this rollout left behind, if any."""
@@ -134,7 +141,15 @@ class RolloutDriver:
             self.release.is_fix = _is_outage(self._lists)
         for percent in percents:
             await self._run_step(percent)
-        return "; ".join(summarize(self._judges).describe())
+        # A pod that takes longer to start than all steps would otherwise be the first to try the content.
+        finished = self._now
+        while self._awaits_pod(self._now - finished):
+            await self._poll(self._choose_delay())
+        if await self._poll_while(Progress.WAITING, Progress.WATCHING) is not Progress.PASSED:
+            await self._run_step(percents[-1])
+        has_new_pod = any(c.is_new and is_working(c) for found in self._lists for c in list_candidates(found))
+        warnings = [NO_NEW_POD] if options.new_pods and not has_new_pod else []
+        return "; ".join([*summarize(self._judges).describe(), *warnings])
 
     def _fail_unless_forced(self, reason: str, remedy: str) -> None:
         if not self.options.force:
@@ -201,7 +216,11 @@ class RolloutDriver:
             return True
         is_draining = any(c.health == TERMINATING for found in self._lists for c in found.clients)
         has_just_left = self.wall() - max(found.last_left_at for found in self._lists) < RETURN_TIME
-        return (is_draining or has_just_left) and not any(map(list_candidates, self._lists))
+        may_start = waited < CREATION_TIME or self._awaits_pod(waited)
+        return (is_draining or has_just_left or may_start) and not any(map(list_candidates, self._lists))
+
+    def _awaits_pod(self, waited: float) -> bool:
+        return waited < judging.PATIENCE * self.options.timeout and self.release.has_starting_pod()
 
     async def _run_step(self, percent: float) -> None:
         while True:

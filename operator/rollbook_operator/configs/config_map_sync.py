@@ -103,7 +103,6 @@ class ConfigPublisher:
         max_removal_share: Maximum fraction of the published configurations that can be deleted in one
             interval without a deletion event for their ConfigMaps. This limits the damage if the API server
             loses its data.
-        pods_listed: See `StagedRollouts`.
     """
 
     def __init__(
@@ -116,7 +115,7 @@ class ConfigPublisher:
         admin_namespace: str,
         interval: float,
         max_removal_share: float,
-        pods_listed: asyncio.Event,
+        pods: map_rollout.PodKnowledge,
     ) -> None:
         self._registry_client = registry_client
         self._event_recorder = event_recorder
@@ -127,7 +126,7 @@ class ConfigPublisher:
         self._owners = ConfigOwners(admin_namespace)
         self._rollouts = StagedRollouts(
             registry_client,
-            pods_listed=pods_listed,
+            pods=pods,
             record_event=self._report_rollout,
             on_end=self._handle_rollout_end,
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from rollbook.errors import Problem
 from rollbook.model.config_responses import ROLLOUT_FAILED, ROLLOUT_RUNNING, RolloutStatus
@@ -20,6 +20,7 @@ from rollbook_common.rollouts.driver import Report, RolloutDriver
 from rollbook_common.rollouts.judge import NothingToVerifyError, RolloutError
 from rollbook_common.rollouts.settings import ROLLOUT_STEPS
 from rollbook_operator import retry
+from rollbook_operator.core.config_source_field import parse_source
 from rollbook_operator.core.registry_errors import TRANSIENT_CODES
 
 if TYPE_CHECKING:
@@ -49,6 +50,13 @@ _MAX_FAILURES_FOR_DELAY: Final = 3
 _STOPPED: Final = "someone stopped the gray release, or restored a backup"
 
 
+class PodKnowledge(NamedTuple):
+    """``listed`` is set once the operator has reported the health of all pods, which a step depends on."""
+
+    listed: asyncio.Event
+    has_starting_pod: Callable[[str], bool]
+
+
 class RegistryChangedError(Exception):
     """The registry no longer has what the rollout began with, so the operator must compare again."""
 
@@ -62,7 +70,6 @@ class MapRollout:
     """Runs a rollout until it is promoted. After a failure, it keeps running in order to report it.
 
     Args:
-        pods_listed: Set once the operator has reported the health of all pods, which the steps rely on.
         earlier: A previous attempt at the same change. What it knows outlives a registry that loses its data.
     """
 
@@ -74,11 +81,11 @@ class MapRollout:
         changes: Mapping[ConfigKey, StagedChange],
         *,
         record_event: Callable[[str, str], None],
-        pods_listed: asyncio.Event,
+        pods: PodKnowledge,
         earlier: MapRollout | None = None,
     ) -> None:
         self._registry, self._source, self._record_event = registry, source, record_event
-        self.settings, self.changes, self._pods_listed = settings, changes, pods_listed
+        self.settings, self.changes, self._pods = settings, changes, pods
         self.status: RolloutStatus | None = earlier.status if earlier and _is_final(earlier.status) else None
         self.has_reached_clients: bool = earlier is not None and earlier.has_reached_clients
         self._previous_md5s = [compute_md5(c.previous) if c.previous else "" for c in changes.values()]
@@ -131,13 +138,17 @@ class MapRollout:
             self, changes, options, self._report, time.time, self.has_reached_clients
         ).run()
 
+    def has_starting_pod(self) -> bool:
+        # A chart puts its pods beside its ConfigMap. Nothing else shows what a Nacos client is going to read.
+        return self._pods.has_starting_pod(parse_source(self._source).namespace)
+
     async def read_release(self) -> GrayVersion | None:
         beta = await self._call(lambda: self._registry.read_beta_release(next(iter(self.changes))))
         return beta if beta is not None and beta.version.source == self._source else None
 
     async def poll_clients(self, delay: float) -> tuple[list[ConfigClients], float]:
         await asyncio.sleep(delay)
-        await self._pods_listed.wait()
+        await self._pods.listed.wait()
         lists = await self._call(lambda: asyncio.gather(*map(self._registry.read_clients, self.changes)))
         if [found.md5 for found in lists] != self._previous_md5s:
             raise RegistryChangedError

@@ -39,7 +39,6 @@ class StagedRollouts:
     that content instead of publishing what has not been verified.
 
     Args:
-        pods_listed: See `MapRollout`.
         record_event: Receives a ConfigMap, and the reason and the note of an Event.
         on_end: Receives a ConfigMap, and the keys that were promoted with a description of the evidence.
             There are no keys if the registry has changed unexpectedly.
@@ -49,11 +48,11 @@ class StagedRollouts:
         self,
         registry: RegistryClient,
         *,
-        pods_listed: asyncio.Event,
+        pods: map_rollout.PodKnowledge,
         record_event: Callable[[MapSummary, str, str], None],
         on_end: Callable[[MapSummary, list[ConfigKey], str], None],
     ) -> None:
-        self._registry, self._pods_listed = registry, pods_listed
+        self._registry, self._pods = registry, pods
         self._record_event, self._on_end = record_event, on_end
         self._running: dict[str, _Running] = {}
         self._marked: dict[str, set[ConfigKey]] = {}
@@ -106,7 +105,7 @@ class StagedRollouts:
             settings,
             changes,
             record_event=record_event,
-            pods_listed=self._pods_listed,
+            pods=self._pods,
             earlier=earlier,
         )
         self._running[source] = _Running(summary, rollout, asyncio.create_task(self._run(summary, rollout)))

@@ -29,6 +29,7 @@ from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
+from rollbook_operator.core.nacos_pods import has_lost_readiness, read_timestamp
 from rollbook_operator.core.pod_entries import sidecar_services
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
@@ -70,6 +71,9 @@ TERMINAL_CODES: Final = frozenset({"pod_terminating", "pod_gone"})
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+MAX_START_TIME: Final = 600.0
+"""Seconds after which a pod that is still starting counts as stuck, as it does for a Deployment."""
 
 
 class RegistryWriter(Protocol):
@@ -147,6 +151,7 @@ class TrackedPod:
         services: The entries of each service, keyed by the annotation that names it.
         selected: The ServiceRegistrations that select the pod, and the outcome to report in their status.
         refusal: The reason that the registry rejected the pod, or empty if it was not rejected.
+        starting_since: The Unix time of the pod's creation, if it may read configurations and is starting.
     """
 
     namespace: str
@@ -162,6 +167,7 @@ class TrackedPod:
     selected: SelectedPod | None = None
     refusal: str = ""
     lacks_configs: bool = False
+    starting_since: float = 0.0
 
 
 @dataclasses.dataclass
@@ -363,6 +369,11 @@ class PodController:
         if changes.health:
             self._registry.report_pod_health(changes.health)
 
+    def has_starting_pod(self, namespace: str) -> bool:
+        """Return whether a pod that is starting in a Kubernetes namespace may still read a configuration."""
+        since = time.time() - MAX_START_TIME
+        return any(pod.starting_since > since and pod.namespace == namespace for pod in self.pods.values())
+
     def _evaluate_pod(
         self, changes: RegistryChanges, observed: ObservedPod, zone: str, queued_at: float
     ) -> None:
@@ -404,6 +415,7 @@ class PodController:
         if note := explain_missing_configs(observed.pod, desired.problems):
             self._warn(uid, known, "NoConfigurations", note)
         known.lacks_configs = bool(note)
+        known.starting_since = _read_starting_time(observed.pod)
         # A rollout needs the health of every pod that can read configurations, even if it has no instances.
         changes.health[uid] = _read_health(observed.pod) if desired.uses_rollbook else None
         if not desired.uses_rollbook:
@@ -627,6 +639,15 @@ def _keep_invalid_services(desired: DesiredState, known: TrackedPod, pod: Mappin
     kept = {ref for refs in services.values() for ref in refs} - {entry.ref for entry in desired.entries}
     entries = desired_state.refresh_readiness((e for ref, e in known.entries.items() if ref in kept), pod)
     return dataclasses.replace(desired, entries=desired.entries + entries, services=services)
+
+
+def _read_starting_time(pod: Mapping[str, Any]) -> float:
+    annotations = pod["metadata"].get("annotations") or {}
+    if pod_annotations.NACOS_CLIENT not in annotations and pod_annotations.CONFIGS not in annotations:
+        return 0.0
+    health = _read_health(pod)
+    has_started = health.ready or health.restarts or health.terminating or has_lost_readiness(pod)
+    return 0.0 if has_started else read_timestamp(pod, "creationTimestamp")
 
 
 def _read_health(pod: Mapping[str, Any]) -> PodHealth:

@@ -26,6 +26,11 @@ class _PollId(NamedTuple):
     client: ConfigClient
 
 
+def _identify_poll(key: ConfigKey, listener: ConfigListener) -> _PollId:
+    # The start time is estimated for each connection, so it differs slightly between polls.
+    return _PollId(key, listener.name, listener.client._replace(started_at=0.0))
+
+
 class AnsweredPolls:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -33,13 +38,13 @@ class AnsweredPolls:
         self._expirations: deque[tuple[float, _PollId, ConfigListener]] = deque()
 
     def add(self, key: ConfigKey, listener: ConfigListener, state: ListenerState) -> None:
-        id_ = _PollId(key, listener.name, listener.client)
+        id_ = _identify_poll(key, listener)
         self._polls.setdefault(key, {})[id_] = (listener, state)
         self._expirations.append((self._clock() + RETURN_TIME, id_, listener))
         self._remove_expired()
 
     def remove(self, key: ConfigKey, listener: ConfigListener) -> None:
-        self._remove(_PollId(key, listener.name, listener.client))
+        self._remove(_identify_poll(key, listener))
 
     def find_clients(self, key: ConfigKey) -> list[tuple[ConfigListener, ListenerState]]:
         """Return the clients that are between polls for a configuration, with their last known state."""

@@ -29,15 +29,16 @@ async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[st
 
     A damaged configuration is not kept, so that a restore can repair it.
     """
+    # Read the latest values, because the operator may be changing them.
     kept = set()
     for key in _list_versions(target.digests, FORMAL):
-        record = await _read_record(target, key)
+        record = _decode_record(key, await target.store.read_value(key))
         if record is None or not record.source.startswith(SOURCE_PREFIX):
             continue
         if wanted.digests.get(key) == target.digests[key] and record.rollout is None:
             continue
         text_key = CONFIG_TEXTS.name + key.removeprefix(CONFIGS.name)
-        found = RECORD_CODEC.decode_record(KeyChange(text_key, await target.read_value(text_key)))
+        found = RECORD_CODEC.decode_record(KeyChange(text_key, await target.store.read_value(text_key)))
         if isinstance(found, ConfigTextChange) and (found.text.md5 if found.text else "") == record.md5:
             kept.add(name_unit(key))
     return kept
@@ -47,7 +48,7 @@ async def drop_rollout_releases(wanted: ImportInput) -> list[str]:
     """Remove the gray releases that were steps of a rollout from the input, and return their units."""
     units = set()
     for key in _list_versions(wanted.digests, BETA):
-        record = await _read_record(wanted, key)
+        record = _decode_record(key, await wanted.read_value(key))
         if record is not None and record.is_staged:
             units.add(name_unit(key))
     for key in list(wanted.digests):
@@ -60,6 +61,6 @@ def _list_versions(keys: Iterable[str], gray: str) -> list[str]:
     return [key for key in keys if key.startswith(f"{CONFIGS.name}/") and key.endswith(f"/{gray}")]
 
 
-async def _read_record(source: ImportInput | IndexedStore, key: str) -> ConfigRecord | None:
-    found = RECORD_CODEC.decode_record(KeyChange(key, await source.read_value(key)))
+def _decode_record(key: str, value: bytes | None) -> ConfigRecord | None:
+    found = RECORD_CODEC.decode_record(KeyChange(key, value))
     return found.record if isinstance(found, ConfigChange) else None

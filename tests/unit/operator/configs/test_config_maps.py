@@ -30,6 +30,7 @@ from rollbook_operator.configs.core.config_map_parser import (
     TYPE,
     parse_config_map,
 )
+from rollbook_operator.configs.map_rollout import PodKnowledge
 from rollbook_operator.core.config_source_field import PublishedConfig
 from rollbook_operator.core.resource_kinds import ResourceName, resource_name
 from rollbook_operator.metrics import OperatorMetrics
@@ -216,7 +217,7 @@ class PublisherHarness:
             self.metrics,
             fetch_map=self._fetch,
             admin_namespace="rollbook",
-            pods_listed=asyncio.Event(),
+            pods=PodKnowledge(asyncio.Event(), lambda _: False),
             **{"interval": 60.0, "max_removal_share": 0.25, **options},
         )
 

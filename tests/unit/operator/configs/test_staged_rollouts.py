@@ -52,6 +52,7 @@ class Operator:
 
     def __init__(self, fleet):
         self.fleet, self.events, self.manifest, self.task = fleet, [], None, None
+        self.starting = set()
 
     async def start(self):
         registry, listed = self.fleet.registry, asyncio.Event()
@@ -72,7 +73,7 @@ class Operator:
             admin_namespace="rollbook",
             interval=0.3,
             max_removal_share=1,
-            pods_listed=listed,
+            pods=map_rollout.PodKnowledge(listed, lambda namespace: namespace in self.starting),
         )
         found = self.manifest and parse_config_map(self.manifest)
         self.publisher.replace_maps({found.summary.name: found.summary} if found else {})
@@ -130,6 +131,7 @@ async def operator(fleet, monkeypatch):
     monkeypatch.setattr(config_map_sync, "DELETION_DELAY", 0.01)
     monkeypatch.setattr(config_map_wait, "POLL_INTERVAL", 0.02)
     monkeypatch.setattr(driver, "RETURN_TIME", 30)
+    monkeypatch.setattr(driver, "CREATION_TIME", 0)
     monkeypatch.setattr(map_rollout, "RETRY_INTERVAL", 0.1)
     operator = Operator(fleet)
     await operator.start()
@@ -601,6 +603,29 @@ async def test_a_pod_that_starts_during_the_rollout_gets_the_content_and_must_be
     if reason is None:
         has_left = "terminating" in reports[0]
         assert ("no evidence that any application has read the content" in output) == has_left
+        assert ("no pod started with the content" in output) == has_left
+
+
+@pytest.mark.parametrize("has_clients", [True, False])
+@pytest.mark.parametrize("crashes", [True, False])
+async def test_the_promotion_waits_for_a_pod_that_has_not_read_the_content_yet(
+    fleet, operator, has_clients, crashes
+):
+    if has_clients:
+        await fleet.add(announces={})
+    operator.starting.add("shop")
+    operator.apply(NEW, STAGED | {ROLLOUT_STEPS: "100", ROLLOUT_PAUSE: "0s"})
+    await until(lambda: fleet.registry.server.configs.catalog.gray_versions(KEY))
+    await operator.reconcile()
+    await fleet.operator.say(
+        protocol.PodStatus(id=6, pods=[protocol.PodHealth(uid=f"pod-{len(fleet.pods)}")])
+    )
+    new = await fleet.add(announces={"uptime": "0"}, registers=False)
+    await operator.reconcile()
+    assert (new.seen, (await fleet.read_state())[0]) == ([NEW_MD5], OLD)
+    await new.report(ready=not crashes, restarts=int(crashes))
+    operator.starting.clear()
+    assert "no pod started" not in await operator.wait(fails="restarted" if crashes else None)
 
 
 async def test_a_config_map_can_require_the_health_of_the_pods_themselves(fleet, operator):

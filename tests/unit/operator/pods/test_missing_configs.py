@@ -1,6 +1,8 @@
 """The Event and the gauge for pods that lack the configuration files they request."""
 
+import copy
 import dataclasses
+import datetime as dt
 
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
@@ -115,3 +117,14 @@ async def test_the_gauge_falls_when_the_pod_no_longer_needs_files(rig, change):
     rig.controller.observe_pod(pod)
     await rig.controller.wait_until_idle()
     assert read_gauge(rig) == 0
+
+
+async def test_a_pod_that_can_read_configurations_is_starting_until_it_is_ready(rig):
+    pod = admitted()
+    pod["metadata"]["creationTimestamp"] = dt.datetime.now(dt.UTC).isoformat()
+    for version, ready in ((1001, "False"), (1002, "True")):
+        pod["metadata"]["resourceVersion"] = str(version)
+        pod["status"]["conditions"] = [{"type": "Ready", "status": ready}]
+        await observe(rig, copy.deepcopy(pod))
+        assert rig.controller.has_starting_pod(pod["metadata"]["namespace"]) == (ready == "False")
+        assert not rig.controller.has_starting_pod("elsewhere")
