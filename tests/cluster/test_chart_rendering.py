@@ -354,10 +354,15 @@ def allowed_egress(objects, values, component):
     policy = {"enabled": True, "checks": [{"ports": [{"port": 5432}]}]} | values.get("networkPolicy", {})
     found = objects({**values, "networkPolicy": policy})[f"NetworkPolicy/rollbook-{component}"]
     return {
-        (*(peer["podSelector"]["matchLabels"][COMPONENT] for peer in rule.get("to", [])), port["port"])
+        (*map(name_peer, rule.get("to", [])), port.get("port"))
         for rule in found["spec"]["egress"]
         for port in rule["ports"]
     }
+
+
+def name_peer(peer):
+    labels = peer["podSelector"]["matchLabels"]
+    return labels.get(COMPONENT) or ",".join(labels)
 
 
 COMPONENT = "app.kubernetes.io/component"
@@ -368,7 +373,7 @@ def test_a_network_policy_allows_registries_to_reach_each_other_and_their_store(
     assert {("registry", "session"), ("etcd", "client")} <= ha
     assert {("registry", "session"), (2379,)} <= others
     assert not {"registry", "etcd"} & {way[0] for way in alone}
-    assert (5432,) in alone
+    assert {(5432,), ("rollbook.io/nacos-pod", None)} <= alone
 
 
 def test_operator_egress_is_limited_to_registries_dns_and_the_api_server(objects):

@@ -346,6 +346,10 @@ class ConfigCatalog:
         version = self._configs.get(key.config, {}).get(key.gray, _NO_VERSION)
         return version.record is None or version.record.md5 in {"", version.content_md5}
 
+    def may_have_releases(self, key: ConfigKey) -> bool:
+        """Rule out gray releases cheaply, for a configuration that has a regular version."""
+        return len(self._configs[key]) > 1
+
     def has_config(self, key: ConfigKey) -> bool:
         """Return whether a configuration has a regular version or a gray release."""
         self._check_loaded(key)

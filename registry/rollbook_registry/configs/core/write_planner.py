@@ -297,7 +297,8 @@ class ConfigPlanner:
             return [], current
         self._check_limits(key, current, record.size)
         changes = self._plan_replacement(key, current, record, text)
-        if key.gray == FORMAL and before is not None and (before.rollout or before.md5 != text.md5):
+        is_replaced = key.gray == FORMAL and before is not None and (before.rollout or before.md5 != text.md5)
+        if is_replaced and self._catalog.may_have_releases(key.config):
             changes += self._plan_rollout_end(key.config, author)  # A new version supersedes a rollout.
         return changes, StoredConfig(key, record, text.content)
 
