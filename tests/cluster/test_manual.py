@@ -73,6 +73,7 @@ def test_the_tutorial_ends_with_a_rolling_update_without_failed_requests(tutoria
     assert json.loads(shell(STATS))["failed"] == 0
 
 
+@pytest.mark.thorough
 def test_the_high_availability_guide_keeps_the_values_the_records_and_the_traffic(tutorial, shell, cluster):
     etcd.load_etcd_image(cluster, "registry.example.com")
     shell(f"{CLI} namespace set retail --title 'Set before scaling'")

@@ -68,6 +68,7 @@ def measure_command(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.DEVN
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 @requires_proc
 def test_no_command_holds_the_content_in_memory(tmp_path):
     count = 1600  # 38 MiB
