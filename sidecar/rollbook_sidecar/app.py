@@ -231,7 +231,7 @@ class Sidecar:
                 render_metrics=self.metrics.respond_with_metrics if settings.hooks_metrics else None,
             ),
             host=settings.hooks_address,
-            is_shared=settings.nacos_client,  # with the pod's drain guard
+            is_shared=settings.nacos_client,  # The pod's drain guard binds the same port.
             port=settings.hooks_port,
             allowed_hosts=settings.allowed_hosts,
         )

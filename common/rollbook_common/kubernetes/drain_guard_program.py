@@ -1,9 +1,9 @@
-"""The program of the drain guard, which holds back SIGTERM if a Nacos client's sidecar is down.
+"""The drain guard's program, which delays SIGTERM in a Nacos client's pod if the sidecar is down.
 
 Such a pod stays in service without its sidecar, but the kubelet sends SIGTERM as soon as a ``preStop`` hook
-fails. The guard therefore binds the hook port at the pod's address, and forwards requests to the sidecar,
-which binds the wildcard address and receives them directly if the guard is down. If the sidecar does not
-complete a drain, the guard responds only after the time that the drain could have taken.
+fails. The guard therefore binds the hook port at the pod's address and forwards requests to the sidecar. The
+sidecar binds the wildcard address, so it receives requests directly if the guard is down. If the sidecar does
+not complete a drain, the guard delays its response for as long as the drain could have taken.
 
 The webhook passes this source on the command line, so that it also runs in an older sidecar image. It must
 use only the standard library, and as little of it as possible to save memory.
@@ -33,7 +33,7 @@ def forward(request: bytes, deadline: float) -> bytes:
 
 
 def has_closed(number: int) -> bool:
-    """Return whether a port has stopped listening. A port that was never open is no sign of an exit."""
+    """Return whether a port has stopped listening. A port that was never open does not indicate an exit."""
     for path in filter(os.path.exists, ("/proc/net/tcp", "/proc/net/tcp6")):
         # Listeners come first, and a small buffer keeps the kernel from walking the table of connections.
         with open(path, "rb", buffering=128) as table:  # noqa: PTH123

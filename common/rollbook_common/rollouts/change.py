@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Precedent(enum.Enum):
-    """What the history of a configuration says about its new content."""
+    """Whether the new content of a configuration has been served before, according to its history."""
 
     NONE = "none"
     SERVED = "served"
@@ -22,7 +22,7 @@ class Precedent(enum.Enum):
 
 
 class StagedChange(NamedTuple):
-    """The new content of a configuration. ``previous`` is empty if there is none, or if it is not known."""
+    """The new content of a configuration. ``previous`` is empty if the old content is absent or unknown."""
 
     content: bytes
     previous: bytes
@@ -51,7 +51,7 @@ def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes,
 
 
 def find_precedent(md5: str, history: Sequence[ConfigInfo]) -> Precedent:
-    """Look up content in a history that has the newest version first."""
+    """Look up content in ``history``, which lists the newest version first."""
     path: dict[str, None] = {}
     for version in reversed(history):
         if version.is_fix and path:

@@ -44,7 +44,7 @@ _CLIENTS_PER_REQUEST: Final = 100
 MAX_REPETITIONS: Final = 3
 
 CREATION_TIME: Final = 15.0
-"""Seconds within which the tool that has changed a ConfigMap is expected to create any new pods."""
+"""Seconds to wait for the tool that changed a ConfigMap to create any new pods."""
 
 RETURN_TIME: Final = 120.0
 """Seconds to wait after a configuration has lost its last client, in case its pods are only restarting."""
@@ -60,7 +60,7 @@ class Report(enum.Enum):
 
 
 class Release(Protocol):
-    """The gray releases of the configurations. ``is_fix`` is stored with each version that they write."""
+    """The gray releases of the configurations. ``is_fix`` is stored with each version that is written."""
 
     is_fix: bool
 
@@ -110,7 +110,7 @@ class RolloutDriver:
         return evidence
 
     async def _is_rollback(self) -> bool:
-        """Never delay a rollback, unless its content is suspect and the clients have something to lose."""
+        """Return whether to skip the steps. A rollback to suspect content skips them only in an outage."""
         if any(change.precedent is Precedent.NONE for change in self.changes):
             return False
         if all(change.precedent is Precedent.SERVED and not change.syntax_error for change in self.changes):
@@ -141,7 +141,7 @@ class RolloutDriver:
             self.release.is_fix = _is_outage(self._lists)
         for percent in percents:
             await self._run_step(percent)
-        # A pod that takes longer to start than all steps would otherwise be the first to try the content.
+        # Wait for pods that are still starting, or they would first try the content after its promotion.
         finished = self._now
         while self._awaits_pod(self._now - finished):
             await self._poll(self._choose_delay())

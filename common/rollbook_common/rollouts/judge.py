@@ -130,9 +130,9 @@ class RolloutJudge:
         *,
         is_fix: bool,
     ) -> None:
-        """Take over targets that were selected at ``since``. Trouble there is blamed on the content.
+        """Take over targets that were selected at ``since``. Their failures are blamed on the content.
 
-        The clients of the ``missing`` targets are not connected, and must return. If the content ``is_fix``,
+        The clients of the ``missing`` targets are not connected and must return. If ``is_fix`` is true,
         clients may still be recovering.
         """
         self.targets, self._is_fix = dict.fromkeys(targets), is_fix

@@ -120,7 +120,7 @@ class WatchedClient:
         self.check_time = max((client.check_time for client in clients), default=0.0)
 
     def has_recovered(self, clients: list[ListeningClient], md5: str) -> bool:
-        """Require evidence of health, because a client also looks fine once its instance has expired."""
+        """Require evidence of health, because an unhealthy client appears to work if its instance expires."""
         return any(is_working(c) and c.md5 == md5 and (c.health or not self.was_unhealthy) for c in clients)
 
     def has_restarted(self, clients: list[ListeningClient]) -> bool:

@@ -51,7 +51,7 @@ _STOPPED: Final = "someone stopped the gray release, or restored a backup"
 
 
 class PodKnowledge(NamedTuple):
-    """``listed`` is set once the operator has reported the health of all pods, which a step depends on."""
+    """``listed`` is set once the operator has reported the health of all pods, which the steps rely on."""
 
     listed: asyncio.Event
     has_starting_pod: Callable[[str], bool]
@@ -139,7 +139,8 @@ class MapRollout:
         ).run()
 
     def has_starting_pod(self) -> bool:
-        # A chart puts its pods beside its ConfigMap. Nothing else shows what a Nacos client is going to read.
+        # A chart's pods share its ConfigMap's Kubernetes namespace, which is the only indication of what a
+        # Nacos client will read.
         return self._pods.has_starting_pod(parse_source(self._source).namespace)
 
     async def read_release(self) -> GrayVersion | None:

@@ -73,7 +73,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 MAX_START_TIME: Final = 600.0
-"""Seconds after which a pod that is still starting counts as stuck, as it does for a Deployment."""
+"""Seconds after which a starting pod is considered stuck, like a Deployment's default progress deadline."""
 
 
 class RegistryWriter(Protocol):

@@ -45,7 +45,7 @@ NEW_PODS: Final = f"{POD_ID_PREFIX}new"
 STAGED_HEADER: Final = "Rollbook-Staged"
 """Marks a gray release as a step of a rollout, so that a restore from a backup skips it."""
 STAGED_FIX: Final = "fix"
-"""The value of that header if most clients were failing when the rollout began."""
+"""The value of `STAGED_HEADER` if most clients were failing when the rollout began."""
 CLIENT_ID: Final = re.compile(rf"(?:{POD_ID_PREFIX}|{PROCESS_ID_PREFIX})[0-9A-Za-z_.-]{{1,64}}")
 
 TYPE_HEADER: Final = "Config-Type"

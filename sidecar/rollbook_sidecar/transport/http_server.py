@@ -160,7 +160,7 @@ class SidecarHttpServer:
         self._listener: asyncio.Server | None = None
 
     async def listen_on(self, host: str, port: int, flag: str, *, is_shared: bool = False) -> None:
-        """Start listening. Port 0 selects a free port. If it ``is_shared``, another process can bind it too.
+        """Start listening. Port 0 selects a free port. With ``is_shared``, another process can bind it too.
 
         Raises:
             ListenError: the port is in use, or the address does not belong to this machine.

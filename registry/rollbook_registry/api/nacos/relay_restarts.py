@@ -6,8 +6,8 @@ operator's report that the pod is ready or, while the operator is down, an open 
 
 The operator notices an exit only if the container stops being ready, so the registry also removes the
 instances when their ports close. Some network policies refuse connections too, so a refused probe indicates
-an exit only if an earlier probe succeeded. The pod's drain guard reports closed ports too, and also an
-application that is about to receive SIGTERM.
+an exit only if an earlier probe succeeded. In addition, the pod's drain guard reports when the ports have
+closed or the application is about to receive SIGTERM.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class RelayRestarts:
             await asyncio.sleep(PROBE_INTERVAL)
 
     async def watch_http_clients(self) -> None:
-        """Notice the exit of an HTTP client, which has no connection to lose, before its heartbeats do."""
+        """Detect an HTTP client's exit before its heartbeats time out. It has no persistent connection."""
         while True:
             await asyncio.sleep(RENEWAL_INTERVAL)
             list_leases = self._registry.catalog.registrations.list_waiting_leases
@@ -94,7 +94,7 @@ class RelayRestarts:
                 await asyncio.sleep(PROBE_INTERVAL)
 
     async def _ask_guard(self, lease_id: LeaseId, endpoints: list[tuple[str, int]]) -> None:
-        """Remove the instances if the drain guard says so. The application does not notice this request."""
+        """Remove the instances if the drain guard reports a shutdown. The application is not contacted."""
         if endpoints:
             path = "/stopping?" + ",".join(str(port) for _, port in endpoints)
             target = ProbeTarget("http", endpoints[0][0], HOOKS_PORT, path)
