@@ -222,14 +222,20 @@ class Sidecar:
 
     async def _open_hooks_port(self, stack: contextlib.AsyncExitStack) -> int:
         settings = self.settings
+        hook_api = HookApi(
+            self.drain,
+            is_serving=lambda: self.lookup_port > 0,
+            get_waiting_reason=self._get_waiting_reason,
+            secret=settings.drain_secret,
+            render_metrics=self.metrics.respond_with_metrics if settings.hooks_metrics else None,
+        )
+        if settings.nacos_client and settings.drain_secret:
+            from rollbook_sidecar.api.shared_hooks import receive_shared_hooks  # noqa: PLC0415  # saves memory
+
+            # Do this before the port opens, because a guard may already be retrying a hook.
+            stack.enter_context(receive_shared_hooks(hook_api, settings.hooks_port))
         server = await listeners.serve_hooks(
-            HookApi(
-                self.drain,
-                is_serving=lambda: self.lookup_port > 0,
-                get_waiting_reason=self._get_waiting_reason,
-                secret=settings.drain_secret,
-                render_metrics=self.metrics.respond_with_metrics if settings.hooks_metrics else None,
-            ),
+            hook_api,
             host=settings.hooks_address,
             is_shared=settings.nacos_client,  # The pod's drain guard binds the same port.
             port=settings.hooks_port,

@@ -6,6 +6,9 @@ The chart has its default values. Dubbo needs other values, so its tests are in 
 
 from __future__ import annotations
 
+import signal
+import time
+
 import pytest
 
 from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
@@ -98,5 +101,21 @@ def test_no_call_fails_when_a_provider_is_deleted_while_its_sidecar_is_down(spri
             what="the guard receives the hook",
             seconds=10,
         )
+        load.scale(2)
+    assert not load.problems()
+
+
+@pytest.mark.thorough
+def test_a_drain_keeps_its_linger_time_when_the_guard_is_killed(spring, cluster, kubectl, stage):
+    with spring(ANNOTATED | {"rollbook.io/linger": "15s"}, replicas=2) as load:
+        pod = min(load.providers())
+        guard = cluster.node_pid(pod, GUARD_CONTAINER, stage.namespace)
+        deleted_at = time.monotonic()
+        kubectl("delete", "pod", pod, "--wait=false", namespace=stage.namespace)
+        time.sleep(4)  # The fault must occur partway through the linger time.
+        cluster.host_signal(guard, signal.SIGKILL)
+        kubectl("wait", "--for=delete", f"pod/{pod}", "--timeout=100s", namespace=stage.namespace)
+        assert time.monotonic() - deleted_at >= 15
+        assert "FailedPreStopHook" not in kubectl("get", "events", namespace=stage.namespace)
         load.scale(2)
     assert not load.problems()

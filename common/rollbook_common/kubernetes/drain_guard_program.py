@@ -3,7 +3,8 @@
 Such a pod stays in service without its sidecar, but the kubelet sends SIGTERM as soon as a ``preStop`` hook
 fails. The guard therefore binds the hook port at the pod's address and forwards requests to the sidecar. The
 sidecar binds the wildcard address, so it receives requests directly if the guard is down. If the sidecar does
-not complete a drain, the guard delays its response for as long as the drain could have taken.
+not complete a drain, the guard delays its response for as long as the drain could have taken. In case the
+guard itself dies, it shares the connection with the sidecar (see `shared_hooks` in the sidecar).
 
 The webhook passes this source on the command line, so that it also runs in an older sidecar image. It must
 use only the standard library, and as little of it as possible to save memory.
@@ -17,8 +18,19 @@ import sys
 import time
 
 THREADS = 16
+SHARING_ADDRESS = b"\0rollbook-hooks-%d"
+HOOK_COMPLETED = b"HTTP/1.0 200 \r\n\r\n"
 removal_until = 0.0
 seen_ports: set[int] = set()
+
+
+def share(connection: socket.socket, target: bytes) -> None:
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sidecar:
+            sidecar.connect(SHARING_ADDRESS % port)
+            socket.send_fds(sidecar, [target + b" " + secret], [connection.fileno()])
+    except OSError:  # The sidecar is down, or it is an older version.
+        pass
 
 
 def forward(request: bytes, deadline: float) -> bytes:
@@ -43,25 +55,29 @@ def has_closed(number: int) -> bool:
     return number in seen_ports
 
 
-def respond(request: bytes) -> bytes:
+def respond(connection: socket.socket) -> bytes:
     global removal_until  # noqa: PLW0603
-    path, _, query = request.split(b" ")[1].partition(b"?")
+    request = connection.recv(8192)
+    target = request.split(b" ")[1]
+    path, _, query = target.partition(b"?")
     if path == b"/stopping":  # The registry asks whether it should remove the instances at these ports.
         closed = [has_closed(int(number)) for number in query.split(b",")[:4]]
         is_stopping = time.monotonic() < removal_until or all(closed)
         return b"HTTP/1.0 %d \r\n\r\n" % (200 if is_stopping else 404)
+    if secret not in request:  # Time out quickly, so that a frozen sidecar cannot tie up all threads.
+        return forward(request, time.monotonic() + 3) or b"HTTP/1.0 503 \r\n\r\n"
     deadline = time.monotonic() + seconds
-    # Other requests time out quickly, so that a frozen sidecar cannot tie up all threads.
-    while not (response := forward(request, deadline + 2 if secret in request else time.monotonic() + 3)):
-        if secret not in request:
-            return b"HTTP/1.0 503 \r\n\r\n"
+    while True:
+        if request.startswith(b"GET /drain/wait"):
+            share(connection, target)
+        if response := forward(request, deadline + 2):
+            return response
         if time.monotonic() >= deadline:
-            return b"HTTP/1.0 200 \r\n\r\n"
+            return HOOK_COMPLETED
         if not query and removal_until < deadline:  # An auxiliary container does not drain the pod.
             os.write(1, b"the sidecar is down; delaying SIGTERM\n")
             removal_until = deadline
         time.sleep(0.2)
-    return response
 
 
 def serve() -> None:
@@ -69,7 +85,8 @@ def serve() -> None:
         try:
             with listener.accept()[0] as connection:
                 connection.settimeout(2)
-                connection.sendall(respond(connection.recv(8192)))
+                connection.sendall(respond(connection))
+                connection.shutdown(socket.SHUT_WR)  # The sidecar's copy would keep the connection open.
         except (OSError, ValueError, IndexError):
             pass
 

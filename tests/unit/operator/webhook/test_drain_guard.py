@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
+import socket
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unscheduled_pod
 
 from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER, find_missing_configs
+from rollbook_common.kubernetes.drain_guard_program import SHARING_ADDRESS
 from rollbook_operator.core.nacos_pods import find_setup_problems
 from rollbook_operator.webhook.core.drain_guard import GUARD_PROGRAM
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_operator.webhook.core.sidecar_resources import ResourcePolicies
+from rollbook_sidecar.api.kubelet_hooks import HookApi
+from rollbook_sidecar.api.listeners import serve_hooks
+from rollbook_sidecar.api.shared_hooks import receive_shared_hooks
 
 NACOS = {"rollbook.io/nacos-client": "other"}
 
@@ -66,7 +73,7 @@ class Guarded:
 
     async def get(self, path, secret="secret"):
         reader, writer = await asyncio.open_connection("127.0.0.2", self.port)
-        writer.write(f"GET {path} HTTP/1.1\r\nX-Rollbook-Drain: {secret}\r\n\r\n".encode())
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: pod\r\nX-Rollbook-Drain: {secret}\r\n\r\n".encode())
         response = await reader.read()
         writer.close()
         return response.removeprefix(b"HTTP/1.0 ").strip().decode()
@@ -86,8 +93,10 @@ async def guarded(seconds):
         yield scene
     finally:
         scene.sidecar.close()
-        scene.guard.terminate()
-        assert await scene.guard.wait() == 0
+        if scene.guard.returncode is None:
+            scene.guard.send_signal(signal.SIGCONT)
+            scene.guard.terminate()
+            assert await scene.guard.wait() == 0
 
 
 @pytest.mark.slow
@@ -128,3 +137,38 @@ async def test_the_guard_reports_a_port_that_has_closed():
             path = f"/stopping?{app.sockets[0].getsockname()[1]}"
             assert await scene.get(path) == "404"
         assert await scene.get(path) == "200"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP])
+async def test_the_sidecar_completes_a_hook_if_the_guard_fails_during_the_drain(fault):
+    started, drained = asyncio.Event(), asyncio.Event()
+
+    async def drain():
+        started.set()
+        return await drained.wait()
+
+    api = HookApi(SimpleNamespace(wait_until_drained=drain), is_serving=bool, secret="secret")
+    async with guarded(600) as scene:
+        scene.sidecar.close()
+        server = await serve_hooks(api, host="127.0.0.1", port=scene.port, is_shared=True)
+        with receive_shared_hooks(api, scene.port):
+            assert " 403 " in await scene.get("/drain/wait", "wrong")
+            hook = asyncio.create_task(scene.get("/drain/wait"))
+            await started.wait()
+            scene.guard.send_signal(fault)
+            if fault != signal.SIGSTOP:
+                await scene.guard.wait()
+            assert not (await asyncio.wait([hook], timeout=0.5))[0]
+            drained.set()
+            assert await hook == "200"
+        await server.aclose()
+
+
+@pytest.mark.slow
+async def test_a_frozen_sidecar_does_not_keep_a_completed_hook_open():
+    async with guarded(0.3) as scene:
+        scene.sidecar.close()
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as unread:
+            unread.bind(SHARING_ADDRESS % scene.port)
+            assert await scene.get("/drain/wait") == "200"
