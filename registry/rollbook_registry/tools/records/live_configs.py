@@ -14,6 +14,7 @@ from rollbook_common.rollouts.settings import SOURCE_PREFIX
 from rollbook_registry.configs.core.records import CONFIG_TEXTS, CONFIGS, ConfigChange, ConfigTextChange
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange
+from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.tools.records.write_order import name_unit
 
 if TYPE_CHECKING:
@@ -32,14 +33,20 @@ async def find_kept_configs(wanted: ImportInput, target: IndexedStore) -> set[st
     # Read the latest values, because the operator may be changing them.
     kept = set()
     for key in _list_versions(target.digests, FORMAL):
-        record = _decode_record(key, await target.store.read_value(key))
+        value = await target.store.read_value(key)
+        record = _decode_record(key, value)
         if record is None or not record.source.startswith(SOURCE_PREFIX):
             continue
-        if wanted.digests.get(key) == target.digests[key] and record.rollout is None:
+        is_unchanged = wanted.digests.get(key) == target.digests[key] == digest_value(value)
+        if is_unchanged and record.rollout is None:
             continue
         text_key = CONFIG_TEXTS.name + key.removeprefix(CONFIGS.name)
         found = RECORD_CODEC.decode_record(KeyChange(text_key, await target.store.read_value(text_key)))
-        if isinstance(found, ConfigTextChange) and (found.text.md5 if found.text else "") == record.md5:
+        is_intact = (
+            isinstance(found, ConfigTextChange) and (found.text.md5 if found.text else "") == record.md5
+        )
+        # A publish between the two reads also causes a mismatch, which must not be mistaken for damage.
+        if is_intact or await target.store.read_value(key) != value:
             kept.add(name_unit(key))
     return kept
 

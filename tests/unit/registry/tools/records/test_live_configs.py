@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 import structlog.testing
 from tests.support.storage.backup_sites import BackupSite, publish
 
 from rollbook.model.configs import SOURCE_HEADER, STAGED_HEADER
+from rollbook_registry.tools.records import importer, live_configs
 
 pytestmark = pytest.mark.slow
 
@@ -71,3 +75,30 @@ async def test_a_restore_includes_manual_gray_releases_but_not_the_steps_of_roll
     await site.run("import", "--replace", given=backup)
     async with site.registry() as registry:
         assert [await registry.text(f"/configs/{name}") for name in releases] == ["good", "good", "canary"]
+
+
+@pytest.mark.parametrize("site", ["etcd"], indirect=True)
+@pytest.mark.parametrize("record", ["config/", "config-text/"])
+async def test_the_operator_can_publish_just_before_a_restore_reads_a_record(site, monkeypatch, record):
+    loop = asyncio.get_running_loop()
+
+    async def find_kept_configs(wanted, target):
+        async def read_value(key):
+            if key.startswith(record) and "/owned/" in key:
+                publishing = put(registry, "owned", b"newest", OWNED)
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(publishing, loop))
+            return await target.store.read_value(key)
+
+        store = SimpleNamespace(read_value=read_value)
+        return await live_configs.find_kept_configs(wanted, target._replace(store=store))
+
+    monkeypatch.setattr(importer, "find_kept_configs", find_kept_configs)
+    async with site.registry() as registry:
+        await put(registry, "owned", b"old", OWNED)
+        await publish(registry, "manual", "old")
+        backup = await site.export()
+        await put(registry, "owned", b"new", OWNED)
+        await publish(registry, "manual", "new")
+        await site.run("import", "--replace", given=backup)
+    async with site.registry() as registry:
+        assert [await registry.text(f"/configs/{name}") for name in ("owned", "manual")] == ["newest", "old"]
