@@ -16,7 +16,7 @@ from rollbook.model.configs import MAX_GRAY_IPS, NEW_PODS, is_client_id
 from rollbook_common.program.wording import format_count
 from rollbook_common.rollouts import judge as judging
 from rollbook_common.rollouts.change import Precedent
-from rollbook_common.rollouts.findings import summarize
+from rollbook_common.rollouts.findings import Findings, summarize
 from rollbook_common.rollouts.judge import (
     NothingToVerifyError,
     Progress,
@@ -120,6 +120,11 @@ class RolloutDriver:
     async def _verify(self) -> str:
         # Many clients keep their previous values if they cannot parse the content, and so they stay healthy.
         for change in self.changes:
+            if change.syntax_error and self.options.evidence and self.options.force:
+                raise RolloutError(
+                    f"{change.syntax_error}; a client that ignores invalid content stays healthy, so it "
+                    "cannot provide the required evidence. Correct the syntax, or do not require evidence"
+                )
             if change.syntax_error:
                 self._fail_unless_forced(change.syntax_error, "correct the syntax")
         for _ in range(MAX_REPETITIONS):
@@ -149,7 +154,10 @@ class RolloutDriver:
             await self._run_step(percents[-1])
         has_new_pod = any(c.is_new and is_working(c) for found in self._lists for c in list_candidates(found))
         warnings = [NO_NEW_POD] if options.new_pods and not has_new_pod else []
-        return "; ".join([*summarize(self._judges).describe(), *warnings])
+        return "; ".join([*self._summarize().describe(), *warnings])
+
+    def _summarize(self) -> Findings:
+        return summarize(self._judges, may_be_ignored=any(change.syntax_error for change in self.changes))
 
     def _fail_unless_forced(self, reason: str, remedy: str) -> None:
         if not self.options.force:
@@ -234,7 +242,7 @@ class RolloutDriver:
                 break
             self.report(Report.ROLLOUT, "The selected pods have terminated, so this step starts again")
             await self._wait_for_clients()
-        findings = summarize(self._judges)
+        findings = self._summarize()
         self.steps[-1] |= {"passed": True, "seen": dataclasses.asdict(findings)}
         for line in findings.describe():
             self.report(Report.STEP, line)

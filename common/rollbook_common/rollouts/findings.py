@@ -63,11 +63,15 @@ class Findings:
         return lines
 
 
-def summarize(judges: Iterable[RolloutJudge]) -> Findings:
-    """Describe the watched clients. One that watches several of the configurations is counted once."""
+def summarize(judges: Iterable[RolloutJudge], *, may_be_ignored: bool = False) -> Findings:
+    """Describe the watched clients. One that watches several of the configurations is counted once.
+
+    ``may_be_ignored`` means that the content is invalid. Nacos clients and older SDKs then keep their
+    previous values without reporting an error, so their health is not evidence that the content works.
+    """
     findings = Findings(dict.fromkeys(EVIDENCE_KINDS, 0), may_be_unread=0, unverified=0, disconnects=0)
     for watched in {target: each for judge in judges for target, each in judge.watched.items()}.values():
-        findings.evidence[watched.evidence] += watched.clients
+        findings.evidence[CONNECTION_EVIDENCE if may_be_ignored else watched.evidence] += watched.clients
         findings.may_be_unread += watched.clients if watched.may_be_unread else 0
         findings.unverified += watched.troubled.total() or not (watched.clients or watched.is_optional)
         findings.disconnects += len(watched.disconnects)

@@ -408,6 +408,16 @@ async def test_syntax_errors_need_force(fleet):
     assert await fleet.read_state() == ("pool: [",)
 
 
+async def test_the_health_of_a_client_that_ignores_invalid_content_is_not_evidence(fleet):
+    await fleet.add()
+    assert (await fleet.roll_out("--force --require-evidence health"))["evidence"] == "health"
+    for option in ("--require-evidence health", "--require-health"):
+        assert (await fleet.roll_out(f"--force {option}", "pool: [", fails="ignores invalid"))["steps"] == []
+    forced = await fleet.roll_out("--force", "pool: [")
+    assert forced["evidence"] == "connection"
+    assert "stayed healthy" not in forced["progress"]
+
+
 async def test_missing_and_managed_configurations_are_rejected(fleet):
     await fleet.roll_out("--group OTHER", fails="does not exist")
     await fleet.write("DELETE", "")
