@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 MAX_CHAT_TEXT_BYTES: Final = 2048
 """WeCom's limit, which is the lowest among the chat services."""
 
+CHAT_PREFIX: Final = "Rollbook: "
+"""A bot can be set to accept only messages that contain a keyword, so all messages share a prefix."""
+
 MAX_PAUSE: Final = 600.0
 
 _RETRIED_STATUSES: Final = frozenset({408, 429, *range(500, 600)})
@@ -65,8 +68,7 @@ def build_request(receiver: Receiver, message: bytes, *, now: float) -> Request:
         headers["webhook-signature"] = f"v1,{signature}"
         return Request(url, headers, message)
 
-    # A bot can be set to accept only messages that contain a keyword, so all messages share a prefix.
-    text = f"Rollbook: {fields['text']}".encode()[:MAX_CHAT_TEXT_BYTES].decode(errors="ignore")
+    text = (CHAT_PREFIX + fields["text"]).encode()[:MAX_CHAT_TEXT_BYTES].decode(errors="ignore")
     payload: dict[str, Any] = {"msgtype": "text", "text": {"content": text}}
     if receiver.format == "feishu":
         payload = {"msg_type": "text", "content": {"text": text}}

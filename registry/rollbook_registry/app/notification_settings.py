@@ -45,6 +45,11 @@ class Receiver(NamedTuple):
     signing_key: bytes
     format: str
 
+    @property
+    def is_chat(self) -> bool:
+        """Whether the receiver limits the rate of messages. Slack does, but accepts the generic format."""
+        return self.format != "generic" or self.url.lower().startswith("https://hooks.slack.com/services/")
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class NotificationSettings(SettingsGroup):

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-import re
 import secrets
 import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import aiohttp
-import msgspec
 import structlog
 from yarl import URL
 
 from rollbook_common.net.tls import FileReloader
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_registry.app import notification_formats as formats
+from rollbook_registry.app.notification_queue import NotificationQueue, encode_message
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 
@@ -30,8 +28,11 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rollbook.notifications")
 
-MAX_QUEUED_BYTES: Final = 1024 * 1024
-MAX_NAMED_OBJECTS: Final = 3
+CHAT_MESSAGES_PER_MINUTE: Final = 15
+"""The rate of all replicas together. DingTalk and WeCom allow 20, Slack allows 60, and Feishu allows 100."""
+BURST_DELAY: Final = 1.0
+"""Seconds for which a chat message waits for further events."""
+
 MAX_RESPONSE_BYTES: Final = 8192
 REQUEST_TIMEOUT: Final = 5.0
 GENERIC_BODY_TIMEOUT: Final = 1.0
@@ -39,9 +40,6 @@ FLUSH_TIMEOUT: Final = 2.0
 ATTEMPT_DELAYS: Final = (0.0, 1.0, 2.0, 4.0)
 MAX_EXTRA_ATTEMPTS: Final = 10
 """The number of times that a receiver can ask for a pause without using up one of the regular attempts."""
-
-_MARKUP: Final = re.compile(r"[`<>&@#*~|\[\]]|:(?=//)")
-_FULLWIDTH_OFFSET: Final = 0xFEE0
 
 
 class Attempt(NamedTuple):
@@ -56,9 +54,14 @@ class Notifier:
     """Queues events without ever blocking a request, and sends them one at a time, in order.
 
     A receiver's rate limit applies to all notifications, so a request to wait pauses the whole queue.
+
+    Attributes:
+        failure: Why a notification was dropped, or an empty string if one has been delivered since then.
     """
 
-    def __init__(self, settings: NotificationSettings, metrics: MetricsRegistry) -> None:
+    def __init__(
+        self, settings: NotificationSettings, metrics: MetricsRegistry, *, replicas: int = 1
+    ) -> None:
         self._selected = settings.select_notified_events()
         self._receiver = FileReloader(
             *filter(None, (settings.notify_url_file, settings.notify_secret_file)),
@@ -66,26 +69,37 @@ class Notifier:
             on_failure=lambda error: log.warning("notification_receiver_not_reloaded", error=str(error)),
         )
         self._receiver.load_current()
-        self._queue: asyncio.Queue[bytes] = asyncio.Queue()
-        self._queued_bytes = 0
+        self.failure = ""
+        self._queue = NotificationQueue()
+        self._unsent_events = 0
+        self._has_work, self._is_stopping = asyncio.Event(), asyncio.Event()
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+        self._chat_interval = 60 / max(1, CHAT_MESSAGES_PER_MINUTE // replicas)
+        self._next_message_at = 0.0
         self._paused_until = 0.0
         self._throttle = LogThrottle(time.monotonic)
         outcomes = metrics.add_counter(
             "rollbook_notifications_total", "Number of notifications that were sent or dropped", "outcome"
         )
         self._sent, self._dropped = outcomes.labels("sent"), outcomes.labels("dropped")
+        metrics.add_gauge(
+            "rollbook_notifications_failing",
+            "1 if a notification was dropped and none has been delivered since, otherwise 0",
+            lambda: bool(self.failure),
+        )
 
     def queue_event(self, event: Mapping[str, Any], has_effect: bool) -> None:  # noqa: FBT001
         """Queue an event if it is selected. A request that changed something before failing is a change."""
         results = (event["result"], "success") if has_effect else (event["result"],)
         if not any((event["action"], result) in self._selected for result in results):
             return
-        body = _encode_message(event, summarize_event(event))
-        if self._queued_bytes + len(body) > MAX_QUEUED_BYTES:
-            self._drop("the queue is full")
+        if self._queue.add(_stamp_event(event), is_chat=self._receiver.load_current().is_chat):
+            self._unsent_events += 1
+            self._is_idle.clear()
+            self._has_work.set()
         else:
-            self._queued_bytes += len(body)
-            self._queue.put_nowait(body)
+            self._drop("the queue is full")
 
     @contextlib.asynccontextmanager
     async def keep_sending(self) -> AsyncIterator[None]:
@@ -94,30 +108,46 @@ class Notifier:
             task = start_essential_task(self._send_queued(http), "notifications")
             try:
                 yield
+                self._is_stopping.set()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._queue.join(), FLUSH_TIMEOUT)
+                    await asyncio.wait_for(self._is_idle.wait(), FLUSH_TIMEOUT)
             finally:
                 await stop_task(task)
-                if self._queued_bytes:
-                    self._drop("the registry is stopping", self._queue.qsize() + 1)  # one was in flight
+                if self._unsent_events:
+                    self._drop("the registry is stopping", self._unsent_events)
 
     async def _send_queued(self, http: aiohttp.ClientSession) -> None:
         while True:
-            body = await self._queue.get()
+            await self._has_work.wait()
+            if self._receiver.load_current().is_chat:
+                # The rate leaves room for one early message, so a shutdown does not have to drop it.
+                delay = max(BURST_DELAY, self._next_message_at - time.monotonic())
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(delay):
+                        await self._is_stopping.wait()
+                self._is_stopping.clear()
+                self._next_message_at = 0.0
+            body, events = self._queue.take(is_chat=self._receiver.load_current().is_chat)
             if failure := await self._send_with_retries(http, body):
-                self._drop(failure)
+                self._drop(failure, events)
             else:
-                self._sent.inc()
-            self._queued_bytes -= len(body)
-            self._queue.task_done()
+                self.failure = ""
+                self._sent.inc(events)
+            self._unsent_events -= events
+            if not self._queue:
+                self._has_work.clear()
+                self._is_idle.set()
 
     async def _send_with_retries(self, http: aiohttp.ClientSession, body: bytes) -> str:
         """Return the reason for the last failure, or an empty string if the receiver accepted the message."""
         delays, extra_attempts = list(ATTEMPT_DELAYS), MAX_EXTRA_ATTEMPTS
         while delays:
             delay = delays.pop(0)
-            await asyncio.sleep(max(delay, self._paused_until - time.monotonic()))
-            failure = (await _post(http, self._receiver.load_current(), body)).failure
+            await asyncio.sleep(max(delay, max(self._paused_until, self._next_message_at) - time.monotonic()))
+            receiver = self._receiver.load_current()
+            failure = (await _post(http, receiver, body)).failure
+            if receiver.is_chat:
+                self._next_message_at = time.monotonic() + self._chat_interval
             if failure is None:
                 return ""
             reason = failure.reason
@@ -133,6 +163,7 @@ class Notifier:
         return reason
 
     def _drop(self, reason: str, count: int = 1) -> None:
+        self.failure = reason
         self._dropped.inc(count)
         if self._throttle.should_log(reason):
             log.warning("notifications_dropped", reason=reason, count=count)
@@ -142,13 +173,14 @@ async def send_test_notification(receiver: Receiver) -> Attempt:
     """Make one attempt to send a test message."""
     event = dict.fromkeys(("identity", "address", "object"), "") | {"action": "test", "result": "success"}
     async with _make_http_client() as http:
-        return await _post(http, receiver, _encode_message(event, "This is a test notification."))
+        return await _post(
+            http, receiver, encode_message(_stamp_event(event) | {"text": "This is a test notification."})
+        )
 
 
-def _encode_message(event: Mapping[str, Any], text: str) -> bytes:
+def _stamp_event(event: Mapping[str, Any]) -> dict[str, Any]:
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
-    message = {**event, "id": f"msg_{secrets.token_hex(16)}", "timestamp": now, "text": text}
-    return json.dumps(message, default=msgspec.to_builtins).encode()
+    return {**event, "id": f"msg_{secrets.token_hex(16)}", "timestamp": now}
 
 
 def _make_http_client() -> aiohttp.ClientSession:
@@ -187,30 +219,3 @@ async def _read_body(response: aiohttp.ClientResponse, *, is_required: bool) -> 
         if is_required and response.ok:
             raise
         return b""
-
-
-def summarize_event(event: Mapping[str, Any]) -> str:
-    """Describe an event in one line. Unlike ``object``, the names in ``changed`` identify gray releases."""
-    names = event.get("changed", [event["object"]])[:MAX_NAMED_OBJECTS]
-    words = [event["action"], ", ".join(_quote(name) for name in names if name)]
-    if more := event.get("changed_count", 1) - len(names):
-        words.append(f"and {more} more")
-    words.append(f"by {_quote(event['identity'])}")
-    if event["identity"] == "anonymous" and event["address"]:
-        words.append(f"at {_quote(event['address'])}")
-    if event.get("proposed_by"):
-        words.append(f"(proposed by {_quote(event['proposed_by'])})")
-    if event.get("detail"):
-        words.append(f"({_quote(event['detail'])})")
-    if event["result"] != "success":
-        words.append(f"({event['result']})")
-    return " ".join(filter(None, words))
-
-
-def _quote(text: str) -> str:
-    """Format client-controlled text as code, so that chat services find no markup or mentions in it.
-
-    These services have no escape syntax in common, and some interpret mentions even in code, so the
-    characters in question are replaced with their fullwidth forms.
-    """
-    return f"`{_MARKUP.sub(lambda found: chr(ord(found[0]) + _FULLWIDTH_OFFSET), clean_text(text))}`"

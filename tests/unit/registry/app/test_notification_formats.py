@@ -6,6 +6,7 @@ import asyncio
 import base64
 import hashlib
 import hmac
+import itertools
 import time
 from email.utils import formatdate
 
@@ -15,11 +16,12 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from tests.support.network.ports import free_port
-from tests.support.registry.servers import until
+from tests.support.registry.servers import starter, until
 
 from rollbook.errors import Problem
 from rollbook_registry.app import cli, notification_formats, notifications
 from rollbook_registry.app.notification_settings import NotificationSettings, Receiver
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 SECRET = "SEC-hunter2-not+base64"
 GENERIC_KEY = base64.b64encode(b"hunter2-" * 4).decode()
@@ -94,6 +96,8 @@ class ChatService:
 async def chat(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setattr(notifications, "ATTEMPT_DELAYS", (0.0,) * len(notifications.ATTEMPT_DELAYS))
+    monkeypatch.setattr(notifications, "BURST_DELAY", 0)
+    monkeypatch.setattr(notifications, "CHAT_MESSAGES_PER_MINUTE", 60_000)
     service = ChatService(tmp_path)
     async with RawTestServer(service.handle, host="127.0.0.1") as server:
         service.origin = f"http://127.0.0.1:{server.port}"
@@ -187,7 +191,7 @@ async def test_a_rate_limit_pauses_the_queue_up_to_the_cap(chat, start, monkeypa
     monkeypatch.setattr(notification_formats, "MAX_PAUSE", 0.1)
     chat.responses.append(response)
     assert await publish(await start(**chat.configure(name)), times=6) == (6, 0)
-    assert len(chat.times) == 7
+    assert len(chat.times) == len(chat.texts) + 1
     assert chat.times[1] - chat.times[0] > 0.09
     assert chat.texts == sorted(chat.texts)
 
@@ -298,3 +302,59 @@ async def test_the_test_command_shortens_the_response_and_masks_secrets(chat, ru
     assert status == 1
     assert "Status: 404\nBody:   \\x1b[2J /***" in output
     assert len(output) < 1000
+
+
+def make_event(name, action="config.publish", identity="ann"):
+    return {"action": action, "object": name, "identity": identity, "address": "", "result": "success"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["dingtalk", "wecom", "feishu"])
+async def test_a_burst_is_one_message_that_does_not_hide_a_deletion(chat, name):
+    notifier = notifications.Notifier(NotificationSettings(**chat.configure(name)), MetricsRegistry())
+    async with notifier.keep_sending():
+        for number in range(5000):
+            notifier.queue_event(make_event(str(number)), True)
+        notifier.queue_event(make_event("db", "config.delete"), True)
+        await until(lambda: chat.texts)
+    assert chat.texts == [
+        "Rollbook: config.publish `0`, `1`, `2` and 4997 more by `ann`\nconfig.delete `db` by `ann`"
+    ]
+
+
+@pytest.mark.slow
+async def test_messages_and_retries_stay_within_a_replicas_share_of_the_rate(chat, monkeypatch):
+    monkeypatch.setattr(notifications, "CHAT_MESSAGES_PER_MINUTE", 1800)
+    chat.responses.append(respond({}, 500))
+    settings = NotificationSettings(**chat.configure("wecom"))
+    notifier = notifications.Notifier(settings, MetricsRegistry(), replicas=3)
+    async with notifier.keep_sending():
+        for number in range(150):
+            notifier.queue_event(make_event("app", identity=f"user-{number}"), True)
+        await until(lambda: "".join(chat.texts).count("`user-") == 150)
+    assert len(chat.texts) == 3
+    assert all(later - earlier > 0.09 for earlier, later in itertools.pairwise(chat.times))
+
+
+@pytest.mark.slow
+async def test_a_generic_webhook_receives_every_event_of_a_burst(chat, start):
+    await publish(await start(**chat.configure("generic")), times=60)
+    assert len(set(chat.texts)) == 60
+
+
+async def test_a_shutdown_sends_the_chat_message_that_is_waiting(chat, tmp_path, monkeypatch):
+    monkeypatch.setattr(notifications, "BURST_DELAY", 600)
+    monkeypatch.setattr(notifications, "FLUSH_TIMEOUT", 60)
+    async with starter(tmp_path) as start:
+        await (await start(**chat.configure("wecom"))).exchange("PUT", "/configs/app", data="a")
+    assert len(chat.texts) == 1
+
+
+async def test_notifications_are_reported_as_failing_until_one_is_delivered(chat, start):
+    chat.responses.append(respond({"errcode": 93000, "errmsg": "invalid webhook url"}))
+    registry = await start(**chat.configure("wecom"))
+    read = registry.server.metrics.get_sample_value
+    await publish(registry)
+    assert read("rollbook_notifications_failing") == 1
+    await registry.exchange("PUT", "/configs/app", data="a")
+    await until(lambda: read("rollbook_notifications_failing") == 0)

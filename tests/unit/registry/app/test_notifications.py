@@ -23,7 +23,7 @@ from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import starter, until
 
 from rollbook.errors import Problem
-from rollbook_registry.app import notifications
+from rollbook_registry.app import notification_queue, notifications
 from rollbook_registry.app.notification_settings import KNOWN_ACTIONS, NotificationSettings
 
 LOOPS = ("asyncio", "uvloop")
@@ -245,7 +245,7 @@ async def test_attempts_and_dry_runs_are_sent_only_on_request(receiver, start):
 )
 def test_names_cannot_add_markup_to_the_text(name):
     event = {"action": "login", "identity": name, "object": name, "address": "", "result": "success"}
-    text = notifications.summarize_event(event)
+    text = notification_queue.summarize_event(event)
     assert re.fullmatch(r"login `[^`<>@&*\[\]]+` by `[^`<>@&*\[\]]+`", text)
     assert text.isprintable()
     assert "://" not in text
@@ -298,7 +298,7 @@ async def test_a_request_that_hangs_times_out(receiver, start, logged, monkeypat
 async def test_a_stuck_receiver_delays_no_write_and_the_queue_is_bounded(
     receiver, start, logged, monkeypatch
 ):
-    monkeypatch.setattr(notifications, "MAX_QUEUED_BYTES", 2000)
+    monkeypatch.setattr(notification_queue, "MAX_QUEUED_BYTES", 2000)
     monkeypatch.setattr(notifications, "REQUEST_TIMEOUT", 600)
     receiver.is_open.clear()
     registry = await start(**receiver.settings)
