@@ -237,6 +237,26 @@ async def test_an_export_warns_that_the_compressed_file_may_be_too_large(registr
     assert (await upload_zip(registry, data))[0] == (413 if excess else 200)
 
 
+@pytest.mark.slow
+async def test_a_tiny_zip_file_cannot_fill_the_registry(registry, ann):
+    data = make_zip({f"G/{number}": b"x" * 1_000_000 for number in range(70)})
+    for path in ("/v1/cs/configs?import=true", "/v3/admin/cs/config/import"):
+        status, text = await upload_zip(registry, data, path)
+        assert (status, "times its size; use rollbook config import" in text) == (413, True)
+    assert "times its size" in await submit(ann, data)
+    assert list_names(registry) == []
+
+
+async def test_repetitive_configurations_are_within_the_compression_ratio(registry, monkeypatch):
+    monkeypatch.setattr(zip_uploads, "RATIO_EXEMPT_BYTES", 0)
+    rules = [{"resource": f"/orders/{n}", "limitApp": "default", "count": 100} for n in range(1000)]
+    await publish(registry, "rules.json", json.dumps(rules, indent=4).encode())
+    _, headers, data = await send(registry, EXPORTS[1])
+    assert "times its size" in headers["Rollbook-Warning"]
+    _, result = await upload_zip(registry, data, "/v1/cs/configs?import=true&namespace=other")
+    assert result["data"]["succCount"] == 1
+
+
 PART = b'--b\r\nContent-Disposition: form-data; name="%s"\r\n\r\nx\r\n'
 
 

@@ -252,6 +252,11 @@ def _describe_excess_size(export: Export) -> Iterator[str]:
         # Each entry of the directory is repeated in front of the file's content.
         if content + metadata + 2 * directory > zip_uploads.MAX_ARCHIVE_BYTES:
             yield f"This file is {_TOO_LARGE} if its size exceeds {zip_uploads.describe_size_limit()}."
+        if content > zip_uploads.RATIO_EXEMPT_BYTES:
+            yield (
+                f"This file is {_TOO_LARGE} if it expands to more than "
+                f"{zip_uploads.MAX_COMPRESSION_RATIO} times its size."
+            )
 
 
 async def describe_omissions(

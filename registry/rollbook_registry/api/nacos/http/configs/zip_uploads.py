@@ -35,6 +35,11 @@ MAX_UNPACKED_BYTES: Final = 512 * 1024 * 1024
 MAX_DIRECTORY_BYTES: Final = 12 * 1024 * 1024
 MAX_METADATA_BYTES: Final = 20 * 1024 * 1024
 
+MAX_COMPRESSION_RATIO: Final = 200
+"""Keeps a tiny upload from filling the registry's memory. Repeated filler compresses by about 1,000 to 1."""
+RATIO_EXEMPT_BYTES: Final = 64 * 1024 * 1024
+"""Content up to this total size is accepted regardless of how well it compresses."""
+
 MAX_UPLOAD_FIELDS: Final = 1100
 """Maximum number of form fields. The console submits one field for each configuration in its preview."""
 _MAX_TEXT_FIELD_BYTES: Final = 8192
@@ -95,7 +100,17 @@ async def open_archive(data: bytes, *, group: str = "") -> ConfigArchive:
     """Open a zip file in a worker thread. ``group`` receives the files of an archive without folders."""
     from rollbook_common.configs.archive import ConfigArchive  # noqa: PLC0415
 
-    return await asyncio.to_thread(ConfigArchive, data, limits=make_import_limits(), group=group)
+    archive = await asyncio.to_thread(ConfigArchive, data, limits=make_import_limits(), group=group)
+    # An oversized file is reported on its own, and is never unpacked.
+    unpacked = sum(size for size in map(archive.get_size, archive.configs) if size <= MAX_CONFIG_BYTES)
+    if unpacked > max(RATIO_EXEMPT_BYTES, MAX_COMPRESSION_RATIO * len(data)):
+        raise Problem(
+            "too_large",
+            f"the zip file expands from {len(data)} to {unpacked} bytes, which exceeds the limit of "
+            f"{MAX_COMPRESSION_RATIO} times its size; {_IMPORT_ADVICE}",
+            field="file",
+        )
+    return archive
 
 
 def split_into_batches(items: Iterable[T], max_count: int, get_size: Callable[[T], int]) -> Iterator[list[T]]:
