@@ -39,7 +39,8 @@ from rollbook_registry.configs.core.records import (
     VersionKey,
     pack_content,
 )
-from rollbook_registry.configs.core.write_planner import ConfigPlanner, NoRoom, WritePlan
+from rollbook_registry.configs.core.rollback_reserve import find_rollback_reserve
+from rollbook_registry.configs.core.write_planner import ConfigPlanner, WritePlan
 from rollbook_registry.configs.core.write_request import (
     NO_DETAILS,
     Author,
@@ -74,6 +75,14 @@ MAX_ATTEMPTS: Final = 20
 """Maximum attempts when a write conflicts with another replica."""
 
 CLEANUP_INTERVAL: Final = 3600.0
+
+
+class NoRoom(Exception):  # noqa: N818  # used for control flow in the writer
+    """The change would exceed the limit on the total size of all configurations."""
+
+    def __init__(self, missing_bytes: int) -> None:
+        super().__init__(missing_bytes)
+        self.missing_bytes = missing_bytes
 
 
 class ConfigWriter:
@@ -421,10 +430,16 @@ class ConfigWriter:
         while True:
             planned = plan()
             growth = self._measure_plan(planned.changes)
-            if self._fits_with_pending(growth):
+            limit = self._max_bytes
+            if self._fits_with_pending(growth, limit):
                 return planned, growth
-            self._check_limits(growth)
-            while not self._fits_with_pending(growth) and (self._pending_configs or self._pending_bytes):
+            limit += find_rollback_reserve(self._catalog, planned.changes, limit)
+            if self._fits_with_pending(growth, limit):
+                return planned, growth
+            self._check_limits(growth, limit)
+            while not self._fits_with_pending(growth, limit) and (
+                self._pending_configs or self._pending_bytes
+            ):
                 await self._write_finished.wait()
 
     def _measure_plan(self, changes: Sequence[RecordChange]) -> CatalogGrowth:
@@ -436,7 +451,7 @@ class ConfigWriter:
                 return CatalogGrowth(max(0, configs), max(0, size))
         return CatalogGrowth(0, 0)
 
-    def _check_limits(self, growth: CatalogGrowth) -> None:
+    def _check_limits(self, growth: CatalogGrowth, max_bytes: int) -> None:
         if growth.configs and len(self._catalog) + growth.configs > self._max_configs:
             raise over_limit(
                 f"configuration limit reached: there are already {len(self._catalog)} configurations, and "
@@ -444,15 +459,15 @@ class ConfigWriter:
                 "--max-configs",
                 self._max_configs,
             )
-        missing = self._catalog.stored_bytes + growth.size - self._max_bytes
+        missing = self._catalog.stored_bytes + growth.size - max_bytes
         if growth.size and missing > 0:
             raise NoRoom(missing)
 
-    def _fits_with_pending(self, growth: CatalogGrowth) -> bool:
+    def _fits_with_pending(self, growth: CatalogGrowth, max_bytes: int) -> bool:
         if growth.configs and len(self._catalog) + self._pending_configs + growth.configs > self._max_configs:
             return False
         size = self._catalog.stored_bytes + self._pending_bytes + growth.size
-        return not growth.size or size <= self._max_bytes
+        return not growth.size or size <= max_bytes
 
     def _record_changes(self, changes: Sequence[RecordChange]) -> None:
         note_effect()

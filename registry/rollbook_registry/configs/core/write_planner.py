@@ -60,14 +60,6 @@ class WritePlan(NamedTuple, Generic[T]):
     result: T
 
 
-class NoRoom(Exception):  # noqa: N818  # used for control flow in the writer
-    """The change would exceed the limit on the total size of all configurations."""
-
-    def __init__(self, missing_bytes: int) -> None:
-        super().__init__(missing_bytes)
-        self.missing_bytes = missing_bytes
-
-
 class ConfigPlanner:
     """Plans changes against the current state of the catalog.
 
@@ -295,7 +287,7 @@ class ConfigPlanner:
         # Publishing the same content again changes nothing, unless it repairs the stored copy.
         if current is not None and _is_same(current.record, record) and self._catalog.has_stored_content(key):
             return [], current
-        self._check_limits(key, current, record.size)
+        self._check_limits(key, current)
         changes = self._plan_replacement(key, current, record, text)
         is_replaced = key.gray == FORMAL and before is not None and (before.rollout or before.md5 != text.md5)
         if is_replaced and self._catalog.may_have_releases(key.config):
@@ -382,7 +374,7 @@ class ConfigPlanner:
             record = self._catalog.find_record(key)
             return StoredConfig(key, record, b"") if record is not None else None
 
-    def _check_limits(self, key: VersionKey, current: StoredConfig | None, size: int) -> None:
+    def _check_limits(self, key: VersionKey, current: StoredConfig | None) -> None:
         if key.gray != FORMAL and current is None:
             count = len(self._catalog.gray_versions(key.config))
             if count >= MAX_GRAY_VERSIONS:
@@ -396,9 +388,6 @@ class ConfigPlanner:
                 "--max-configs",
                 self._max_configs,
             )
-        missing = self._catalog.stored_bytes + size - self._max_bytes
-        if missing > 0:
-            raise NoRoom(missing)
 
     def _plan_replacement(
         self, key: VersionKey, current: StoredConfig | None, record: ConfigRecord, text: ConfigText | None

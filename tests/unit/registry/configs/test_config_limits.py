@@ -11,6 +11,8 @@ from tests.support.configs.config_center import ALICE, KEY, open_config_center
 from tests.support.registry.peak_memory import make_content
 
 from rollbook.errors import Problem
+from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_registry.configs.core import rollback_reserve
 from rollbook_registry.configs.core.records import BETA, ConfigText, GrayRule, pack_content
 from rollbook_registry.configs.core.size_accounting import RECORD_BYTES
 from rollbook_registry.configs.core.write_request import ConfigDetails, ConfigWrite
@@ -97,3 +99,52 @@ def test_escaping_never_inflates_content_by_more_than_base64_does(alphabet, size
     stored = msgspec.json.encode(pack_content(content))
     assert len(stored) <= size * 4 / 3 + 64
     assert msgspec.json.decode(stored, type=ConfigText).content == content
+
+
+OPERATOR = ALICE._replace(source="configmap shop/orders")
+CANARY = GrayRule(ips=("127.0.0.1",))
+WIDER = GrayRule(ips=("127.0.0.1", "127.0.0.2"))
+FULL_BYTES = 20_000
+
+
+@pytest.fixture
+async def full(tmp_path):
+    """A registry without a free byte, in which a bad version has replaced `CONTENT`."""
+    async with open_config_center(tmp_path, max_config_bytes=FULL_BYTES) as center:
+        for content in (CONTENT, b"bad"):
+            await center.writer.publish(KEY, content, author=OPERATOR)
+        await center.writer.publish(KEYS[1], b"gray", author=ALICE, gray=BETA, rule=CANARY)
+        free = FULL_BYTES - center.catalog.stored_bytes - RECORD_BYTES
+        await center.writer.publish(KEYS[0], b"x" * free, author=ALICE)
+        yield center
+
+
+@pytest.mark.parametrize("way", ["rollback", "publish", "batch", "gray release", "ConfigMap rollout"])
+async def test_every_way_back_works_at_the_size_limit(full, way):
+    writer = full.writer
+    if way == "rollback":
+        await writer.roll_back(KEY, 1, author=OPERATOR)
+    elif way == "publish":
+        await writer.publish(KEY, CONTENT, author=OPERATOR)
+    elif way == "batch":
+        await writer.write_all([ConfigWrite(KEYS[2], b"purged"), ConfigWrite(KEY, CONTENT)], author=OPERATOR)
+    elif way == "gray release":
+        await writer.publish(KEY, CONTENT, author=OPERATOR, gray=BETA, rule=CANARY)
+        await writer.change_rule(KEY, BETA, WIDER, author=OPERATOR)
+        await writer.promote(KEY, BETA, author=OPERATOR)
+    else:
+        steps = [("running", GrayRule()), ("running", CANARY), ("running", WIDER), ("promoted", GrayRule())]
+        for state, rule in steps:
+            update = RolloutUpdate(state=state, configs=[], percent=len(rule.ips), targets=list(rule.ips))
+            await writer.update_rollout({KEY: CONTENT}, update, rule, author=OPERATOR)
+    assert full.catalog.find_config(KEY).content == CONTENT
+    with pytest.raises(Problem, match="--max-config-bytes"):
+        await writer.publish(KEY, CONTENT + b"new", author=OPERATOR)
+    assert await writer.delete(KEYS[1], author=ALICE, gray=BETA)
+
+
+async def test_the_reserve_for_rollbacks_is_bounded(full, monkeypatch):
+    monkeypatch.setattr(rollback_reserve, "MIN_RESERVE_BYTES", 5000)
+    rollbacks = (full.writer.roll_back(KEY, version, author=OPERATOR) for version in (1, 2) * 10)
+    await asyncio.gather(*rollbacks, return_exceptions=True)
+    assert FULL_BYTES < full.catalog.stored_bytes <= FULL_BYTES + 5000

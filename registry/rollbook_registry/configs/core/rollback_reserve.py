@@ -1,0 +1,53 @@
+"""Space beyond ``--max-config-bytes`` that only a return to earlier content can use.
+
+A rollback adds a version, so it needs space like any other publish. It is recognized by its content, because
+Nacos clients, ConfigMaps, and rollouts go back by publishing the earlier content again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook_registry.configs.core.records import PROPOSAL, ConfigChange, VersionKey
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rollbook_registry.configs.core.catalog import ConfigCatalog
+    from rollbook_registry.configs.core.records import ConfigRecord
+    from rollbook_registry.storage.core.record_kind import RecordChange
+
+RESERVE_SHARE: Final = 0.1
+MIN_RESERVE_BYTES: Final = 8 * 1024 * 1024
+"""Enough for a staged rollout of the largest ConfigMap, including its gray releases and history."""
+
+
+def find_rollback_reserve(catalog: ConfigCatalog, changes: Iterable[RecordChange], max_bytes: int) -> int:
+    """Return the number of bytes by which the changes can exceed the limit.
+
+    One restored configuration qualifies a whole batch. A reverted ConfigMap can also bring back a deleted
+    key, whose history is the first thing that a full registry purges.
+    """
+    for change in changes:
+        if isinstance(change, ConfigChange) and _is_rollback(catalog, change.key, change.record):
+            return max(MIN_RESERVE_BYTES, int(max_bytes * RESERVE_SHARE))
+    return 0
+
+
+def _is_rollback(catalog: ConfigCatalog, key: VersionKey, record: ConfigRecord | None) -> bool:
+    current = catalog.find_record(key)
+    # A change to the state of a rollout rewrites the record without creating a version.
+    if record is None or record.is_deleted or (current is not None and current.version == record.version):
+        return False
+    if key.gray == PROPOSAL:
+        return False
+    if record.restored_version:
+        return True
+    served: list[ConfigRecord | None] = []
+    if current is None or current.md5 != record.md5:
+        served += catalog.history(key)
+    regular = VersionKey(key.config)
+    if key != regular:
+        # Every step of a rollout that leads back to a regular version qualifies, not only the first.
+        served += [catalog.find_record(regular), *catalog.history(regular)]
+    return any(earlier is not None and earlier.md5 == record.md5 for earlier in served)
