@@ -46,7 +46,8 @@ class NacosSettings(SettingsGroup):
     max_nacos_updates: int = setting(
         10_000,
         "Maximum number of overrides created by updating an instance's weight, metadata, or enabled flag "
-        "through the Nacos API. Each such override is deleted one minute after its instance is removed.",
+        "through the Nacos API. Each such override is deleted one minute after its instance is removed. "
+        "Updates that take an instance out of service can exceed the limit.",
         minimum=0,
         maximum=1_000_000,
         formula="Set this to the number of instances that Nacos clients register.",

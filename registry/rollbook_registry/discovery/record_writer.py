@@ -240,7 +240,7 @@ class RecordWriter:
             CURRENT_IDENTITY.get(), ref, stored, service_roles=self._service_roles, only_enabled=only_enabled
         )
 
-    def check_native_override(self, ref: EntryRef) -> None:
+    def check_native_override(self, ref: EntryRef, wanted: Override) -> None:
         """Limit the overrides that pods and users create. Unlike Nacos updates, these do not expire."""
         identity = CURRENT_IDENTITY.get()
         if identity.role not in {Role.POD, Role.USER}:
@@ -251,8 +251,11 @@ class RecordWriter:
         # Replacing a Nacos update counts as a creation, because it frees a slot of --max-nacos-updates.
         if ref in overrides and overrides[ref].reason != NACOS_OVERRIDE_REASON:
             return
+        limit = MAX_CLIENT_OVERRIDES + self._catalog.quotas.count_reserved_overrides(ref, wanted)
+        if len(overrides) < limit:
+            return
         role = _format_override_author().partition(":")[0]
-        if sum(override_creator_role(each) == role for each in overrides.values()) >= MAX_CLIENT_OVERRIDES:
+        if sum(override_creator_role(each) == role for each in overrides.values()) >= limit:
             raise Problem(
                 "limit_reached",
                 f"{role}s have reached their limit of {MAX_CLIENT_OVERRIDES} overrides; delete unused "
@@ -289,7 +292,7 @@ class RecordWriter:
         before = stored or Override()
         only_enabled = (wanted.weight, wanted.metadata) == (before.weight, before.metadata)
         self.check_may_override(ref, stored, only_enabled=only_enabled)
-        self._catalog.quotas.check_override_limits(stored, wanted)
+        wanted = self._catalog.quotas.fit_override(ref, before, wanted)
         author, reason, now = _format_override_author(), wanted.reason, time.time()
         is_user = CURRENT_IDENTITY.get().role is Role.USER
         if is_user and not self._service_roles and has_administrator_values(before):

@@ -13,6 +13,8 @@ from collections import Counter
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from rollbook.errors import Problem
 from rollbook.model import Entry, limits
 from rollbook_common.kubernetes.nacos_pods import is_pod_report
@@ -25,10 +27,12 @@ from rollbook_registry.naming.model.metadata_size import (
     override_size,
     settings_size,
 )
+from rollbook_registry.naming.model.overrides import stops_traffic
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
+    from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook.model.records import ServiceSettings
     from rollbook_registry.naming.model.record_kinds import Namespace, Override
@@ -40,6 +44,9 @@ if TYPE_CHECKING:
 _MAX_INSTANCE_METADATA: Final = (
     limits.MAX_METADATA_BYTES * WIDE_CHARACTER_BYTES + limits.MAX_METADATA_PAIRS * METADATA_PAIR_BYTES
 )
+
+_OFFLINE_HEADROOM: Final = 1.1
+"""The factor by which a write can exceed a metadata quota if it also takes an instance out of service."""
 
 _METADATA_FLAG: Final = "--max-metadata-bytes"
 _SHARE_FLAG: Final = "--ownerless-share"
@@ -114,7 +121,7 @@ class QuotaChecks:
         for entry in filterfalse(is_pod_report, entries) if is_client_lease_id(id_) else entries:
             is_known = self._is_known_instance(id_, entry)
             replaces = is_known and not self._is_duplicate_entry(id_, entry)
-            more = self._metadata_growth(entry) if replaces else metadata_size(entry.metadata)
+            more = self._metadata_growth(id_, entry) if replaces else metadata_size(entry.metadata)
             demand[_METADATA] += more
             if not entry.owner:
                 demand[_PODLESS_METADATA] += more
@@ -188,17 +195,38 @@ class QuotaChecks:
         more = max(0, settings_size(settings) - settings_size(known))
         self.check_demand(Counter({_METADATA: more, _PODLESS_METADATA: more}), trusted=trusted)
 
-    def check_override_limits(self, stored: Override | None, wanted: Override) -> None:
-        """Raise ``limit_reached`` if the change would exceed the quota for override metadata.
+    def fit_override(self, ref: EntryRef, stored: Override, wanted: Override) -> Override:
+        """Return the override to store, or raise ``limit_reached`` if its metadata exceeds the quota.
 
         Overrides are stored even for instances that do not exist. They have their own quota so that they
         cannot block registrations.
         """
-        used = self._durable_records.override_metadata_size
+        used, limit = self._durable_records.override_metadata_size, self.limits.max_metadata
         more = max(0, override_size(wanted) - override_size(stored))
-        _check_quota(
-            "bytes of metadata in overrides", used, more, self.limits.max_metadata, flags=(_METADATA_FLAG,)
-        )
+        listed = self._find_listed(ref)
+        if used + more > limit and listed is not None and (stops_traffic(wanted) or stops_traffic(stored)):
+            # Nacos clients repeat an instance's metadata when they take it offline or bring it back. Callers
+            # see the same instance if the repeated pairs are not stored.
+            needed = {
+                name: value
+                for name, value in wanted.metadata.items()
+                if name in stored.metadata or listed.metadata.get(name) != value
+            }
+            wanted = msgspec.structs.replace(wanted, metadata=needed)
+            more = max(0, override_size(wanted) - override_size(stored))
+            if used + more <= limit * _OFFLINE_HEADROOM:
+                return wanted
+        _check_quota("bytes of metadata in overrides", used, more, limit, flags=(_METADATA_FLAG,))
+        return wanted
+
+    def count_reserved_overrides(self, ref: EntryRef, wanted: Override) -> int:
+        """Return how far this write can exceed a limit on the number of overrides.
+
+        There is room to take every instance out of service. The room is finite because an override can
+        outlive its instance.
+        """
+        is_registered = group_key(ref) in self._groups
+        return self.limits.max_instances if is_registered and stops_traffic(wanted) else 0
 
     @contextlib.contextmanager
     def use_namespace_quotas(self, namespaces: Mapping[str, Namespace]) -> Iterator[None]:
@@ -234,12 +262,32 @@ class QuotaChecks:
             and not (namespaces and any(entry.namespace in namespaces for entry in entries))
         )
 
-    def _metadata_growth(self, entry: Entry) -> int:
-        service = self._services.get(entry.service_key)
-        listed = service.instances.get(entry.ref.key) if service is not None else None
-        if listed is None or listed.metadata == entry.metadata:
+    def _find_listed(self, ref: EntryRef) -> Instance | None:
+        service = self._services.get(ref.service_key)
+        return service.instances.get(ref.key) if service is not None else None
+
+    def _metadata_growth(self, id_: LeaseId, entry: Entry) -> int:
+        ref = entry.ref
+        group = self._groups.get(group_key(ref))
+        if group is None:
             return 0
-        return max(0, metadata_size(entry.metadata) - metadata_size(listed.metadata))
+        # The listed instance is no baseline, because an override or the operator can change its metadata.
+        previous = [
+            other.entry.metadata
+            for other in group.entries
+            if other.ref == ref and (entry.owner or self._is_replaced_by(id_, other))
+        ]
+        if not previous or entry.metadata in previous or self._find_listed(ref) is None:
+            return 0
+        more = max(0, metadata_size(entry.metadata) - max(map(metadata_size, previous)))
+        return 0 if stops_traffic(entry) and self._has_offline_headroom(entry, more) else more
+
+    def _has_offline_headroom(self, entry: Entry, more: int) -> bool:
+        totals, limit = self._services.totals, self.limits.max_metadata * _OFFLINE_HEADROOM
+        more += self._durable_records.service_metadata_size
+        if not entry.owner and totals.ownerless_metadata + more > limit * self.limits.ownerless_share:
+            return False
+        return totals.metadata + more <= limit
 
     def _is_known_instance(self, id_: LeaseId, entry: Entry) -> bool:
         """Return whether the instance already counts toward the quotas."""

@@ -25,7 +25,8 @@ from rollbook_registry.naming.model.leases import (
     make_entry_record,
     make_lease_write,
 )
-from rollbook_registry.naming.model.merge import ListedInstance, make_instance
+from rollbook_registry.naming.model.merge import ListedInstance, group_key, make_instance
+from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:
     from rollbook.model import Entry, EntryRef, Instance
@@ -140,5 +141,8 @@ class SingleEntryCommands:
         instance = make_instance(lease_entry, alive=lease_entry.alive)
         if self._durable_records.overrides:
             instance = self._durable_records.override_instance(key, instance)
+            if instance.metadata is not lease_entry.entry.metadata:
+                added = metadata_size(instance.metadata) - metadata_size(lease_entry.entry.metadata)
+                self._groups.exclude_override_size(group_key(lease_entry.ref), added)
         self._groups.add_merged_entry(lease_entry, instance)
         return instance

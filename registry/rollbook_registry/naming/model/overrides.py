@@ -12,7 +12,7 @@ import msgspec
 from rollbook.model import EntryRef
 
 if TYPE_CHECKING:
-    from rollbook.model import Instance
+    from rollbook.model import Entry, Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook.model.records import Override
 
@@ -27,6 +27,11 @@ def instance_ref(service: ServiceKey, instance: Instance) -> EntryRef:
         cluster=instance.cluster,
         owner=instance.owner,
     )
+
+
+def stops_traffic(values: Entry | Override) -> bool:
+    """Return whether a registration or an override takes its instance out of service."""
+    return values.enabled is False or values.weight == 0
 
 
 def apply_override(instance: Instance, override: Override) -> Instance:

@@ -86,6 +86,8 @@ class EntryGroups:
         self.nacos_pods = NacosPodIndex()
         self.silent_pods: dict[str, float] = {}
         self.departures: deque[_Departure] = deque(maxlen=MAX_DEPARTURES)
+        self.override_sizes: dict[GroupKey, int] = {}
+        """The bytes of metadata that overrides add to the instances of each group."""
 
     def __contains__(self, key: GroupKey) -> bool:
         return key in self._groups
@@ -138,6 +140,17 @@ class EntryGroups:
         ref = lease_entry.ref
         del self._groups[ref]
         self._unindex_address(ref.ip, ref)
+        if self.override_sizes:
+            self.exclude_override_size(ref, 0)
+
+    def exclude_override_size(self, key: GroupKey, size: int) -> None:
+        """Keep the metadata that overrides add to a group out of the totals, since it has its own quota."""
+        more = size - self.override_sizes.pop(key, 0)
+        if size:
+            self.override_sizes[key] = size
+        self._totals.metadata -= more
+        if not is_pod_group(key):
+            self._totals.ownerless_metadata -= more
 
     def clear_listed(self, key: GroupKey) -> None:
         group = self.get(key)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook_registry.naming.model.events import Event, ServiceChanged, ServiceRemoved
+from rollbook_registry.naming.model.metadata_size import metadata_size
 from rollbook_registry.naming.state.pod_instances import follow_pod
 
 if TYPE_CHECKING:
@@ -79,10 +80,16 @@ class InstanceLists:
         yield from self._groups.merge_pending(now, self._adjust_merged)
 
     def _adjust_merged(self, key: GroupKey, merged: ListedInstances) -> ListedInstances:
-        records = self._durable_records
-        if self._groups.nacos_pods.by_address:
-            return follow_pod(self._groups, key, merged, records.apply_overrides)
-        return records.apply_overrides(merged) if records.overrides else merged
+        records, groups = self._durable_records, self._groups
+        if groups.nacos_pods.by_address:
+            listed = follow_pod(groups, key, merged, records.apply_overrides)
+        else:
+            listed = records.apply_overrides(merged) if records.overrides else merged
+        had_override = groups.override_sizes and key in groups.override_sizes
+        if had_override or (records.override_metadata_size and listed != merged):
+            registered = follow_pod(groups, key, merged, lambda unchanged: unchanged)
+            groups.exclude_override_size(key, _measure_metadata(listed) - _measure_metadata(registered))
+        return listed
 
     def update_service(
         self, service_key: ServiceKey, put: Sequence[Instance], drop: Sequence[InstanceKey], now: float
@@ -129,3 +136,7 @@ class InstanceLists:
         self._services.remove_service(key)
         self._empty_services.pop(key, None)
         self._events.append(ServiceRemoved(key))
+
+
+def _measure_metadata(listed: ListedInstances) -> int:
+    return sum(metadata_size(one.instance.metadata) for one in listed)

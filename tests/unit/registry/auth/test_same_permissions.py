@@ -251,13 +251,15 @@ async def test_users_can_create_a_limited_number_of_overrides(start, monkeypatch
     probe = await start_probe(start, service_roles=service_roles)
     for name, request in (("orders", REGISTER), ("orders", OFFLINE), ("NAME", REGISTER)):
         assert await probe.is_allowed("editor", request, name)
-    for method, path, body in (OFFLINE, SET_WEIGHT):
+    method, path, body = SET_WEIGHT
+    for _ in range(2):
         status, _, _ = await probe.registry.request(method, path, json=body, token=probe.tokens["editor"])
         assert status == 429
         # A Nacos update has its own limit, and cannot be converted into a lasting override.
         assert await probe.is_allowed("editor", GO_OFFLINE[1], "NAME")
     assert await probe.is_allowed("editor", SET_WEIGHT, "orders")
-    assert await probe.is_allowed("root", OFFLINE, "NAME")
+    assert await probe.is_allowed("editor", OFFLINE, "NAME")
+    assert await probe.is_allowed("root", SET_WEIGHT, "other")
 
 
 async def test_nacos_update_does_not_make_an_override_expire(start):

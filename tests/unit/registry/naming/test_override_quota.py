@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
+from rollbook.model.identifiers import ServiceKey
+
 LIMIT = 1024 * 1024
 METADATA = {f"key-{n}": "" for n in range(1000)}
 FITTING = 7
@@ -52,3 +56,73 @@ async def test_stored_overrides_count_toward_the_limit_after_a_restart(start):
     registry = await start(max_metadata_bytes=LIMIT)
     problem = await registry.problem("PUT", override_path(80), json={"metadata": METADATA})
     assert problem["code"] == "limit_reached"
+
+
+async def send_nacos(registry, method, port=80, metadata=METADATA, api="v1", **fields):
+    path = f"/nacos/{api}/ns/instance?serviceName=orders&ip=127.0.0.1&port={port}"
+    return (await registry.exchange(method, path, data={"metadata": json.dumps(metadata), **fields}))[0]
+
+
+def describe_instance(registry, port=80):
+    """Return whether an instance receives traffic, and its metadata."""
+    service = registry.catalog.get_service(ServiceKey("public", "DEFAULT_GROUP", "orders"))
+    [instance] = [one for one in service.instances.values() if one.port == port]
+    return instance.enabled and instance.weight > 0, instance.metadata
+
+
+@pytest.mark.parametrize(
+    ("method", "api", "fields"),
+    [
+        ("PUT", "v1", {"enabled": "false"}),
+        ("PATCH", "v1", {"enabled": "false"}),
+        ("PUT", "v2", {"weight": "0"}),
+        ("PUT", "v3/admin", {"enabled": "false"}),
+    ],
+)
+async def test_an_instance_goes_offline_and_returns_at_a_full_quota(start, method, api, fields):
+    registry = await fill_overrides(start)
+    await send_nacos(registry, "POST")
+    used = registry.catalog.durable_records.override_metadata_size
+    assert await send_nacos(registry, method, api=api, **fields) == 200
+    assert describe_instance(registry) == (False, METADATA)
+    assert await send_nacos(registry, method, api=api, enabled="true") == 200
+    assert describe_instance(registry) == (True, METADATA)
+    assert registry.catalog.durable_records.override_metadata_size == used
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"], ids=["update", "registration"])
+async def test_going_offline_can_add_a_bounded_amount_of_metadata(start, method):
+    registry = await start(max_metadata_bytes=LIMIT)
+    for port in (*range(1, FITTING + 1), 80, 81):
+        await send_nacos(registry, "POST", port, {})
+        assert await send_nacos(registry, method, port) == (200 if port <= FITTING else 429)
+    assert await send_nacos(registry, method, enabled="false") == 200
+    assert describe_instance(registry) == (False, METADATA)
+    assert await send_nacos(registry, method, 81, enabled="false") == 429
+    assert await send_nacos(registry, method, 81, {}, enabled="false") == 200
+
+
+async def test_registered_instances_go_offline_beyond_the_number_of_nacos_updates(start):
+    registry = await start(max_nacos_updates=1)
+    await send_nacos(registry, "POST")
+    assert await send_nacos(registry, "PUT", 1) == 200
+    assert await send_nacos(registry, "PUT", 2, enabled="false") == 429
+    assert await send_nacos(registry, "PUT", enabled="false") == 200
+    assert describe_instance(registry) == (False, METADATA)
+
+
+async def test_overrides_do_not_count_toward_the_quota_of_instances(start):
+    registry = await start()
+    totals, one_pair = registry.catalog.services.totals, 130
+    for method, metadata, expected in (
+        ("POST", {"a": "1"}, one_pair),
+        ("PUT", {"a": "", "b": "2"}, one_pair),
+        ("DELETE", {}, 0),
+        ("POST", {"a": "1"}, one_pair),
+        ("POST", {"a": "1", "b": "2"}, 2 * one_pair),
+        ("PUT", {}, 2 * one_pair),
+        ("DELETE", {}, 0),
+    ):
+        assert await send_nacos(registry, method, metadata=metadata) == 200
+        assert (totals.metadata, totals.ownerless_metadata) == (expected, expected)
+    assert not registry.catalog.groups.override_sizes

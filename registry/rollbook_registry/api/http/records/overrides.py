@@ -165,7 +165,7 @@ class OverridesApi:
         override = Override(**msgspec.structs.asdict(wanted))
         check_override(override)
         precondition = await read_precondition(request, ref.service_key)
-        self._record_writer.check_native_override(ref)
+        self._record_writer.check_native_override(ref, override)
         await self._record_writer.write_override(ref, override, precondition=precondition)
         return self._make_override_response(ref)
 
@@ -193,7 +193,7 @@ class OverridesApi:
         body = await request.read_limited(MAX_BODY_BYTES, describe_limits(ReasonBody))
         reason = decode_json_body(body, ReasonBody).reason if body else ""
         check_length(reason, "reason")
-        self._record_writer.check_native_override(ref)
+        self._record_writer.check_native_override(ref, Override(enabled=False))
         await self._record_writer.update_override(
             ref, lambda known: msgspec.structs.replace(known, enabled=False, reason=reason)
         )

@@ -49,7 +49,8 @@ class InstanceOverrides:
         if self._count is None:
             self._count = len(self._find_nacos_overrides())
         known = self._registry.catalog.durable_records.overrides.get(ref)
-        if known is None and self._count >= self._max_overrides:
+        reserved = self._registry.catalog.quotas.count_reserved_overrides(ref, change(Override()))
+        if known is None and self._count >= self._max_overrides + reserved:
             raise over_limit(
                 f"cannot update more instances through the Nacos API: {self._count} already have updates, "
                 "which is the limit",
