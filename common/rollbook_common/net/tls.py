@@ -6,8 +6,9 @@ import logging
 import re
 import ssl
 import threading
+import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from rollbook.errors import Problem
 from rollbook_common.files.text_encoding import detect_encoding
@@ -25,6 +26,53 @@ MAX_READ_ATTEMPTS: Final = 3
 ACCEPTED_CA: Final = "the path to a PEM certificate file, or PEM-encoded certificates"
 
 _CERTIFICATE_REGEX: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+
+
+class ValidityPeriod(NamedTuple):
+    """The Unix times between which a certificate is valid."""
+
+    start: float
+    end: float
+
+    def find_fault(self, now: float) -> str:
+        if now >= self.end:
+            return "the certificate or its issuer has expired"
+        if now < self.start:
+            return "the certificate or its issuer is not valid yet"
+        return ""
+
+
+def read_validity_period(chain: bytes) -> ValidityPeriod:
+    """Return when both a certificate and the intermediate that issued it are valid.
+
+    The rest of the chain is ignored, because clients can often bypass an expired root or cross-signature.
+
+    Raises:
+        ValueError: a certificate is missing, truncated, or damaged.
+    """
+    from cryptography import x509  # noqa: PLC0415  # not installed with the sidecar
+
+    leaf, *others = x509.load_pem_x509_certificates(chain)
+    if chain.count(b"-----BEGIN CERTIFICATE-----") > 1 + len(others):
+        raise ValueError("a certificate is truncated")
+    start, end = leaf.not_valid_before_utc, leaf.not_valid_after_utc
+    issuers = [other for other in others if other.subject == leaf.issuer and other.subject != other.issuer]
+    if issuers:
+        start = max(start, min(issuer.not_valid_before_utc for issuer in issuers))
+        end = min(end, max(issuer.not_valid_after_utc for issuer in issuers))
+    return ValidityPeriod(start.timestamp(), end.timestamp())
+
+
+def find_ca_date_fault(context: ssl.SSLContext, now: float) -> str:
+    """Return a reason if none of the CAs that a client trusts is valid, and otherwise an empty string."""
+    cas = context.get_ca_certs()
+    if not cas or len(cas) < context.cert_store_stats()["x509"]:
+        return ""  # Python does not expose the dates of a trusted certificate that is not a CA.
+    for ca in cas:
+        start, end = (ssl.cert_time_to_seconds(str(ca[field])) for field in ("notBefore", "notAfter"))
+        if start <= now < end:
+            return ""
+    return "every CA has expired or is not valid yet"
 
 
 def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext] | None:
@@ -47,7 +95,10 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
         raise _unusable_ca_problem(field, "the inline PEM data", "it contains no certificates")
     path = Path(ca)
     return load_certificate_file(
-        path, field, load=lambda: make_client_context(read_certificates(path))
+        path,
+        field,
+        load=lambda: make_client_context(read_certificates(path)),
+        find_date_fault=find_ca_date_fault,
     ).load_current
 
 
@@ -74,11 +125,18 @@ def read_certificates(path: Path) -> str:
     return "".join(found)
 
 
-def load_certificate_file(path: Path, field: str, *, load: Callable[[], T]) -> FileReloader[T]:
+def load_certificate_file(
+    path: Path,
+    field: str,
+    *,
+    load: Callable[[], T],
+    find_date_fault: Callable[[T, float], str] = lambda *_: "",
+) -> FileReloader[T]:
     """Load a certificate file, and return a reloader that calls ``load`` again when the file changes."""
     made = FileReloader(
         path,
         load=load,
+        find_date_fault=find_date_fault,
         on_failure=lambda error: log.warning(
             "cannot reload %s (%s): %s; continuing with the previous certificates", path, field, error
         ),
@@ -108,14 +166,24 @@ class FileReloader(Generic[T]):
             invalid.
         on_failure: called once each time the files change to an invalid state. The previous value remains in
             use.
+        find_date_fault: returns why a value is not valid at a Unix time, or an empty string. Such a value is
+            held back until it becomes valid or the previous value expires.
     """
 
-    def __init__(self, *files: Path, load: Callable[[], T], on_failure: Callable[[Exception], None]) -> None:
+    def __init__(
+        self,
+        *files: Path,
+        load: Callable[[], T],
+        on_failure: Callable[[Exception], None],
+        find_date_fault: Callable[[T, float], str] = lambda *_: "",
+    ) -> None:
         self._files = files
         self._load = load
         self._on_failure = on_failure
+        self._find_date_fault = find_date_fault
         self._file_versions: list[tuple[int, ...]] | None = None
         self._value: T | None = None
+        self._held_back: T | None = None
         self._lock = threading.Lock()
 
     def load_current(self) -> T:
@@ -128,7 +196,13 @@ class FileReloader(Generic[T]):
         with self._lock:
             if self._value is None or self._read_file_versions() != self._file_versions:
                 self._value = self._reload_files(self._value)
+            if self._held_back is not None and not self._find_reason_to_keep(self._value, self._held_back):
+                self._value, self._held_back = self._held_back, None
             return self._value
+
+    def _find_reason_to_keep(self, previous: T, new: T) -> str:
+        now = time.time()
+        return "" if self._find_date_fault(previous, now) else self._find_date_fault(new, now)
 
     def _read_file_versions(self) -> list[tuple[int, ...]]:
         return [_read_file_version(file) for file in self._files]
@@ -139,8 +213,13 @@ class FileReloader(Generic[T]):
             found = self._load_or_error()
             if self._read_file_versions() == self._file_versions:
                 break  # a change during the read could have produced a mismatched certificate and key
+        self._held_back = None
         if not isinstance(found, Exception):
-            return found
+            reason = "" if previous is None else self._find_reason_to_keep(previous, found)
+            if not reason:
+                return found
+            self._held_back = found
+            found = ValueError(reason)
         if previous is None:
             raise found
         self._on_failure(found)

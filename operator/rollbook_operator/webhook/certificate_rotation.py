@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 import structlog
 
 from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
+from rollbook_common.net.tls import read_validity_period
 from rollbook_operator import retry
 from rollbook_operator.webhook import certificates
 from rollbook_operator.webhook.certificates import CertificateBundle
@@ -108,6 +109,10 @@ class CertificateManager:
         if bundle is None:
             raise ValueError(f"the Secret {self._secret} must contain ca.crt, tls.crt and tls.key")
         fault = certificates.find_certificate_fault(bundle, name=self._name, now=self._now(), provided=True)
+        now = self._now()
+        if not fault and self.served is not None and now < certificates.certificate_expiry(self.served):
+            # This also raises for a damaged intermediate, which would corrupt the context that is in use.
+            fault = read_validity_period(bundle.certificate).find_fault(now.timestamp())
         if fault:
             raise ValueError(
                 f"the certificate in the Secret {self._secret} cannot be used for {self._name}: {fault}"

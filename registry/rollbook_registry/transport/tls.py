@@ -15,7 +15,7 @@ import structlog
 
 from rollbook.errors import Problem
 from rollbook_common.files.text_encoding import check_pem_encoding
-from rollbook_common.net.tls import FileReloader
+from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_certificates, read_validity_period
 from rollbook_registry.transport.sockets import detect_tls
 
 if TYPE_CHECKING:
@@ -56,7 +56,12 @@ class FingerprintedSSLContext(ssl.SSLContext):
 
 class ServerCertificate(NamedTuple):
     contexts: dict[tuple[str, ...], FingerprintedSSLContext]  # keyed by ALPN protocols
-    expires: float
+    validity: ValidityPeriod
+    chain: list[str]
+
+    @property
+    def expires(self) -> float:
+        return self.validity.end
 
 
 class ServerCertificateFiles:
@@ -68,6 +73,7 @@ class ServerCertificateFiles:
             key_file,
             load=self._load_server_certificate,
             on_failure=_log_certificate_failure,
+            find_date_fault=lambda certificate, now: certificate.validity.find_fault(now),
         )
         self._logged_as_expired: ServerCertificate | None = None
         self.get_server_certificate()
@@ -90,15 +96,17 @@ class ServerCertificateFiles:
         chain = _read_pem_file(CERTIFICATE_FLAG, self._certificate_file)
         try:
             leaf = x509.load_pem_x509_certificate(chain)
+            validity = read_validity_period(chain)
         except ValueError:
-            raise _make_certificate_error(
-                CERTIFICATE_FLAG, self._certificate_file, "no certificate found"
-            ) from None
+            has_certificate = b"BEGIN CERTIFICATE" in chain
+            reason = "a certificate is truncated or damaged" if has_certificate else "no certificate found"
+            raise _make_certificate_error(CERTIFICATE_FLAG, self._certificate_file, reason) from None
         _read_pem_file(KEY_FLAG, self._key_file)
         fingerprint = leaf.fingerprint(SHA256())
         found = ServerCertificate(
             {protocols: self._make_context(protocols, fingerprint) for protocols in (HTTP_1, HTTP_2)},
-            leaf.not_valid_after_utc.timestamp(),
+            validity,
+            find_certificates(chain),  # omits the private key if both are in one file
         )
         log.info(
             "certificate_read", file=str(self._certificate_file), expires=leaf.not_valid_after_utc.isoformat()

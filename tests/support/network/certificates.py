@@ -32,18 +32,21 @@ class Authority:
         self.file = directory / f"{name}.pem"
         self.file.write_text(self.pem)
 
-    def issue(self, *names: str, days: float = 10, into: Path | None = None) -> tuple[Path, Path]:
+    def issue(
+        self, *names: str, days: float = 10, age: float = 30, into: Path | None = None
+    ) -> tuple[Path, Path]:
         """Write a new certificate and key to ``tls.crt`` and ``tls.key``, and return their paths.
 
         Args:
             names: The DNS names and IP addresses to certify. Defaults to loopback.
             days: The remaining validity. A negative value produces an expired certificate.
+            age: The days since it became valid. A negative value produces one that is not valid yet.
             into: The output directory. Defaults to the CA's directory.
         """
         into = into or self._directory
         into.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = self._make_builder(_name("registry"), key.public_key(), days=days, ca=False)
+        builder = self._make_builder(_name("registry"), key.public_key(), days=days, age=age, ca=False)
         builder = builder.add_extension(
             x509.SubjectAlternativeName([_parse_alternative_name(name) for name in names or LOOPBACK]),
             critical=False,
@@ -78,7 +81,7 @@ class Authority:
         return strict_client_context(self.pem)
 
     def _make_builder(
-        self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *, days: float, ca: bool
+        self, subject: x509.Name, key: ec.EllipticCurvePublicKey, *, days: float, ca: bool, age: float = 30
     ) -> x509.CertificateBuilder:
         now = dt.datetime.now(dt.UTC)
         usage = x509.KeyUsage(
@@ -99,7 +102,7 @@ class Authority:
             .issuer_name(self._name)
             .public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - dt.timedelta(days=30))
+            .not_valid_before(now - dt.timedelta(days=age))
             .not_valid_after(now + dt.timedelta(days=days))
             .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
             .add_extension(usage, critical=True)

@@ -193,3 +193,12 @@ async def test_all_self_signed_certificates_in_a_bundle_are_trusted_and_no_other
             return True
 
     assert [await is_trusted(context) for context, _ in servers] == [True, True, False]
+
+
+def test_expired_ca_does_not_replace_a_valid_one(tmp_path):
+    old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
+    get_context = make_tls_context_factory(str(old.file), "--registry-ca")
+    write(old.file, new.reissue(days=-1), 1)
+    assert subjects(get_context()) == ["old"]
+    write(old.file, old.reissue(days=-1) + new.pem, 2)
+    assert sorted(subjects(get_context())) == ["new", "old"]

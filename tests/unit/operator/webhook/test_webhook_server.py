@@ -376,6 +376,17 @@ async def test_invalid_provided_certificate_is_reported(
     assert (manager.served, manager.trusted) == (None, False)
 
 
+async def test_provided_certificate_is_not_replaced_by_a_future_one(kube, kube_server, configuration, clock):
+    put_secret(kube_server, certificates.create_bundle(name=NAME, now=START, previous=None))
+    manager = make_manager(kube, clock, provided=True)
+    await manager.update_certificate()
+    put_secret(
+        kube_server, certificates.create_bundle(name=NAME, now=START + dt.timedelta(days=1), previous=None)
+    )
+    with pytest.raises(ValueError, match="not valid yet"):
+        await manager.update_certificate()
+
+
 async def test_secret_is_owned_by_the_service_account(kube_server, configuration, clock):
     token = Key("a").token(account="rollbook/rollbook-webhook")
     owner = {"apiVersion": "v1", "kind": "ServiceAccount", "name": "rollbook-webhook", "uid": "account-uid"}

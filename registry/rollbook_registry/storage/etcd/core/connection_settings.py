@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import dataclasses
 import errno
 import ssl
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
 from rollbook.backoff import compute_backoff
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, check_pem_encoding, read_text
-from rollbook_common.net.tls import FileReloader
+from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_ca_date_fault, read_validity_period
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 
 if TYPE_CHECKING:
@@ -50,6 +51,15 @@ class EtcdAccess:
         return (password, BYTE_ORDER_MARK + password) if marked else (password,)
 
 
+class _ClientTls(NamedTuple):
+    context: ssl.SSLContext
+    validity: ValidityPeriod | None  # of the client certificate
+
+    def find_date_fault(self, now: float) -> str:
+        fault = "" if self.validity is None else self.validity.find_fault(now)
+        return fault or find_ca_date_fault(self.context, now)
+
+
 class EtcdTlsContext:
     """A TLS context that is reloaded whenever one of its certificate files changes."""
 
@@ -59,24 +69,29 @@ class EtcdTlsContext:
             path for path in (access.ca_file, access.certificate_file, access.key_file) if path is not None
         ]
         self._context = FileReloader(
-            *self._files, load=self._load_tls_context, on_failure=_log_unusable_etcd_certificate
+            *self._files,
+            load=self._load_tls_context,
+            on_failure=_log_unusable_etcd_certificate,
+            find_date_fault=_ClientTls.find_date_fault,
         )
 
     def get_tls_context(self) -> ssl.SSLContext:
         """Return the most recent valid context. Raise `OSError` if the files have never been usable."""
-        return self._context.load_current()
+        return self._context.load_current().context
 
-    def _load_tls_context(self) -> ssl.SSLContext:
+    def _load_tls_context(self) -> _ClientTls:
         access = self._access
         for file in self._files:
             check_pem_encoding(file)
         context = ssl.create_default_context(
             cafile=str(access.ca_file) if access.ca_file is not None else None
         )
+        validity = None
         if access.certificate_file is not None:
-            # The empty password keeps OpenSSL from prompting for one on the terminal.
-            context.load_cert_chain(access.certificate_file, access.key_file, password="")
-        return context
+            context.load_cert_chain(access.certificate_file, access.key_file, password=_reject_encrypted_key)
+            with contextlib.suppress(ValueError):  # OpenSSL accepts more formats than this parser does
+                validity = read_validity_period(access.certificate_file.read_bytes())
+        return _ClientTls(context, validity)
 
     def check_certificate_files(self) -> None:
         try:
@@ -88,6 +103,11 @@ class EtcdTlsContext:
                 f"cannot load {named} ({error}): --etcd-ca-file, --etcd-certificate-file, and "
                 "--etcd-key-file must be matching PEM files",
             ) from error
+
+
+def _reject_encrypted_key() -> str:
+    """Keep OpenSSL from prompting for a password on the terminal."""
+    raise OSError("the private key is encrypted; decrypt it with `openssl pkey`")
 
 
 def _log_unusable_etcd_certificate(error: Exception) -> None:
