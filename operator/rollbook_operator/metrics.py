@@ -82,6 +82,10 @@ class OperatorMetrics:
             "rollbook_operator_registry_connected",
             "1 if the operator has an active session with the registry",
         )
+        self.ca_expiry = gauge(
+            "rollbook_operator_ca_expiry_timestamp_seconds",
+            "Unix time at which the CA of the registry's certificate expires, or 0 if the CA is unknown",
+        )
         self.epoch = gauge(
             "rollbook_operator_epoch", "The operator's epoch, which is the transition count of its Lease"
         )

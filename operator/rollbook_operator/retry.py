@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from http import HTTPStatus
 from typing import Final
 
 import aiohttp
@@ -16,6 +17,15 @@ MAX_DELAY: Final = 10.0
 
 API_ERRORS: Final = (KubeError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
 """Errors that an API server request can raise. ``ValueError`` means that the response was not valid JSON."""
+
+
+def is_pod_gone(error: Exception) -> bool:
+    """Return whether a patch that names a pod's UID failed because the pod was deleted or replaced."""
+    if not isinstance(error, KubeError):
+        return False
+    if error.status == HTTPStatus.UNPROCESSABLE_ENTITY:
+        return "metadata.uid" in str(error)  # admission policies deny requests with the same status
+    return error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}
 
 
 def retry_delay(failures: int) -> float:

@@ -170,6 +170,17 @@ CASES = {
         {"rollbook_operator_pods_without_configs{%s}": "1x90"},
         {"rollbook_operator_pods_without_configs{%s}": "1 0x90"},
     ),
+    "RollbookNotificationsFailing": (
+        {"rollbook_notifications_failing{%s}": "1x20", 'rollbook_notifications_failing{%s,pod="b"}': "0x20"},
+        {"rollbook_notifications_failing{%s}": "1x5 0x15"},
+    ),
+    "RollbookCaExpires": (
+        {"rollbook_operator_ca_expiry_timestamp_seconds{%s}": "1200000x90"},
+        {
+            "rollbook_operator_ca_expiry_timestamp_seconds{%s}": "1300000x90",
+            'rollbook_operator_ca_expiry_timestamp_seconds{%s,pod="standby"}': "0x90",
+        },
+    ),
     "RollbookWebhookDown": ({"up{%s}": "0x90"}, {"up{%s}": "0 1x90"}),
     "RollbookInjectionFails": (
         {'rollbook_webhook_reviews_total{%s,reason="failed"}': "0+1x90"},
@@ -321,6 +332,7 @@ async def test_replicas_export_alert_metrics_and_trigger_alerts_when_down(promet
         # These are exported only when backups are scheduled, which the tests of the schedule check.
         names -= {"rollbook_backup_last_success_timestamp_seconds", "rollbook_backup_interval_seconds"}
         assert len(names) >= len(REGISTRY_ALERTS) - 2
+        names.remove("rollbook_notifications_failing")  # exported only when notifications are enabled
         assert [name for name in names if not re.search(rf"^{name}(\{{.*\}})? ", text, re.MULTILINE)] == []
 
         targets = [replica.url.removeprefix("http://") for replica in three]

@@ -112,6 +112,14 @@ groups:
         annotations:
           summary: An import of durable records has not finished
           description: The store contains a mix of old and new records, and backups fail until the import finishes. If `rollbook-records import` is no longer running, run it again with the same input and options.
+      - alert: RollbookNotificationsFailing
+        expr: rollbook_notifications_failing{job="rollbook"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Notifications are being dropped
+          description: Run `rollbook doctor` to see why. The alert resolves when {{ $labels.instance }} delivers its next notification.
       - alert: RollbookServiceDown
         # Every replica reports the same outages, so aggregate them into one alert per Rollbook namespace.
         expr: max by (job, namespace, service_namespace) (rollbook_services_down{job="rollbook"}) > 0
@@ -227,6 +235,14 @@ groups:
         annotations:
           summary: ConfigMaps cannot be published
           description: Applications are not receiving the latest content of some ConfigMaps. Run `kubectl get events -A --field-selector reason=ConfigNotPublished` to see the reasons, or look for resource_event in the operator's logs.
+      - alert: RollbookCaExpires
+        expr: (rollbook_operator_ca_expiry_timestamp_seconds{job="rollbook-operator"} > 0) - time() < 14 * 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The CA of the registry's certificate expires in less than 14 days
+          description: Renew or replace the CA in the registry's TLS Secret, or clients will be unable to connect.
   - name: rollbook-webhook
     rules:
       - alert: RollbookWebhookDown

@@ -10,6 +10,7 @@ The annotations have their own prefix, because older operators reject a pod that
 from __future__ import annotations
 
 import base64
+import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_common.net.tls import find_certificates, make_client_context
@@ -82,3 +83,14 @@ def is_issued_by(chain: Sequence[str], cas: Sequence[str], now: float) -> bool:
         intermediates = [other for other in intermediates if other not in issuers]
         reached += issuers
     return False
+
+
+def find_ca_expiry(chain: Sequence[str], cas: Sequence[str]) -> float:
+    """Return the Unix time at which the CAs stop verifying a chain, or 0 if they did not issue it."""
+    from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
+
+    expiries = set()
+    for pem in (*chain[1:], *cas):
+        with contextlib.suppress(ValueError):
+            expiries.add(x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc.timestamp())
+    return max((expiry for expiry in expiries if is_issued_by(chain, cas, expiry - 1)), default=0.0)

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import STRATEGIC_MERGE_PATCH
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 from rollbook_operator import retry
 
@@ -25,11 +24,6 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.operator")
 
 PATCH_WORKERS: Final = 4
-
-FINAL_STATUSES: Final = frozenset(
-    {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY}
-)
-"""Statuses that are not retried, because they mean that the pod was deleted or replaced."""
 
 
 class _PendingPod(NamedTuple):
@@ -70,7 +64,7 @@ class ReadinessGates:
         try:
             await self._kube.request("PATCH", path, body=body, content_type=STRATEGIC_MERGE_PATCH)
         except retry.API_ERRORS as error:
-            if isinstance(error, KubeError) and error.status in FINAL_STATUSES:
+            if retry.is_pod_gone(error):
                 return True
             log.warning("gate_not_opened", pod=f"{pod.namespace}/{pod.name}", error=str(error) or repr(error))
             self._metrics.retries.labels("gate").inc()

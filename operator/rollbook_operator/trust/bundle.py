@@ -124,6 +124,7 @@ class TrustedCas(ObjectWatch):
         while len("".join(trusted)) > trusted_cas.MAX_BUNDLE_CHARS:
             trusted = trusted[:-1]  # the oldest CA comes last
         bundle = "".join(trusted)
+        self._metrics.ca_expiry.set(trusted_cas.find_ca_expiry(chain, trusted))
 
         # Store the bundle before delivering it. The operator and the bridge mount the ConfigMap, so it must
         # be current when the patch makes their kubelets refresh the volume.

@@ -14,11 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import ACCEPT_METADATA, MERGE_PATCH
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, SOURCE_ANNOTATION
 from rollbook_operator import retry
 from rollbook_operator.pods.pod_and_node_reader import PODS_PATH
-from rollbook_operator.pods.readiness_gates import FINAL_STATUSES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,6 +28,9 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.operator")
 
 PATCH_WORKERS: Final = 8
+
+RETRY_PAUSE: Final = 1.0
+"""Seconds that a worker pauses after a failed retry, which bounds the request rate for any number of pods."""
 
 
 class BundleDelivery:
@@ -42,6 +44,7 @@ class BundleDelivery:
         self._changed = asyncio.Event()
         # Serve the latest pod first, so that a pod that is starting does not wait for all the running ones.
         self._queue: asyncio.Queue[tuple[str, int]] = asyncio.LifoQueue()
+        self._retries: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
         self._queued_paths: dict[str, str] = {}  # keyed by pod UID
 
     def set_bundle(self, bundle: str) -> None:
@@ -58,7 +61,8 @@ class BundleDelivery:
     async def deliver_bundles(self) -> None:
         async with asyncio.TaskGroup() as group:
             for _ in range(PATCH_WORKERS):
-                group.create_task(self._patch_pods())
+                group.create_task(self._patch_pods(self._queue))
+                group.create_task(self._patch_pods(self._retries))
             while True:
                 await self._changed.wait()
                 self._changed.clear()
@@ -81,9 +85,9 @@ class BundleDelivery:
             else:
                 return
 
-    async def _patch_pods(self) -> None:
+    async def _patch_pods(self, queue: asyncio.Queue[tuple[str, int]]) -> None:
         while True:
-            uid, failures = await self._queue.get()
+            uid, failures = await queue.get()
             path, bundle = self._queued_paths[uid], self.bundle
             # The UID keeps the patch away from a new pod that has the same name.
             body = {"metadata": {"uid": uid, "annotations": {BUNDLE_ANNOTATION: bundle}}}
@@ -92,11 +96,15 @@ class BundleDelivery:
                     "PATCH", path, body=body, content_type=MERGE_PATCH, accept=ACCEPT_METADATA
                 )
             except retry.API_ERRORS as error:
-                if not (isinstance(error, KubeError) and error.status in FINAL_STATUSES):
+                if not retry.is_pod_gone(error):
                     # Retry later instead of here, so that one pod cannot hold up the others.
                     self._report_failure(path, error)
                     loop = asyncio.get_running_loop()
-                    loop.call_later(retry.retry_delay(failures), self._queue.put_nowait, (uid, failures + 1))
+                    loop.call_later(
+                        retry.retry_delay(failures), self._retries.put_nowait, (uid, failures + 1)
+                    )
+                    if queue is self._retries:
+                        await asyncio.sleep(RETRY_PAUSE)
                     continue
             del self._queued_paths[uid]
             if bundle != self.bundle:  # it changed while the request was in flight

@@ -14,13 +14,14 @@ from tests.support.kubernetes.fake_api_server import make_pod, until
 from tests.support.network.certificates import Authority
 
 from rollbook.errors import Problem
+from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_common.kubernetes.trusted_cas import BUNDLE_ANNOTATION, MAX_BUNDLE_CHARS, SOURCE_ANNOTATION
 from rollbook_operator import retry
 from rollbook_operator.app import OperatorApp
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.settings import OperatorSettings
 from rollbook_operator.trust import bundle
-from rollbook_operator.trust.delivery import BundleDelivery
+from rollbook_operator.trust.delivery import PATCH_WORKERS, BundleDelivery
 
 CONFIG_MAP = "/api/v1/namespaces/rollbook/configmaps/cas"
 REGISTRY_PODS = "/api/v1/namespaces/rollbook/pods"
@@ -76,7 +77,7 @@ class Release:
         trusted = bundle.TrustedCas(self.kube, delivery, metrics, self.settings(), self.old.trusted)
         task = asyncio.create_task(trusted.keep_pods_updated())
         try:
-            yield types.SimpleNamespace(trusted=trusted, delivery=delivery)
+            yield types.SimpleNamespace(trusted=trusted, delivery=delivery, metrics=metrics)
             assert not task.done()
         finally:
             task.cancel()
@@ -211,7 +212,38 @@ async def test_only_outdated_followers_of_this_installation_are_patched(release)
     assert sorted(patched) == ["caller", "planted"]
 
 
-async def test_failing_pod_is_retried_and_does_not_block_others(release, operator):
+async def test_expiry_metric_follows_the_ca_that_issued_the_certificate(release, operator):
+    expiry = release.old.certificate.not_valid_after_utc.timestamp()
+    others = release.old.reissue(days=-1) + release.new.reissue(days=90) + release.old.pem
+    release.put_secret(release.old.secret_data() | {"ca.crt": others})
+    await until(lambda: release.delivered() == others)
+    assert (
+        operator.metrics.collector.get_sample_value("rollbook_operator_ca_expiry_timestamp_seconds") == expiry
+    )
+
+
+async def test_rate_of_retries_does_not_grow_with_the_number_of_denied_pods(release, monkeypatch):
+    monkeypatch.setattr("rollbook_operator.trust.delivery.RETRY_PAUSE", 3600)
+    paths = [f"/api/v1/namespaces/shop/pods/denied-{number}/status" for number in range(20)]
+    for path in paths:
+        release.server.put(make_pod(path.split("/")[-2], annotations=FOLLOWER))
+    release.server.forbidden.update(paths)
+    async with release.running():
+        await release.assert_stays(release.old)
+        release.put_secret(release.new.secret_data())
+        await release.assert_stays(release.new, release.old)
+    assert sum(release.server.count("REFUSED", path) for path in paths) <= len(paths) + PATCH_WORKERS
+
+
+def test_replaced_pod_is_not_mistaken_for_a_denial():
+    message = 'Pod "a" is invalid: metadata.uid: Invalid value: "1": field is immutable'
+    assert retry.is_pod_gone(KubeError(422, "Invalid", message))
+
+
+@pytest.mark.parametrize("status", [403, 422])
+async def test_failing_pod_is_retried_and_does_not_block_others(release, operator, monkeypatch, status):
+    monkeypatch.setattr("rollbook_operator.trust.delivery.RETRY_PAUSE", 0)
+    release.server.refusal = status
     path = "/api/v1/namespaces/shop/pods/stuck/status"
     release.server.put(make_pod("stuck", annotations=FOLLOWER))
     release.server.forbidden.add(path)
