@@ -43,7 +43,13 @@ from rollbook_cli.diagnose.doctor_backups import check_backup_keys, check_backup
 from rollbook_cli.diagnose.doctor_bridge import check_bridge
 from rollbook_cli.diagnose.doctor_encryption import check_encryption
 from rollbook_cli.diagnose.doctor_findings import CERTIFICATE_WARNING_DAYS, Level
-from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum, check_replicas, check_security
+from rollbook_cli.diagnose.doctor_installation import (
+    check_config_space,
+    check_etcd_quorum,
+    check_notifications,
+    check_replicas,
+    check_security,
+)
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
 from rollbook_cli.diagnose.doctor_nacos_clients import check_nacos_clients
 from rollbook_cli.output import exit_codes
@@ -425,6 +431,8 @@ class _Server:
         found = [] if report.etcd is None else [check_etcd_quorum(report.etcd)]
         if report.backups is not msgspec.UNSET:
             found.append(check_backups(report.backups, time.time()))
+        found += check_config_space(report.config_bytes, report.max_config_bytes)
+        found += check_notifications(report.notification_failures)
         return report, [Finding(*fields) for fields in (*found, *check_security(report.security))]
 
     async def _check_certificate(self) -> Finding:
@@ -538,8 +546,11 @@ class _Server:
     async def _check_rollouts(self) -> AsyncIterator[Finding]:
         try:
             page = await self._api.fetch_json("/config-rollouts", ConfigPage, scoped=False)
-        except click.ClickException:
-            return  # Configurations can be disabled, and older registries do not have the route.
+        except click.ClickException as error:
+            # Configurations can be disabled, and older registries do not have the route.
+            if not (isinstance(error, RefusedError) and error.code in {"not_supported", "not_found"}):
+                yield Finding("warning", "rollouts", f"could not be checked: {error.message}")
+            return
         statuses = {config.source: config.rollout for config in page.configs if config.rollout is not None}
         for source, status in statuses.items():
             if status.state == ROLLOUT_FAILED:

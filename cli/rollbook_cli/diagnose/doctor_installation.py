@@ -1,17 +1,19 @@
-"""The checks of ``rollbook doctor`` for security gaps, missing replicas, and etcd's quorum."""
+"""The checks of ``rollbook doctor`` for security gaps, replicas, etcd's quorum, space, and notifications."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from rollbook_cli.diagnose.doctor_findings import ClusterFinding
     from rollbook_common.api.cluster_view import MemberView
     from rollbook_common.api.installation import EtcdQuorum, SecurityCheck
+
+CONFIG_SPACE_WARNING_SHARE: Final = 0.8
 
 
 def check_security(checks: Sequence[SecurityCheck]) -> Iterator[ClusterFinding]:
@@ -64,3 +66,23 @@ def check_etcd_quorum(etcd: EtcdQuorum) -> ClusterFinding:
         else "Restore the missing members before you restart another; see docs/troubleshooting/registry.md."
     )
     return "warning", subject, f"{state}, so etcd cannot lose another member", advice
+
+
+def check_config_space(used: int, limit: int) -> Iterator[ClusterFinding]:
+    if limit and used >= limit * CONFIG_SPACE_WARNING_SHARE:
+        detail = f"{used / limit:.0%} of --max-config-bytes is in use; publishing fails at the limit"
+        advice = "Delete unused configurations, or raise configs.maxSize (--max-config-bytes)."
+        yield "warning", "configuration space", detail, advice
+
+
+def check_notifications(failures: Mapping[int, str | None]) -> Iterator[ClusterFinding]:
+    for ordinal, reason in sorted(failures.items()):
+        if reason is None:
+            advice = "Check that the replica is running and has been upgraded."
+            yield "unchecked", "notifications", f"could not be checked on replica {ordinal}", advice
+        elif reason:
+            advice = (
+                "Check that the bot or webhook in --notify-url-file still exists and is reachable. This "
+                "warning remains until the replica delivers a notification."
+            )
+            yield "warning", "notifications", f"replica {ordinal} dropped a notification: {reason}", advice

@@ -142,6 +142,15 @@ def check_workloads(workloads: list[dict[str, Any]]) -> list[ClusterFinding]:
         wanted, ready = item["spec"].get("replicas", 1), item.get("status", {}).get("readyReplicas", 0)
         detail = f"version {_get_version(item)}, {ready} of {format_count(wanted, 'pod')} ready"
         advice = f"kubectl -n {namespace} describe pods; kubectl -n {namespace} logs {item_kind(item)}/{name}"
+        if not wanted:
+            is_essential = metadata["labels"].get("app.kubernetes.io/component") not in {"bridge", "backups"}
+            advice = (
+                f"Start it with `kubectl -n {namespace} scale {item_kind(item)}/{name} --replicas=COUNT`."
+            )
+            findings.append(
+                ("error" if is_essential else "warning", f"{namespace}/{name}", "scaled to zero", advice)
+            )
+            continue
         is_well = ready >= wanted
         findings.append(
             ("ok" if is_well else "error", f"{namespace}/{name}", detail, "" if is_well else advice)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook_cli.diagnose.doctor_findings import CERTIFICATE_WARNING_DAYS
 from rollbook_common.kubernetes import trusted_cas
+from rollbook_common.net.tls import read_validity_period
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -27,11 +28,13 @@ def check_tls_secret(
 ) -> Iterator[ClusterFinding]:
     cas = trusted_cas.read_secret_certificates(secret, ca_key)
     chain = trusted_cas.read_secret_certificates(secret, "tls.crt")
-    key = base64.b64decode((secret.get("data") or {}).get("tls.key") or "")
+    pem, key = (
+        base64.b64decode((secret.get("data") or {}).get(name) or "") for name in ("tls.crt", "tls.key")
+    )
     advice = "Correct the Secret before the registry restarts."
     if fault := trusted_cas.find_bundle_fault(cas):
         yield "error", SUBJECT, f"{ca_key} in the registry's Secret is unusable: {fault}", advice
-    elif fault := _find_certificate_fault(chain, key, host, now):
+    elif fault := _find_certificate_fault(pem, key, host, now):
         yield "error", SUBJECT, f"the certificate in the registry's Secret {fault}", advice
     elif not trusted_cas.is_issued_by(chain, cas, now):
         detail = f"the registry's certificate was not issued by a currently valid CA in {ca_key}"
@@ -41,20 +44,21 @@ def check_tls_secret(
         yield "warning", SUBJECT, detail, "Renew or replace the CA. See docs/guides/rotate-ca.md."
 
 
-def _find_certificate_fault(chain: Sequence[str], key: bytes, host: str, now: float) -> str:
+def _find_certificate_fault(chain: bytes, key: bytes, host: str, now: float) -> str:
     from cryptography import x509  # noqa: PLC0415  # installed only with the operator extra
     from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415
     from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
 
     try:
-        certificate = x509.load_pem_x509_certificate("".join(chain[:1]).encode())
+        certificate = x509.load_pem_x509_certificate(chain)
+        validity = read_validity_period(chain)
         public_key = load_pem_private_key(key, password=None).public_key()
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        return "cannot be loaded: tls.crt and tls.key must be unencrypted PEM files"
+        return "cannot be loaded: tls.crt and tls.key must be complete, unencrypted PEM files"
     if public_key != certificate.public_key():
         return "does not match tls.key"
-    if now >= certificate.not_valid_after_utc.timestamp():
-        return "has expired"
+    if fault := validity.find_fault(now):
+        return f"cannot be used: {fault}"
     try:
         alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         names = alternatives.get_values_for_type(x509.DNSName)

@@ -1,7 +1,8 @@
 """The checks of ``rollbook doctor --cluster`` that find pods that would not trust the registry's certificate.
 
 Each pod's CAs are compared with the TLS Secret itself, not with the operator's copy, so the checks also
-notice when the operator is not delivering them.
+notice when the operator is not delivering them. They are also compared with the certificate that each replica
+serves, which can be older than the one in the Secret.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from urllib.parse import urlsplit
 from rollbook_cli.diagnose.doctor_tls_secret import SUBJECT, check_tls_secret, describe_cas
 from rollbook_common.kubernetes import trusted_cas
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
-from rollbook_common.net.tls import find_certificates
+from rollbook_common.net.tls import find_certificates, read_validity_period
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
@@ -100,10 +101,54 @@ async def check_trust(kube: KubeApi, operator: Mapping[str, Any]) -> list[Cluste
         if (trust := read_pod_trust(pod, installation))
     ]
     findings += [*check_previous_cas(installation), *check_pods(installation, pods)]
+    selector = env.get("ROLLBOOK_REGISTRY_SELECTOR", "")
+    replicas = await kube.get(f"/api/v1/namespaces/{namespace}/pods", labelSelector=selector)
+    for replica in replicas["items"]:
+        # A pod that has not started yet will read the current Secret when it does.
+        if replica["status"].get("phase") == "Running" and "deletionTimestamp" not in replica["metadata"]:
+            findings += await _check_replica(kube, replica, installation, pods)
     if findings:
         return findings
     detail = f"delivered to {format_count(len(pods), 'pod')}: {describe_cas(installation.secret_cas)}"
     return [("ok", SUBJECT, detail, "")]
+
+
+async def _check_replica(
+    kube: KubeApi, replica: Mapping[str, Any], installation: Installation, pods: Sequence[PodTrust]
+) -> list[ClusterFinding]:
+    """Read a replica's certificate through the API server, because pods are rarely reachable directly."""
+    from rollbook_common.kubernetes.kubernetes_api import KubeError  # noqa: PLC0415  # see open_kubernetes_client
+
+    name, namespace = replica["metadata"]["name"], replica["metadata"]["namespace"]
+    ports = [port for container in replica["spec"]["containers"] for port in container.get("ports", ())]
+    number = next(port["containerPort"] for port in ports if port.get("name") == "http")
+    path = f"/api/v1/namespaces/{namespace}/pods/https:{name}:{number}/proxy/cluster"
+    unchecked = f"the certificate that {name} serves could not be checked"
+    try:
+        chain = (await kube.request("GET", path, timeout=5)).get("certificates")
+    except (KubeError, TimeoutError, ValueError) as error:
+        advice = (
+            "This check needs permission to get pods/proxy, and the API server must be able to reach the pod."
+        )
+        return [("unchecked", SUBJECT, f"{unchecked}: {str(error) or 'the request timed out'}", advice)]
+    if not chain:
+        return [
+            ("unchecked", SUBJECT, f"{unchecked}: its version does not report it", "Upgrade the registry.")
+        ]
+    if chain == installation.chain:
+        return []  # The pods have already been compared with this certificate.
+
+    now = time.time()
+    bundles = {pod.cas for pod in pods if pod.cas is not None}
+    rejecting = {cas for cas in bundles if not trusted_cas.is_issued_by(chain, list(cas), now)}
+    fault = read_validity_period("".join(chain).encode()).find_fault(now)
+    if distrusting := [pod for pod in pods if pod.cas in rejecting]:
+        fault = f"it is not trusted by {_name_pods(distrusting)}"
+    elif not trusted_cas.is_issued_by(chain, installation.secret_cas + installation.stored_cas, now):
+        fault = "new pods will not trust it"
+    detail = f"{name} still serves a previous certificate, and {fault}"
+    advice = f"Restart {name}, or wait up to two minutes for it to reload the Secret."
+    return [("error", SUBJECT, detail, advice)] if fault else []
 
 
 def read_pod_trust(pod: Mapping[str, Any], installation: Installation) -> PodTrust | None:

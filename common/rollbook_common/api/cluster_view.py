@@ -77,6 +77,8 @@ class ClusterView(msgspec.Struct, kw_only=True):
             when the registry's pod is replaced. Older registries omit this field.
         encryption: The encryption of the durable records. Null if this replica has no keys file. Older
             registries omit this field.
+        certificates: The PEM certificate chain that this replica serves. Empty if TLS is disabled. Older
+            registries omit this field.
     """
 
     ordinal: int
@@ -95,3 +97,4 @@ class ClusterView(msgspec.Struct, kw_only=True):
     etcd_space: EtcdSpace | None = None
     temporary_records: bool | None = None
     encryption: EncryptionStatus | None = None
+    certificates: list[str] = []

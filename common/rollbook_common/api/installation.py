@@ -65,6 +65,11 @@ class InstallationReport(msgspec.Struct, kw_only=True):
         unfinished_imports: The Unix start time of each import that is in progress or was interrupted.
         backups: The state of the scheduled backups, or null if there is no schedule. Older registries omit
             this field.
+        config_bytes: The size of the configurations and their history. Deleted configurations do not count,
+            because they are purged when space runs out.
+        max_config_bytes: The limit for that size, or 0 if configurations are disabled.
+        notification_failures: Why each replica dropped its latest notification, by ordinal. A reason is empty
+            if the replica did not drop it, and null if the replica did not respond.
     """
 
     security: list[SecurityCheck]
@@ -73,3 +78,6 @@ class InstallationReport(msgspec.Struct, kw_only=True):
     damaged_configs: list[str] = []
     unfinished_imports: list[float] = []
     backups: BackupStatus | msgspec.UnsetType | None = msgspec.UNSET
+    config_bytes: int = 0
+    max_config_bytes: int = 0
+    notification_failures: dict[int, str | None] = {}

@@ -52,6 +52,7 @@ from rollbook_registry.transport.tls import ServerCertificateFiles
 
 if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.app.notifications import Notifier
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.backups.monitor import BackupMonitor
 
@@ -168,6 +169,7 @@ class RegistryComponents:
             if settings.tls_certificate_file is not None and settings.tls_key_file is not None
             else None
         )
+        self.notifier: Notifier | None = None
         self.nacos_context: NacosContext | None = None
         self.time = HybridClock(time.time)
         self.outage_file = OutageFile(
@@ -252,6 +254,9 @@ class RegistryComponents:
         if (context := self.nacos_context) is None:
             return NacosClientReport()
         return find_client_problems(self.registry.catalog, context.iter_clients(), context.relayed_pods)
+
+    def get_notification_failure(self) -> str:
+        return "" if self.notifier is None else self.notifier.failure
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None

@@ -73,6 +73,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             parts.encrypted_store,
             parts.settings.data_dir,
             parts.describe_nacos_clients,
+            certificates=parts.certificates,
         ).routes(),
         *InstallationApi(
             parts.api,
@@ -82,6 +83,11 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             parts.encrypted_store,
             imports=parts.unfinished_imports,
             fetch_backups=parts.backups.fetch_status if parts.backups is not None else None,
+            max_config_bytes=parts.settings.max_config_bytes,
+            replication=replication,
+            get_notification_failure=parts.get_notification_failure
+            if parts.settings.notify_url_file
+            else None,
         ).routes(),
         *OutagesApi(parts.registry, parts.service_access, parts.outage_file).routes(),
         *PrometheusDiscoveryApi(parts.registry).routes(),

@@ -170,7 +170,9 @@ class RegistryServer(RegistryComponents):
             return None
         from rollbook_registry.app.notifications import Notifier  # noqa: PLC0415  # optional feature
 
-        notifier = Notifier(self.settings, self.metrics, replicas=len(self.settings.peer_addresses) or 1)
+        notifier = self.notifier = Notifier(
+            self.settings, self.metrics, replicas=len(self.settings.peer_addresses) or 1
+        )
         await self._stack.enter_async_context(notifier.keep_sending())
         return notifier.queue_event
 

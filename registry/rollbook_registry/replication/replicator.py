@@ -38,6 +38,7 @@ from rollbook_registry.replication.core.messages import (
     ConfigClientsRequest,
     DeliveriesRequest,
     NacosClientsRequest,
+    NotifierRequest,
     OutageUpdate,
     PodHealthRequest,
     Refusal,
@@ -136,6 +137,7 @@ class Replication:
         describe_pod_health: Callable[[list[str]], PodHealthReport],
         describe_nacos_clients: Callable[[], NacosClientReport],
         list_rejections: Callable[[], list[Rejection]],
+        get_notification_failure: Callable[[], str],
         assign_health_checks: Callable[[Callable[[EntryRef], bool]], None],
         read_store_position: Callable[[], StorePosition | None],
         availability: Availability,
@@ -183,6 +185,7 @@ class Replication:
         queries.describe_pod_health = describe_pod_health
         queries.describe_nacos_clients = describe_nacos_clients
         queries.list_rejections = list_rejections
+        queries.get_notification_failure = get_notification_failure
         self._event_counter = StaticCounter(
             "rollbook_cluster_turns",
             "Replication events, by event name",
@@ -490,6 +493,11 @@ class Replication:
         """Ask the other replicas about their rejections. ``None`` means that a replica timed out."""
         reports = await self._ask_replicas(lambda n: RejectionsRequest(n=n), timeout)
         return {o: report if isinstance(report, RejectionReport) else None for o, report in reports.items()}
+
+    async def ask_notification_failures(self, *, timeout: float) -> dict[int, str | None]:
+        """Ask the other replicas why notifications fail. ``None`` means that a replica timed out."""
+        reports = await self._ask_replicas(lambda n: NotifierRequest(n=n), timeout)
+        return {o: report if isinstance(report, str) else None for o, report in reports.items()}
 
     async def _ask_replicas(
         self, make_request: Callable[[int], Question], timeout: float

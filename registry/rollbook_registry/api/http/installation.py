@@ -16,6 +16,7 @@ from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Ro
 from rollbook_registry.api.http.serving.middleware import make_json_response
 from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, Role
 from rollbook_registry.configs.core.records import CONFIG_TEXTS, find_unreadable_configs
+from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.encrypted_store import EncryptedStore
     from rollbook_registry.storage.record_service import RecordService
     from rollbook_registry.storage.unfinished_imports import UnfinishedImports
@@ -47,7 +49,13 @@ class InstallationApi:
         *,
         imports: UnfinishedImports,
         fetch_backups: Callable[[], Awaitable[BackupStatus]] | None,
+        max_config_bytes: int,
+        replication: Replication | None,
+        get_notification_failure: Callable[[], str] | None,
     ) -> None:
+        self._max_config_bytes = max_config_bytes if configs.enabled else 0
+        self._replication = replication
+        self._get_notification_failure = get_notification_failure
         self._imports = imports
         self._fetch_backups = fetch_backups
         self._catalog = configs.catalog
@@ -82,8 +90,23 @@ class InstallationApi:
             damaged_configs=[str(key) for key in damaged[:MAX_DAMAGED_NAMES]] if is_privileged else [],
             unfinished_imports=sorted(self._imports.start_times.values()),
             backups=await self._fetch_backups() if self._fetch_backups is not None else None,
+            config_bytes=self._catalog.measure_used_bytes(),
+            max_config_bytes=self._max_config_bytes,
+            notification_failures=await self._collect_notification_failures(is_privileged=is_privileged),
         )
         return make_json_response(report)
+
+    async def _collect_notification_failures(self, *, is_privileged: bool) -> dict[int, str | None]:
+        if self._get_notification_failure is None:
+            return {}
+        failures = await collect_reports(
+            self._replication,
+            lambda others: others.ask_notification_failures(timeout=REPLICA_TIMEOUT),
+            self._get_notification_failure,
+        )
+        if is_privileged:
+            return failures
+        return {o: reason and "only administrators can see the reason" for o, reason in failures.items()}
 
     async def _find_damaged_configs(self) -> list[ConfigKey]:
         catalog = self._catalog

@@ -404,6 +404,12 @@ class ConfigCatalog:
         """Return the deleted versions to purge to free ``size`` bytes. See `select_deleted_to_purge`."""
         return select_deleted_to_purge(self.iter_deleted(), size, measure=self._measure_deleted)
 
+    def measure_used_bytes(self) -> int:
+        """Return the size that would remain if all deleted versions were purged."""
+        return self.stored_bytes - sum(
+            self._measure_deleted(key, record) for key, record in self.iter_deleted()
+        )
+
     def _measure_deleted(self, key: VersionKey, record: ConfigRecord) -> int:
         return self._configs[key.config][key.gray].history_bytes + measure_record(key.config, record)
 

@@ -28,6 +28,8 @@ from rollbook_registry.replication.core.messages import (
     DeliveriesRequest,
     NacosClientsAnswer,
     NacosClientsRequest,
+    NotifierAnswer,
+    NotifierRequest,
     PodHealthAnswer,
     PodHealthRequest,
     RejectionsAnswer,
@@ -49,6 +51,7 @@ Question = (
     | DeliveriesRequest
     | PodHealthRequest
     | RejectionsRequest
+    | NotifierRequest
     | NacosClientsRequest
 )
 Answer = (
@@ -58,6 +61,7 @@ Answer = (
     | DeliveriesAnswer
     | PodHealthAnswer
     | RejectionsAnswer
+    | NotifierAnswer
     | NacosClientsAnswer
 )
 Report = (
@@ -68,6 +72,7 @@ Report = (
     | PodHealthReport
     | RejectionReport
     | NacosClientReport
+    | str
 )
 
 
@@ -107,6 +112,7 @@ class ClientQueries:
         self.describe_pod_health: Callable[[list[str]], PodHealthReport] = lambda _: PodHealthReport()
         self.describe_nacos_clients: Callable[[], NacosClientReport] = NacosClientReport
         self.list_rejections: Callable[[], list[Rejection]] = list
+        self.get_notification_failure: Callable[[], str] = str
 
     def start_query(
         self,
@@ -149,6 +155,8 @@ class ClientQueries:
                 answer = PodHealthAnswer(n=n, report=self.describe_pod_health(uids))
             case NacosClientsRequest(n=n):
                 answer = NacosClientsAnswer(n=n, report=self.describe_nacos_clients())
+            case NotifierRequest(n=n):
+                answer = NotifierAnswer(n=n, report=self.get_notification_failure())
             case RejectionsRequest(n=n):
                 answer = RejectionsAnswer(n=n, report=RejectionReport(rejections=self.list_rejections()))
         self._outbox.route_to(peer.ordinal, answer, now)

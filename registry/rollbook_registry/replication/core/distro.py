@@ -36,6 +36,8 @@ from rollbook_registry.replication.core.messages import (
     Leaving,
     NacosClientsAnswer,
     NacosClientsRequest,
+    NotifierAnswer,
+    NotifierRequest,
     PeerPing,
     PodHealthAnswer,
     PodHealthRequest,
@@ -235,6 +237,7 @@ class DistroProtocol:
                 | DeliveriesRequest()
                 | PodHealthRequest()
                 | RejectionsRequest()
+                | NotifierRequest()
                 | NacosClientsRequest()
             ):
                 self.client_queries.handle_request(peer, message, now)
@@ -245,6 +248,7 @@ class DistroProtocol:
                 | DeliveriesAnswer()
                 | PodHealthAnswer()
                 | RejectionsAnswer()
+                | NotifierAnswer()
                 | NacosClientsAnswer()
             ):
                 self.client_queries.handle_answer(peer, message)

@@ -362,6 +362,17 @@ class RejectionsAnswer(PeerMessage, frozen=True, kw_only=True, tag="rejectionrep
     report: RejectionReport
 
 
+class NotifierRequest(PeerMessage, frozen=True, kw_only=True, tag="notifier"):
+    """Asks why the latest notification was dropped. The report is empty if it was not."""
+
+    n: int
+
+
+class NotifierAnswer(PeerMessage, frozen=True, kw_only=True, tag="notifierreport"):
+    n: int
+    report: str
+
+
 class ChangeAuthor(PeerMessage, frozen=True, kw_only=True, tag="author"):
     """Names the author of a change that was made through the sender. It is sent only once."""
 
@@ -427,6 +438,8 @@ AnyPeerMessage = (
     | NacosClientsAnswer
     | RejectionsRequest
     | RejectionsAnswer
+    | NotifierRequest
+    | NotifierAnswer
     | OutageUpdate
     | ChangeAuthor
     | SubscribersRequest

@@ -189,6 +189,9 @@ async def test_cluster_option_checks_workloads_webhooks_and_permissions(registry
     objects["mutatingwebhookconfigurations"] = [{"metadata": {"name": "w"}, "webhooks": [webhook]}]
     status, found = await doctor(*at, *arguments)
     assert (status, found["webhook w"]["level"]) == (0, "ok")
+    objects["deployments"][0]["spec"]["replicas"] = 0
+    status, found = await doctor(*at, *arguments)
+    assert (status, found["rollbook/rollbook-operator"]["detail"]) == (1, "scaled to zero")
     objects["deployments"][1] = workload("webhook", ready=0, version="0.0.9")
     objects["denied"] = ["nodes"]
     status, found = await doctor(*at, *arguments)

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import os
 
+import aiohttp
 import pytest
 from click.testing import CliRunner
 from tests.support.kubernetes.fake_token_api import ApiServer, Key
 from tests.support.network.certificates import Authority
+from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
 
+from rollbook.errors import Problem
 from rollbook_cli.commands import main
 from rollbook_cli.diagnose.doctor_installation import check_etcd_quorum
 from rollbook_common.api.installation import EtcdQuorum
@@ -122,3 +126,37 @@ async def test_a_missing_replica_is_reported(tmp_path):
 )
 def test_the_quorum_depends_on_the_number_of_voters(voters, healthy, unknown, level):
     assert check_etcd_quorum(EtcdQuorum(voters=voters, healthy=healthy, unknown=unknown))[0] == level
+
+
+async def test_a_notification_that_another_replica_dropped_is_reported(tmp_path):
+    (tmp_path / "url").write_text(f"http://127.0.0.1:{free_port()}/")
+    (tmp_path / "key").write_bytes(base64.b64encode(bytes(32)))
+    files = {"notify_url_file": tmp_path / "url", "notify_secret_file": tmp_path / "key"}
+    async with replicas(tmp_path, **files) as cluster:
+        first, _, last = await cluster.ready()
+        async with asyncio.timeout(60):
+            while "notifications" in (await doctor(first))[1]:
+                pass
+            last.server.notifier.failure = "HTTP 404"
+            while (await doctor(first))[1].get("notifications") != "warning":
+                pass
+
+
+async def test_nearly_full_configuration_space_is_reported_until_it_is_freed(start):
+    registry = await start(max_config_bytes=1 << 20)
+    async with aiohttp.ClientSession(registry.url, raise_for_status=True) as http:
+        await http.put("/configs/large", data=base64.b64encode(os.urandom(750_000)).decode())
+        assert (await doctor(registry))[1]["configuration space"] == "warning"
+        await http.delete("/configs/large")
+        assert (await (await http.get("/installation")).json())["config_bytes"] == 0
+        assert "configuration space" not in (await doctor(registry))[1]
+
+
+async def test_a_failed_request_for_the_rollouts_is_reported(registry, monkeypatch):
+    def fail(_):
+        raise Problem("forbidden", "no access")
+
+    monkeypatch.setattr(registry.server.configs, "list_rollouts", fail)
+    assert (await doctor(registry))[1]["rollouts"] == "warning"
+    registry.server.configs.enabled = False
+    assert "rollouts" not in (await doctor(registry))[1]

@@ -45,8 +45,24 @@ def nacos_client(name):
     return {"metadata": {"namespace": "shop", "name": name}, "spec": {"containers": [java]}}
 
 
-async def check(secret, *pods, stored=None, annotations=None, operator=OPERATOR):
-    async def get(path):
+def replica(name):
+    spec = {"containers": [{"ports": [{"name": "http", "containerPort": 8848}]}]}
+    return {"metadata": {"namespace": "rollbook", "name": name}, "spec": spec, "status": {"phase": "Running"}}
+
+
+async def check(secret, *pods, stored=None, annotations=None, operator=OPERATOR, view=None):
+    """Check an installation with two replicas. ``view`` replaces the response of the second one."""
+
+    async def request(_, path, **__):
+        if view is None or path.endswith("/pods/https:registry-0:8848/proxy/cluster"):
+            return {"certificates": [secret["tls.crt"]]}
+        if isinstance(view, Exception):
+            raise view
+        return view
+
+    async def get(path, **_):
+        if path.endswith("/pods"):
+            return {"items": [replica("registry-0"), replica("registry-1")]}
         if secret is None:
             raise KubeError(403, "Forbidden", path)
         if path.endswith("/configmaps/cas"):
@@ -61,7 +77,7 @@ async def check(secret, *pods, stored=None, annotations=None, operator=OPERATOR)
         "metadata": {"namespace": "rollbook"},
         "spec": {"template": {"spec": {"containers": [operator]}}},
     }
-    return await check_trust(types.SimpleNamespace(get=get, list_pages=list_pages), workload)
+    return await check_trust(types.SimpleNamespace(get=get, request=request, list_pages=list_pages), workload)
 
 
 @pytest.fixture
@@ -120,6 +136,8 @@ async def test_secret_that_would_fail_after_a_restart_is_an_error(old, new):
         ({"ca.crt": old.pem * 100}, "the limit is 32768"),
         ({"tls.key": new.secret_data(HOST)["tls.key"]}, "does not match tls.key"),
         ({"tls.crt": ""}, "cannot be loaded"),
+        ({"tls.crt": good["tls.crt"] + old.pem[:200]}, "cannot be loaded"),
+        ({file.name: file.read_text() for file in old.issue(HOST, age=-1)}, "not valid yet"),
         (expired, "has expired"),
         (old.secret_data("localhost"), f"is not valid for the host name {HOST}"),
     ):
@@ -160,3 +178,19 @@ async def test_unreadable_secret_is_not_reported_as_ok():
     assert await check(None, operator=container("operator")) == []
     older_chart = container("operator", "--registry-ca=/etc/rollbook/tls/ca.crt")
     assert [each[0] for each in await check(None, operator=older_chart)] == ["unchecked"]
+
+
+async def test_pods_are_compared_with_the_certificate_of_each_replica(old, new):
+    view = {"certificates": [old.secret_data(HOST)["tls.crt"]]}
+    ((level, _, detail, _),) = await check(new.secret_data(HOST), follower("a", new.pem), view=view)
+    assert level == "error"
+    assert detail == "registry-1 still serves a previous certificate, and it is not trusted by 1 pod: shop/a"
+    assert [each[0] for each in await check(new.secret_data(HOST), view=view)] == ["error"]
+    assert [each[0] for each in await check(old.secret_data(HOST), follower("a", old.pem), view=view)] == [
+        "ok"
+    ]
+
+
+@pytest.mark.parametrize("view", [{}, TimeoutError(), KubeError(403, "Forbidden", "pods/proxy")])
+async def test_replica_with_an_unknown_certificate_is_not_reported_as_ok(old, view):
+    assert [each[0] for each in await check(old.secret_data(HOST), view=view)] == ["unchecked"]

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import socket
 import ssl
 import time
 
 import pytest
+from cryptography.hazmat.primitives import serialization
 from tests.support.network.certificates import Authority
 from tests.support.network.raw_clients import GET, read_metric_value
 from tests.support.registry.servers import until
@@ -19,6 +21,8 @@ from tests.support.registry.servers import until
 from rollbook import protocol
 from rollbook.errors import Problem
 from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.storage.core.interface import StoreOpenError
+from rollbook_registry.storage.etcd.core.connection_settings import EtcdAccess, EtcdTlsContext
 from rollbook_registry.transport.tls import ServerCertificateFiles, get_served_fingerprint
 
 pytestmark = pytest.mark.timeout(60, method="thread")  # uvloop swallows exceptions from signal handlers
@@ -94,6 +98,27 @@ def test_error_for_an_unusable_file_names_the_file_and_flag(tls, change, field, 
     assert str(files[field == "--tls-key-file"]) in caught.value.detail
 
 
+@pytest.mark.parametrize("end", ["", "\n-----END CERTIFICATE-----\n"])
+def test_truncated_intermediate_is_not_blamed_on_the_key(tls, end):
+    certificate, key = tls.issue()
+    certificate.write_text(certificate.read_text() + tls.pem[:200] + end)
+    with pytest.raises(Problem, match="a certificate is truncated"):
+        ServerCertificateFiles(certificate, key)
+
+
+def make_etcd_context(certificate, key):
+    return EtcdTlsContext(EtcdAccess(endpoints=(), certificate_file=certificate, key_file=key))
+
+
+def test_error_says_that_the_etcd_key_is_encrypted(tls):
+    certificate, key = tls.issue()
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    loaded = serialization.load_pem_private_key(key.read_bytes(), None)
+    key.write_bytes(loaded.private_bytes(*form, serialization.BestAvailableEncryption(b"secret")))
+    with pytest.raises(StoreOpenError, match="key is encrypted"):
+        make_etcd_context(certificate, key).check_certificate_files()
+
+
 def other_key(key_file):
     return Authority(key_file.parent, "other").issue(into=key_file.parent / "other")[1].read_bytes()
 
@@ -139,6 +164,31 @@ async def test_an_unusable_new_certificate_is_logged_once_and_ignored(
     assert "tls.crt (no certificate found)" in logged[0]
     mounted.renew()
     assert peer_certificate(await connect(registry.server.http_port)) != peer_certificate(before)
+
+
+@pytest.mark.parametrize("user", ["server", "etcd"])
+@pytest.mark.parametrize("dates", [{"days": -1}, {"age": -1}], ids=["expired", "not valid yet"])
+def test_a_new_certificate_is_used_only_once_it_is_valid(tls, monkeypatch, capsys, user, dates):
+    if user == "server":
+        get_current = ServerCertificateFiles(*tls.issue()).get_server_certificate
+    else:
+        get_current = make_etcd_context(*tls.issue()).get_tls_context
+    before = get_current()
+    tls.issue(**dates)
+    assert get_current() is get_current() is before
+    assert capsys.readouterr().out.count("certificate_unusable") == 1
+    later = time.time() + 2 * 86400
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert (get_current() is before) == ("days" in dates)
+
+
+async def test_cluster_view_has_the_served_certificate_without_its_key(start, tls, tmp_path):
+    certificate, key = tls.issue(into=tmp_path / "own")
+    served = certificate.read_text()
+    certificate.write_text(served + key.read_text())
+    registry = await start(tls_certificate_file=certificate, tls_key_file=key)
+    tls.issue(days=-1, into=tmp_path / "own")
+    assert json.loads(await registry.text("/cluster"))["certificates"] == [served]
 
 
 def test_a_certificate_that_expires_in_use_is_logged_once(tls, monkeypatch, capsys):

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.reports.event_history import PastEvent
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.encrypted_store import EncryptedStore
+    from rollbook_registry.transport.tls import ServerCertificateFiles
 
 
 EVENT_LIMIT: Final = parameters.make_integer_parameter(
@@ -93,7 +94,10 @@ class DiagnosticsApi:
         store: EncryptedStore,
         data_dir: Path,
         describe_nacos_clients: Callable[[], NacosClientReport],
+        *,
+        certificates: ServerCertificateFiles | None,
     ) -> None:
+        self._certificates = certificates
         self._context = context
         self._registry = context.registry
         self._replication = replication
@@ -367,6 +371,8 @@ class DiagnosticsApi:
         view.store_copy_failure = self._store.copy_failure or ""
         view.etcd_space = self._store.etcd_space
         view.temporary_records = self._context.has_temporary_records
+        if self._certificates is not None:
+            view.certificates = self._certificates.get_server_certificate().chain
         if self._encrypted_store.keys.ids:
             leftovers = await asyncio.to_thread(
                 find_leftover_files, self._data_dir, is_etcd=self._store.is_etcd
