@@ -15,15 +15,18 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigHistory, ConfigPage
+from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigHistory
 from rollbook.model.configs import ConfigKey, compute_md5, guess_config_type
 from rollbook.model.identifiers import DEFAULT_GROUP
+from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import check_text
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import RefusedError, UnreachableError
 from rollbook_cli.manifests.file_loading import read_documents
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.api.rollout_updates import RolloutPage
+from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
 from rollbook_common.kubernetes.pod_service_and_ports import GROUP, NAMESPACE
 from rollbook_common.program.terminal_output import make_visible
 from rollbook_common.rollouts.settings import (
@@ -78,6 +81,10 @@ def _read_config_maps(file: str) -> list[_ConfigMap]:
                 f"the ConfigMap {config_map.metadata.name} has no metadata.namespace; add it, or pass the "
                 "output of `kubectl get -f FILE -o yaml`"
             )
+        if not KUBERNETES_NAMESPACE_REGEX.fullmatch(config_map.metadata.namespace):
+            raise click.UsageError(
+                f"the ConfigMap {config_map.metadata.name} has an invalid metadata.namespace"
+            )
         if config_map.binary_data or not config_map.data:
             fault = "has binaryData, which is never published" if config_map.binary_data else "has no data"
             raise click.UsageError(f"the ConfigMap {config_map.metadata.name} {fault}")
@@ -97,15 +104,26 @@ class _Wait:
         self._annotations = config_map.metadata.annotations or {}
         self._revision = compute_revision(self._data, self._annotations)
         self._has_started = False
+        self._kubernetes_namespace = config_map.metadata.namespace
+        self._default_namespace = ""
         self.configs: list[ConfigInfo] = []
+
+    async def fetch_configs(self, api: ApiClient) -> list[ConfigInfo]:
+        """List the ConfigMap's configurations, including the new keys that exist only in its rollout."""
+        headers = {KUBERNETES_NAMESPACE_HEADER: self._kubernetes_namespace}
+        rollouts = await api.send_json("GET", "/config-rollouts", RolloutPage, headers=headers, scoped=False)
+        # During an upgrade, only some of the replicas report the default namespace.
+        self._default_namespace = rollouts.default_namespace or self._default_namespace
+        new_keys = [each for each in rollouts.configs if not each.md5]
+        return await api.list_configs({"source": self._source}) + new_keys
 
     def _has_attributes(self, config: ConfigInfo) -> bool:
         """Return whether a configuration has the attributes that the annotations specify."""
         given = {name: value.strip() for name, value in self._annotations.items()}
         tags = {tag.strip() for tag in given.get(CONFIG_TAGS, "").split(",")} - {""}
         return (
-            # The default namespace depends on the operator's settings.
-            config.namespace == (given.get(NAMESPACE) or config.namespace)
+            # An older registry does not report the default namespace, so any namespace is accepted.
+            config.namespace == (given.get(NAMESPACE) or self._default_namespace or config.namespace)
             and config.group == (given.get(GROUP) or DEFAULT_GROUP)
             and config.type == (given.get(CONFIG_TYPE, "").lower() or guess_config_type(config.data_id))
             and set(config.tags) == tags
@@ -145,12 +163,6 @@ class _Wait:
         return f"waiting for the operator to update {', '.join(sorted({*missing}))}" if missing else ""
 
 
-async def _list_configs(api: ApiClient, source: str) -> list[ConfigInfo]:
-    """List a ConfigMap's configurations, including the new keys that exist only in its rollout."""
-    rollouts = await api.fetch_json("/config-rollouts", ConfigPage, scoped=False)
-    return await api.list_configs({"source": source}) + [each for each in rollouts.configs if not each.md5]
-
-
 @api_command("wait")
 @click.option(
     "--filename",
@@ -179,7 +191,7 @@ async def wait_for_config_maps(api: ApiClient, file: str, timeout: float) -> Non
     while True:
         for source, wait in list(waiting.items()):
             try:
-                delay = wait.find_delay(await _list_configs(api, source))
+                delay = wait.find_delay(await wait.fetch_configs(api))
                 evidence = "" if delay else await wait.fetch_evidence(api)
             except (UnreachableError, RefusedError) as error:
                 # The registry may restart during a rollout, but a wrong address must fail quickly.

@@ -1,4 +1,4 @@
-"""The request with which the operator advances or ends the staged rollout of a ConfigMap."""
+"""The messages that list, advance, and end the staged rollouts of ConfigMaps."""
 
 from __future__ import annotations
 
@@ -6,13 +6,23 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from rollbook.model.config_responses import RolloutStatus
+from rollbook.model.config_responses import ConfigPage, RolloutStatus
 
 RolloutState = Literal["running", "failed", "promoted", "canceled"]
 
 MAX_DETAIL_LENGTH: Final = 1000
 MAX_CONFIGS_PER_UPDATE: Final = 20
 """A promotion changes six records per configuration, and they must fit into one commit."""
+
+
+class RolloutPage(ConfigPage, kw_only=True):
+    """The configurations that have a staged rollout.
+
+    If the request names a Kubernetes namespace in `Rollbook-Kubernetes-Namespace`, `default_namespace` is the
+    Rollbook namespace to which its ConfigMaps are published by default. Older registries omit this field.
+    """
+
+    default_namespace: str = ""
 
 
 class RolloutConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -538,6 +538,33 @@ async def test_waiting_does_not_succeed_before_a_changed_annotation_has_been_app
     await operator.wait()
 
 
+async def test_waiting_does_not_succeed_before_a_return_to_the_default_namespace(fleet, operator):
+    manifest = json.dumps(operator.manifest)
+    operator.apply(OLD, STAGED | {"rollbook.io/namespace": "test"})
+    await operator.wait()
+    result = await fleet.run_cli("config wait -f - --timeout 0", manifest)
+    assert (result.exit_code, "timed out" in result.output) == (1, True)
+    operator.apply(OLD)
+    await operator.wait()
+
+
+async def test_waiting_accepts_any_namespace_if_the_registry_reports_no_default(fleet, operator, monkeypatch):
+    manifest = json.dumps(operator.manifest)
+    operator.apply(OLD, STAGED | {"rollbook.io/namespace": "test"})
+    await operator.wait()
+    monkeypatch.setattr(config_map_wait, "KUBERNETES_NAMESPACE_HEADER", "Ignored")
+    assert (await fleet.run_cli("config wait -f - --timeout 0", manifest)).exit_code == 0
+
+
+async def test_the_default_namespace_follows_the_namespace_rules(tmp_path):
+    async with starter(tmp_path) as start:
+        registry = await start(kubernetes_namespaces=("shop=retail/*", "*=./*"))
+        for name, expected in {"shop": "retail", "bank": "bank", "Not valid": ""}.items():
+            headers = {"Rollbook-Kubernetes-Namespace": name}
+            page = (await registry.request("GET", "/config-rollouts", headers=headers))[1]
+            assert page["default_namespace"] == expected
+
+
 async def test_a_rollback_is_immediate_but_the_reverted_content_is_staged_again(fleet, operator):
     await fleet.add(2, announces={})
     operator.apply(NEW, removed_again="1")

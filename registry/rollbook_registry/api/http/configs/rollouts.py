@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from rollbook.errors import bad_value, missing_value
-from rollbook.model.config_responses import ConfigPage
 from rollbook.model.configs import (
     SOURCE_HEADER,
     check_gray_clients,
@@ -15,7 +14,9 @@ from rollbook.model.configs import (
     is_client_id,
     make_config_key,
 )
-from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutUpdate
+from rollbook.model.records import KUBERNETES_NAMESPACE_HEADER
+from rollbook_common.api.rollout_updates import MAX_CONFIGS_PER_UPDATE, RolloutPage, RolloutUpdate
+from rollbook_common.kubernetes.namespace_registration_rules import KUBERNETES_NAMESPACE_REGEX
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     READ_ERRORS,
     WRITE_ERRORS,
@@ -58,7 +59,7 @@ class RolloutsApi:
                 operation_id="config_rollouts",
                 handler=self.list_rollouts,
                 responses=(
-                    ResponseSpec(200, "The configurations that the caller can read.", type=ConfigPage),
+                    ResponseSpec(200, "The configurations that the caller can read.", type=RolloutPage),
                 ),
                 extra_error_codes=READ_ERRORS[1:],
                 requires_read_access=True,
@@ -93,7 +94,12 @@ class RolloutsApi:
             make_config_info(key, center.present_record(record, viewer))
             for key, record in center.list_rollouts(viewer)
         ]
-        return make_json_response(ConfigPage(total=len(configs), next="", configs=configs))
+        page = RolloutPage(total=len(configs), next="", configs=configs)
+        kubernetes_namespace = request.headers.get(KUBERNETES_NAMESPACE_HEADER, "")
+        if KUBERNETES_NAMESPACE_REGEX.fullmatch(kubernetes_namespace):
+            rules = request.context.settings.namespace_rules
+            page.default_namespace = rules.default_registry_namespace(kubernetes_namespace)
+        return make_json_response(page)
 
     async def update_rollout(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """Advance or end the rollout of a ConfigMap, atomically for all of the listed configurations.
