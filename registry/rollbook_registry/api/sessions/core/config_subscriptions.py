@@ -274,9 +274,9 @@ class TaggedConfigs(ConfigListener):
             frame = make_config_frame(key, self.client.tag, config, with_text=False)
             self._transport.send_response(frame)
         elif request.md5 and not is_current:
-            # The client's content may be newer than ours. Compare them again when the store recovers.
-            subscriptions.set_notified(self, key, request.md5)
-            return
+            # The client's content may be newer than ours. Respond when the store recovers, even if the
+            # content is the same by then, because the client is still waiting for a confirmation.
+            md5 = _NOT_ANSWERED
         elif not is_current:
             # The client has no content, but it may know of a deletion that this replica has missed. It then
             # ignores this frame, so the content is sent again when the store recovers.
