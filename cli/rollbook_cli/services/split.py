@@ -16,6 +16,8 @@ from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings, repla
 from rollbook.model.traffic_split import Subset, check_split, divide_traffic, find_fallback
 from rollbook.net.http_client import service_url_path
 from rollbook_cli.completion import SERVICE_NAME
+from rollbook_cli.connection.api_client import RefusedError
+from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.services.missing_service_hints import print_hints
 from rollbook_cli.services.settings import update_settings
@@ -57,12 +59,25 @@ async def split_traffic(
 
     await print_hints(api, service)
     settings = await update_settings(api, service, set_split, deletes_empty=True)
-    rows = describe_split(settings, await api.fetch_json(path, ServiceList))
+    listed = await api.fetch_json(path, ServiceList)
+    if clear and not listed.settled and settings == ServiceSettings():
+        await _release_retained_split(api, path)
+    rows = describe_split(settings, listed)
     print_result(output, rows, lambda: format_split(rows) or f"Service {service} has no traffic split")
     if rows:
         await warn_of_split_callers(api, service)
     if split and RESOURCE_METADATA_KEY not in settings.metadata:
         await warn_of_temporary_records(api, "the traffic split")
+
+
+async def _release_retained_split(api: ApiClient, path: str) -> None:
+    """Make callers drop a split that the registry has lost, which they retain during its initial sync."""
+    try:
+        # The precondition protects any settings that someone has written in the meantime.
+        await api.send_json("DELETE", f"{path}/settings", type(None), headers=require_unchanged(None))
+    except RefusedError as error:
+        if error.code not in {"not_found", "precondition_failed"}:
+            raise
 
 
 def _parse_split(words: tuple[str, ...]) -> tuple[Subset, ...]:

@@ -44,16 +44,16 @@ class RecordSync:
         self._record_service = record_service
         self._override_cleanup: asyncio.Task[None] | None = None
         self._is_started = False
-        self._has_seen_records = False
         record_service.listeners.append(self._apply_changes)
         record_service.write_listeners.append(self._record_authors)
 
     def start(self) -> None:
         """Start deleting stale overrides. Call this after the store has been opened."""
         self._is_started = True
-        # A record of any kind, or a lease from a snapshot, shows that the data has survived the restart.
-        catalog = self._registry.catalog
-        has_kept_data = self._has_seen_records or catalog.lease_count > 0
+        # Leases and generated records do not show that the settings have survived, because they may come from
+        # a run that had already lost them. A store keeps its ID even after its last record is deleted.
+        catalog, identity = self._registry.catalog, self._record_service.identity
+        has_kept_data = identity.has_user_data or bool(identity.current.own_id)
         is_loaded = self._record_service.store_state is not StoreState.UNKNOWN
         if not self._registry.subscriptions.initial_sync_complete:
             catalog.durable_records.may_have_lost_settings = not (has_kept_data and is_loaded)
@@ -70,7 +70,6 @@ class RecordSync:
         await stop_task(self._override_cleanup)
 
     def _apply_changes(self, changes: Sequence[RecordChange]) -> None:
-        self._has_seen_records |= bool(changes)
         own = [change for change in changes if isinstance(change, CatalogChange)]
         if own:
             self._registry.apply(lambda c, now: c.record_changes.apply_durable_records(own, now))

@@ -75,6 +75,16 @@ async def test_sdk_does_not_pick_an_instance_cluster_that_is_at_zero_percent(rol
 
 
 @pytest.mark.slow
+async def test_clearing_releases_a_split_that_callers_have_retained(cli, start):
+    registry = await start(unhealthy_after=100, remove_after=600)
+    await write_instance(registry, "POST", 1)
+    orders = await (await registry.client()).subscribe("orders")
+    assert orders.view.settings_unknown
+    await cli("--at", registry.url, "split", "orders", "--clear")
+    await until(lambda: not orders.view.settings_unknown)
+
+
+@pytest.mark.slow
 async def test_empty_subset_is_reported(rollbook, registry):
     await rollbook("split", "orders", "version='<b>'", "5%")
     assert "its share goes to the fallback" in (await rollbook("describe", "orders")).stdout

@@ -71,13 +71,20 @@ async def test_a_dry_run_or_a_conditional_deletion_leaves_the_settings_unknown(r
     assert await is_unknown(registry)
 
 
-@pytest.mark.parametrize("kept", ["record", "instance"])
-async def test_a_registry_that_kept_its_data_knows_that_settings_are_missing(tmp_path, kept):
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_registry_that_kept_its_data_knows_that_settings_are_missing(tmp_path, is_deleted):
     async with starter(tmp_path) as start:
         registry = await start()
-        if kept == "record":
-            await registry.request("PUT", "/services/stock/settings", json={"protect_threshold": 0.5})
-        else:
-            await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": 80})
+        await registry.request("PUT", "/services/stock/settings", json={"protect_threshold": 0.5})
+        if is_deleted:
+            await registry.request("DELETE", "/services/stock/settings")
     async with starter(tmp_path) as start:
         assert not await is_unknown(await start())
+
+
+async def test_settings_stay_unknown_if_an_empty_registry_restarts_with_its_instances(tmp_path):
+    async with starter(tmp_path) as start:
+        registry = await start()
+        await registry.request("POST", "/services/orders/instances", json={"ip": "127.0.0.1", "port": 80})
+    async with starter(tmp_path) as start:
+        assert await is_unknown(await start())
