@@ -44,11 +44,11 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
 
     Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
     mounts the configuration is up to date once it has written the file and reloaded the application. Exits
-    with 1 if any client is not up to date.
+    with 1 if any client is not up to date, or if a replica did not report its clients.
     """
     result, text = await fetch_client_report(api, data_id)
     print_result(output, result, lambda: text)
-    if result["delivered"] < result["total"]:
+    if result["delivered"] < result["total"] or result["silent_replicas"]:
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
 
 

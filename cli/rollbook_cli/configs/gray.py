@@ -8,8 +8,14 @@ from urllib.parse import quote
 
 import click
 
-from rollbook.model.config_responses import ConfigHistory, ConfigInfo, GrayVersion, GrayVersions
-from rollbook.model.configs import BETA, TAG_PREFIX
+from rollbook.model.config_responses import (
+    ConfigClients,
+    ConfigHistory,
+    ConfigInfo,
+    GrayVersion,
+    GrayVersions,
+)
+from rollbook.model.configs import BETA, MAX_GRAY_IPS, TAG_PREFIX
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import (
     STANDARD_INPUT,
@@ -63,6 +69,19 @@ async def _warn_of_newer_version(api: ApiClient, data_id: str, name: str) -> Non
                 )
 
 
+async def _warn_of_unused_addresses(api: ApiClient, data_id: str, ips: list[str]) -> None:
+    with contextlib.suppress(click.ClickException):  # The release exists, so the command must not fail now.
+        path = f"{config_url_path(data_id)}/clients"
+        found = await api.fetch_json(path, ConfigClients, query={"size": str(MAX_GRAY_IPS)})
+        unused = sorted(set(ips) - {client.ip for client in found.clients})
+        if unused and found.total <= len(found.clients) and not found.silent_replicas:
+            click.echo(
+                f"Warning: no client is watching {data_id} from {', '.join(unused)}; "
+                "`rollbook config clients` shows the addresses that clients connect from",
+                err=True,
+            )
+
+
 _name_argument = click.argument("name", required=False)
 _tag_option = click.option("--tag", help="Select the gray release for this tag instead of giving its NAME.")
 
@@ -103,7 +122,7 @@ async def list_gray_releases(api: ApiClient, data_id: str, output: str) -> None:
     "ips",
     multiple=True,
     metavar="ADDRESS",
-    help="Select the clients with this IP address. Can be repeated or be a comma-separated list.",
+    help="Select the clients that connect from this address. Can be repeated or be a comma-separated list.",
 )
 @click.option("--tag", help="Select the clients that present this tag.")
 @note_option
@@ -130,6 +149,8 @@ async def start_gray_release(
         release = await api.send_json("PUT", path, GrayVersion, text, query=rule | query)
     warn_of_syntax_error(data_id, text, release.version.type)
     click.echo(f"Published gray release {release.gray} of {data_id} for {release.recipients}")
+    if ips:
+        await _warn_of_unused_addresses(api, data_id, release.ips)
 
 
 @api_command("promote")

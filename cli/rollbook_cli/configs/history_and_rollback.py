@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING
 
 import click
@@ -60,8 +61,18 @@ async def roll_back_config(api: ApiClient, data_id: str, version: int | None, no
     """
     query = {} if version is None else {"version": str(version)}
     path = f"{config_url_path(data_id)}/rollback"
+    history: list[ConfigInfo] = []
+    with contextlib.suppress(click.ClickException):  # A rollback does not require read access.
+        history = (await api.fetch_json(f"{config_url_path(data_id)}/history", ConfigHistory)).versions
     with note_query(note) as noted:
         published = await api.send_json("POST", path, ConfigInfo, query=query | noted)
     old = "the previous version" if version is None else f"version {version}"
-    click.echo(f"{data_id} rolled back to {old} (now version {published.version})")
+    if history and history[0].version == published.version:
+        click.echo(f"{data_id} is unchanged, because it already matches {old}")
+    else:
+        click.echo(f"{data_id} rolled back to {old} (now version {published.version})")
+    if history and history[0].md5 == published.md5:
+        different = next((v.version for v in history if v.md5 not in {"", published.md5}), None)
+        hint = f"; the latest version with different content is {different}" if different else ""
+        click.echo(f"Warning: the rollback did not change the content{hint}", err=True)
     await warn_of_kept_clients(api, data_id)

@@ -10,7 +10,9 @@ import pytest
 import structlog.testing
 from click.testing import CliRunner
 
+from rollbook import protocol
 from rollbook_cli.commands import main
+from rollbook_registry.api.http.configs import clients
 
 
 @pytest.fixture
@@ -83,3 +85,34 @@ async def test_history_shows_notes_and_rollbacks(run, tmp_path):
     assert notes == ["Imported", "Rolled back to version 1: Too high", "Raise a & 配置", ""]
     rollback = json.loads(await run("history app.yaml -o json"))[1]
     assert (rollback["note"], rollback["restored_version"]) == ("Too high", 1)
+
+
+@pytest.mark.slow
+async def test_an_address_without_a_client_is_reported(run, cli, registry):
+    await run("put app.yaml", "a: 1")
+    session = await registry.open_raw_session()
+    await session.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
+    command = "--at", registry.url, "config", "gray", "start", "app.yaml", "--ip"
+    assert not (await cli(*command, "127.0.0.1", input="a: 2")).stderr
+    assert "from 127.0.0.2;" in (await cli(*command, "127.0.0.1,127.0.0.2", input="a: 2")).stderr
+
+
+@pytest.mark.slow
+async def test_a_rollback_says_when_it_leaves_the_content_unchanged(run, cli, registry):
+    await run("put app.yaml", "a: 1")
+    await run("put app.yaml", "a: 2")
+    await run("put app.yaml --type text", "a: 2")
+    command = "--at", registry.url, "config", "rollback", "app.yaml"
+    assert "the latest version with different content is 1" in (await cli(*command)).stderr
+    assert not (await cli(*command, "1")).stderr
+    assert "is unchanged" in (await cli(*command, "1")).stdout
+
+
+@pytest.mark.slow
+async def test_an_incomplete_list_of_clients_is_not_a_success(run, monkeypatch):
+    async def miss_a_replica(_replication, _ask_others, describe_own):
+        return {0: describe_own(), 1: None}
+
+    await run("put app.yaml", "a: 1")
+    monkeypatch.setattr(clients, "collect_reports", miss_a_replica)
+    assert "did not respond: 1" in await run("clients app.yaml", status=1)
