@@ -221,12 +221,15 @@ class RemoteConfigs:
             "appName": version.app,
             "encryptedDataKey": version.encrypted_data_key,
         }
+        given = {name: value for name, value in details.items() if value}
+        if replaced and replaced.description:
+            given.setdefault("desc", "")  # some servers keep the description if a write omits it
         await connection.publish_config(
             key,
             version.content,
             type=version.type,
             cas_md5=replaced.md5 if replaced else CREATE_ONLY,
-            details={name: value for name, value in details.items() if value},
+            details=given,
         )
 
     async def listen(self, md5s: dict[ConfigKey, str], *, listen: bool = True) -> list[ConfigKey]:

@@ -307,7 +307,7 @@ class RemoteConnection:
             **_name_config(key),
             content=content.decode(),
             cas_md5=cas_md5 or None,
-            addition_map={name: value for name, value in {**(details or {}), "type": type}.items() if value},
+            addition_map=dict(details or {}) | ({"type": type} if type else {}),
         )
         await self._request("ConfigPublishRequest", request, key)
 

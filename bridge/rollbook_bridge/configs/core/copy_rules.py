@@ -256,8 +256,28 @@ def _plan_export(
     if local.md5 in {remote.md5, remote.plaintext_md5} and _lacks_metadata(remote, wanted, policy):
         return Step(EXPORT, "update", wanted)
     if local.md5 == remote.md5:
-        return None
+        return _find_description_conflict(local, remote, history)
     return _refuse_overwrite(local, remote, history, policy) or Step(EXPORT, "overwrite", wanted)
+
+
+def _find_description_conflict(local: Version, remote: Version, history: Sequence[ConfigInfo]) -> Step | None:
+    if local.description and _has_edited_description(local, remote, history):
+        detail = (
+            "the description was edited on the remote side, so Rollbook's description is not exported; "
+            "set the same description on both sides"
+        )
+        return Step(EXPORT, "skip", detail=detail, reason="conflict")
+    return None
+
+
+def _has_edited_description(local: Version, remote: Version, history: Sequence[ConfigInfo]) -> bool:
+    """Return whether the remote side has a description that could not be restored from Rollbook.
+
+    The author reveals nothing here, because the bridge repeats such a description when it exports content.
+    """
+    known = [local.description, *(old.description for old in history)]
+    shortened = [text[:MAX_NACOS_DESCRIPTION] for text in known if text]
+    return bool(remote.description) and remote.description not in {*known, *shortened}
 
 
 def _refuse_overwrite(
@@ -321,7 +341,7 @@ def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo
     removed = {tag for old in history for tag in old.tags}.difference(local.tags or ())
     tags = (tag for tag in (*(remote.tags or ()), *(local.tags or ())) if tag not in {*removed, policy.tag})
     description = local.description
-    if not description and all(old.description != remote.description for old in history):
+    if _has_edited_description(local, remote, history):
         description = remote.description
     # A data key belongs to one ciphertext. Without its key, Nacos would encrypt that ciphertext again.
     data_key = local.encrypted_data_key or (remote.encrypted_data_key if local.md5 == remote.md5 else "")
@@ -336,13 +356,13 @@ def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo
 
 
 def _lacks_metadata(remote: Version, wanted: Version, policy: Policy) -> bool:
-    """Compare the metadata. Servers treat an empty value or the default type as omitted, so those match."""
+    """Compare the metadata. Servers treat an empty data key or the default type as omitted."""
     description = (remote.description or "")[:MAX_NACOS_DESCRIPTION]
     tags, remote_tags = {*(wanted.tags or ())} - {policy.tag}, {*(remote.tags or ())} - {policy.tag}
     return (
         wanted.type not in {remote.type, *_DEFAULT_TYPES}
         or wanted.encrypted_data_key not in {remote.encrypted_data_key, ""}
-        or (remote.description is not None and wanted.description not in {description, ""})
+        or (remote.description is not None and wanted.description != description)
         or (remote.tags is not None and len(remote_tags) <= MAX_TAGS and tags != remote_tags)
     )
 

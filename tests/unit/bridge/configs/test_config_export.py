@@ -182,3 +182,22 @@ async def test_an_import_that_keeps_being_undone_stops_until_the_source_changes(
     await nacos.publish(key, "2")
     await wait_for_text(sides.local, "app", "2")
     await wait_for_skipped(bridge)
+
+
+async def test_a_description_that_was_edited_in_nacos_is_kept_and_a_cleared_one_is_exported(sides, nacos):
+    key = nacos.config("app")
+    await put(sides.local, "app", "1", description="original")
+    bridge = await start_bridge(sides, nacos, "export")
+    await wait_for_content(nacos, key, "1")
+    await nacos.publish(key, "1", desc="edited")
+    await wait_for_skipped(bridge, app="conflict")
+
+    await put(sides.local, "app", "2")
+    await wait_for_content(nacos, key, "2")
+    await wait_for_skipped(bridge, app="conflict")
+    assert (await nacos.details(key))["desc"] == "edited"
+
+    await put(sides.local, "app", "2", description="edited")
+    await wait_for_skipped(bridge)
+    await put(sides.local, "app", "2", description="")
+    await until(lambda: nacos.details(key), lambda seen: not seen["desc"], "the description is cleared")

@@ -96,7 +96,7 @@ def test_an_export_deletes_only_copies_and_former_originals(tags, sources, outco
 @pytest.mark.parametrize(
     ("local", "remote", "is_updated"),
     [
-        ({"description": "new"}, {"description": "old"}, True),
+        ({"description": "new"}, {"description": ""}, True),
         ({"tags": ("new",)}, {"tags": ()}, True),
         ({"encrypted_data_key": "key"}, {}, True),
         ({"description": "new", "tags": ("new",)}, {}, False),
@@ -355,3 +355,13 @@ def test_ownership_that_changed_after_startup_is_reclaimed_only_after_the_handov
     guard.record_write(step)
     assert guard.find_handover_delay(step, 10) == HANDOVER_TIME
     assert guard.find_handover_delay(step, 10 + HANDOVER_TIME) == 0
+
+
+@pytest.mark.parametrize("description", ["", "new"])
+def test_a_description_that_was_shortened_for_nacos_is_not_taken_for_an_edit(description):
+    old = make_version("1", tags=(), description="x" * 200)
+    local = old._replace(description=description)
+
+    [step] = plan_config(KEY, local, old._replace(description="x" * 128), [local, old], EXPORTING)
+
+    assert (step.action, step.version.description) == ("update", description)
