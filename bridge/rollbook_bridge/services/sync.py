@@ -13,6 +13,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import NO_PORT
 from rollbook_bridge.services.copy_repair import name_reason
 from rollbook_bridge.services.copy_rules import RemoteList, is_copy_from, is_service_selected
 from rollbook_bridge.services.copy_writer import BridgedService
@@ -21,9 +22,10 @@ from rollbook_bridge.services.edit_expiry import EditExpiry
 from rollbook_bridge.services.leftover_edits import report_leftover_edits
 from rollbook_bridge.services.local_sessions import LocalSide, find_invalid_value
 from rollbook_bridge.services.outage_grace import OutageGrace
-from rollbook_bridge.services.remote_connection_pool import RemoteSide
+from rollbook_bridge.services.remote_connection_pool import RemoteSide, decode_instance
 from rollbook_bridge.status import Planned, Skipped
-from rollbook_common.nacos_client.copy_marks import NACOS_METADATA_LIMIT, measure_metadata
+from rollbook_common.nacos_client.copy_marks import NACOS_METADATA_LIMIT, is_native, measure_metadata
+from rollbook_common.nacos_client.instance_catalog import list_all_instances
 from rollbook_common.program.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -98,17 +100,31 @@ class ServiceSync:
 
     async def plan(self) -> list[Planned]:
         """Return the copies that the bridge would publish. The remote side may still reject some of them."""
+        omitted: list[Planned] = []
 
         async def read_lists(services: Iterator[BridgedService]) -> None:
             for service in services:
                 while not await service.read_remote_list():  # noqa: ASYNC110  # the caller sets a timeout
                     await asyncio.sleep(STARTUP_TICK)
+                if self._is_importing and service.key in (self._remote_names or ()):
+                    omitted.extend(await self._list_omitted_imports(service))
 
         async with self._read_both_sides(fail_early=True):
             services = [self._services[key] for key in sorted(self._services)]
             unread = iter(services)
             await asyncio.gather(*(read_lists(unread) for _ in range(WORKERS)))
-            return [line for service in services for line in self._plan_service(service)]
+            return [line for service in services for line in self._plan_service(service)] + omitted
+
+    async def _list_omitted_imports(self, service: BridgedService) -> list[Planned]:
+        key, listed = service.key, {i.key: i for i in service.remote.instances}
+        reasons = {i.key: "it has no port" for i in listed.values() if i.port == NO_PORT}
+        remote_key = key._replace(namespace=self._settings.namespace_map[key.namespace])
+        # Subscribers never receive offline instances. The bridge works without access to the full list.
+        with contextlib.suppress(Problem):
+            for instance in map(decode_instance, await list_all_instances(self._server.api, remote_key)):
+                if not instance.enabled and instance.key not in listed and is_native(instance):
+                    reasons[instance.key] = "it is offline on the remote side"
+        return [Planned(KIND, "import", f"{key} {name}", "skip", reason) for name, reason in reasons.items()]
 
     def _plan_service(self, service: BridgedService) -> Iterator[Planned]:
         local = self._local.get_instances(service.key)

@@ -93,3 +93,12 @@ async def test_dry_run_and_real_run_respect_direction_patterns_and_namespaces(si
     await wait_listed(nacos, orders, {1: "east", 3: "", 4: ""})
     await wait_listed(nacos, stock, {5: ""})
     await wait_listed(east, ORDERS, {1: ""})
+
+
+@pytest.mark.slow
+async def test_a_dry_run_names_the_remote_instances_that_are_never_imported(sides, nacos, flags):
+    await nacos.register(nacos.service(), [host(0), host(1, enabled=False), host(2)])
+    await wait_listed(nacos, nacos.service(), {0: "", 2: ""})
+    status, output, errors = await run_to_completion(*COMMAND, *sides.flags, *flags, "--dry-run")
+    assert status == 0, errors
+    assert all(text in output for text in ("it has no port", "it is offline", "1 to copy, 2 to skip"))
