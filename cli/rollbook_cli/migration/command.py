@@ -66,6 +66,12 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     "port plus 1000.",
 )
 @click.option(
+    "--remote-ai-disabled",
+    is_flag=True,
+    help="Confirm that Nacos 3.2 or later runs without its AI module, so that the check does not fail if the "
+    "APIs for prompts, skills and agent specs are missing.",
+)
+@click.option(
     "--namespaces",
     multiple=True,
     callback=_split_commas,
@@ -94,7 +100,7 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     "--manifests",
     is_flag=True,
     help="Print the missing namespaces, persistent instances, service settings, gray releases and roles as "
-    "manifests for `rollbook apply`.",
+    "manifests for `rollbook apply`, along with overrides for the ephemeral instances that are offline.",
 )
 @click.option(
     "--output",
@@ -112,6 +118,7 @@ async def show_migration_status(
     remote_credentials_file: Path | None,
     remote_ca_file: Path | None,
     remote_grpc_port: int,
+    remote_ai_disabled: bool,
     namespaces: list[str],
     ignore_users: list[str],
     gray_tags: list[str],
@@ -144,7 +151,13 @@ async def show_migration_status(
         raise click.UsageError(problem.detail) from None
     local_names = {id_: local for local, id_ in mapping.items()}
     report = await compare_with_nacos(
-        api, settings, local_names, ignored_users=ignore_users, login=login, gray_tags=gray_tags
+        api,
+        settings,
+        local_names,
+        ignored_users=ignore_users,
+        login=login,
+        gray_tags=gray_tags,
+        is_ai_disabled=remote_ai_disabled,
     )
     findings, notes = sorted(report.findings), sorted(report.notes)
     if manifests:
@@ -190,6 +203,8 @@ def _format_findings(findings: list[Finding], output: str) -> str:
 def _summarize(report: Report) -> str:
     if report.is_incomplete:
         return 'Do not switch Nacos off: some checks failed. See the items with the state "unchecked".'
+    if any(finding.state == "different" for finding in report.findings):
+        return 'Nacos is still needed. For the items with the state "different", make both sides equal.'
     if report.findings:
         return "Nacos is still needed."
     advice = ' Review the items with the state "note" first.' if report.notes else ""

@@ -11,12 +11,19 @@ import msgspec
 
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Instance
-from rollbook.model.identifiers import DEFAULT_NAMESPACE, InstanceKey, format_url_host
+from rollbook.model.identifiers import (
+    DEFAULT_NAMESPACE,
+    NO_PORT,
+    InstanceKey,
+    format_instance_key,
+    format_url_host,
+)
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import (
     CheckSpec,
     ClusterSpec,
     ExternalInstance,
+    InstanceOverride,
     Namespace,
     ServicePolicy,
     make_spec,
@@ -68,6 +75,7 @@ async def compare_with_nacos(
     ignored_users: Collection[str],
     login: str,
     gray_tags: Collection[str],
+    is_ai_disabled: bool,
 ) -> Report:
     """Return the findings. ``local_names`` maps Nacos namespaces to Rollbook namespaces with other IDs."""
     report, nodes = Report(), []
@@ -77,7 +85,9 @@ async def compare_with_nacos(
             node = RemoteServer(dataclasses.replace(settings, remote_addresses=[address]))
             nodes.append(NacosNode((await stack.enter_async_context(node)).api, address.url))
         with report.checking("", "everything"):
-            await _Comparison(api, nacos, report).run(nodes, local_names, gray_tags)
+            await _Comparison(api, nacos, report).run(
+                nodes, local_names, gray_tags, is_ai_disabled=is_ai_disabled
+            )
             with report.checking("", "users"):
                 accounts = await read_accounts(nacos.api)
                 await AccountComparison(api, accounts, report, local_names).run(ignored_users, login)
@@ -91,11 +101,16 @@ class _Comparison:
         self._present: dict[str, Record] = {}
 
     async def run(
-        self, nodes: list[NacosNode], local_names: Mapping[str, str], tags: Collection[str]
+        self,
+        nodes: list[NacosNode],
+        local_names: Mapping[str, str],
+        tags: Collection[str],
+        *,
+        is_ai_disabled: bool,
     ) -> None:
         report, clients = self._report, self._clients
         declared = await self._nacos.list_namespaces()
-        for kind in (Namespace, ServicePolicy, ExternalInstance):
+        for kind in (Namespace, ServicePolicy, ExternalInstance, InstanceOverride):
             self._present |= {record_id(r.record): r.record for r in await fetch_records(self._api, kind)}
         await clients.read(NacosNode(self._nacos.api, nodes[0].url), nodes)
         versions = newer_features.check_versions(clients.versions, report)
@@ -124,7 +139,9 @@ class _Comparison:
             with report.checking(name, "configs"):
                 comparison = ConfigComparison(self._api, self._nacos, clients, report, tags)
                 await comparison.run(name, [key for key in configs if key.namespace == name], versions)
-            await newer_features.check_tables(self._nacos.api, name, versions, report)
+            await newer_features.check_tables(
+                self._nacos.api, name, versions, report, is_ai_disabled=is_ai_disabled
+            )
 
     async def _search_configs(self) -> set[ConfigKey]:
         configs: set[ConfigKey] = set()
@@ -175,12 +192,28 @@ class _Comparison:
                     persistent.add(address)
                     cluster = service.clusters.get(instance.cluster_name, NacosCluster())
                     record = _make_instance(place, instance, cluster)
-                    self._compare_record(record, key.namespace, "persistent-instance", name)
+                    self._compare_record(
+                        record, key.namespace, "persistent-instance", name, _format_address(*address)
+                    )
                 elif not _is_bridge_copy(instance):
                     native.add(address)
+                    if not instance.enabled and instance.port != NO_PORT:
+                        self._compare_offline_instance(key, place, instance)
             if addresses := [_format_address(*address) for address in native - persistent]:
                 report.add(key.namespace, "service", name, "instances", addresses=addresses)
             self._compare_settings(key, place, service)
+
+    def _compare_offline_instance(
+        self, key: ServiceKey, place: dict[str, Any], instance: NacosInstance
+    ) -> None:
+        """Require an override, because the application would register in Rollbook as enabled."""
+        instance_key = format_instance_key(ip=instance.ip, port=instance.port, cluster=instance.cluster_name)
+        try:
+            record = InstanceOverride(**place, instance=instance_key, enabled=False)
+        except ValueError:
+            return  # Rollbook would reject the registration too
+        address = _format_address(instance.ip, instance.port)
+        self._compare_record(record, key.namespace, "offline-instance", _name(key), address)
 
     def _compare_settings(self, key: ServiceKey, place: dict[str, Any], service: NacosService) -> None:
         clusters, unsupported = {}, []
@@ -203,17 +236,15 @@ class _Comparison:
         if record != ServicePolicy(**place):
             self._compare_record(record, key.namespace, "service-settings", _name(key))
 
-    def _compare_record(self, record: Record, namespace: str, kind: str, name: str) -> None:
+    def _compare_record(self, record: Record, namespace: str, kind: str, name: str, *addresses: str) -> None:
         """Report a record that Rollbook lacks in whole or in part. Manifests never replace a value."""
-        addresses = [_format_address(record.ip, record.port)] if isinstance(record, ExternalInstance) else []
         add = functools.partial(self._report.add, namespace, kind, name, addresses=addresses)
         present = self._present.get(record_id(record))
+        if present is None and getattr(record, "group", "") == newer_features.MCP_SERVICE_GROUP:
+            add("unsupported", detail=newer_features.explain_feature("MCP server"))
+            return
         if isinstance(record, ExternalInstance) and isinstance(present, ExternalInstance):
-            fields = [f for f in ("weight", "enabled") if getattr(record, f) != getattr(present, f)]
-            if (record.alive is False) != (present.alive is False):  # no health check would correct this
-                fields.append("alive")
-            fields += _find_differences(make_spec(record).get("metadata", {}), present.metadata, "metadata.")
-            if fields:
+            if fields := _find_instance_differences(record, present):
                 add("different", detail=f"differs in {', '.join(fields)}")
             return
         if present is not None:
@@ -278,6 +309,13 @@ def _fill_in(known: dict[str, Any], wanted: dict[str, Any]) -> dict[str, Any]:
         if isinstance(value, dict) and name in known and name != "check":
             merged[name] = _fill_in(known[name], value)
     return merged
+
+
+def _find_instance_differences(record: ExternalInstance, present: ExternalInstance) -> list[str]:
+    fields = [f for f in ("weight", "enabled") if getattr(record, f) != getattr(present, f)]
+    if (record.alive is False) != (present.alive is False):  # no health check would correct this
+        fields.append("alive")
+    return fields + _find_differences(make_spec(record).get("metadata", {}), present.metadata, "metadata.")
 
 
 def _find_differences(wanted: dict[str, Any], known: dict[str, Any], prefix: str = "") -> list[str]:

@@ -71,10 +71,12 @@ class ConfigComparison:
                     self._report.add(namespace, "config", name_of(key), "unsupported", detail=detail)
                 with self._report.checking(namespace, "config", name_of(key)):
                     await self._compare_config(key)
-                with self._report.checking(namespace, "gray-release", name_of(key)):
-                    await self._compare_releases(key)
+            # Nacos does not list a configuration that has only gray releases.
+            with self._report.checking(namespace, "gray-release", name_of(key)):
+                await self._compare_releases(key)
 
-        await map_in_parallel(compare, [*keys | self._configs.keys()], label="Comparing configurations")
+        known = {*keys, *self._configs, *self._releases}
+        await map_in_parallel(compare, [*known], label="Comparing configurations")
         for key in (await self._nacos.list_configs(namespace)).keys() - keys:
             detail = "it was created during the check; run the command again"
             self._report.add(namespace, "config", name_of(key), UNCHECKED, detail=detail)

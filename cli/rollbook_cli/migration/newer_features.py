@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.errors import Problem
 from rollbook.patterns import matches_wildcards
+from rollbook_cli.migration.report import UNCHECKED
 from rollbook_common.nacos_client.json_endpoints import Page, read, read_pages
 
 if TYPE_CHECKING:
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from rollbook_common.nacos_client.http_and_login import RemoteHttpApi
 
 NEWEST_KNOWN_VERSION: Final = (3, 2)
+MCP_SERVICE_GROUP: Final = "mcp-endpoints"
 
 _FIRST_VERSION_WITH_TABLES: Final = (3, 2)
 _MAX_PAGE_SIZE: Final = 100
@@ -79,7 +81,12 @@ def check_versions(reported: Collection[str], report: Report) -> set[tuple[int, 
 
 
 async def check_tables(
-    api: RemoteHttpApi, namespace: str, versions: Collection[tuple[int, int]], report: Report
+    api: RemoteHttpApi,
+    namespace: str,
+    versions: Collection[tuple[int, int]],
+    report: Report,
+    *,
+    is_ai_disabled: bool,
 ) -> None:
     """Report the prompts, skills and agent specs that are not stored as configurations."""
     if versions and max(versions) < _FIRST_VERSION_WITH_TABLES:
@@ -90,11 +97,14 @@ async def check_tables(
             try:
                 names = await _list_names(api, path, field, namespace)
             except Problem as problem:
-                # A server that runs only some of its modules has no such endpoint.
                 if problem.code != "not_found":
                     raise
-                if versions:
+                # A disabled module cannot be told from a proxy that hides the path, or from a renamed path.
+                if is_ai_disabled:
                     report.note("", kind, "", f"not checked, because {problem.detail}")
+                elif versions or any(known.startswith("/v3/") for known in api.working_paths):
+                    advice = "if this server runs without its AI module, add --remote-ai-disabled"
+                    report.add("", kind, "", UNCHECKED, detail=f"{problem.detail}; {advice}")
                 continue
             for name in names:
                 report.add(namespace, kind, name, "unsupported", detail=explain_feature(feature))

@@ -23,7 +23,7 @@ NOT_CHECKED: Final = (
     "Clients that are not running, or that only send occasional HTTP requests, such as scripts.",
     "Prometheus, Istio, and Nacos 1.x clients that wait for a configuration that neither side has.",
     "Tag releases that are older than the history or predate Nacos 2.5, unless --gray-tags names them.",
-    "Gray releases of configurations that have no regular content, and the history of configurations.",
+    "Gray releases of configurations without regular content on either side, and configuration history.",
     "Passwords, LDAP users, anonymous access, and permissions that only Rollbook grants.",
     "Server settings (quotas, rate limits, switches, plugins), and instance clusters without instances.",
 )

@@ -260,3 +260,21 @@ async def test_a_configuration_that_appears_or_disappears_during_the_check_is_un
 
     monkeypatch.setitem(ROUTES, route, change_and_respond)
     assert await cli.findings(fake_nacos.address) == (2, {("config", f"SHOP/{changed}", "unchecked")})
+
+
+@pytest.mark.parametrize("fake", [3], indirect=True)
+async def test_a_missing_ai_listing_is_unchecked_unless_the_module_is_disabled(cli, fake, monkeypatch):
+    monkeypatch.delitem(ROUTES, "GET /v3/admin/ai/skills/list")
+    for fake.release in ("", "3.2.0"):
+        assert await cli.findings(*fake.remote) == (2, {("skill", "", "unchecked")})
+    assert await cli.findings(*fake.remote, "--remote-ai-disabled") == (0, set())
+    fake.denied = {"/v3/admin/ai/prompt/list"}
+    assert await cli.findings(*fake.remote, "--remote-ai-disabled") == (2, {("prompt", "", "unchecked")})
+
+
+async def test_a_release_without_regular_content_is_found_if_rollbook_knows_its_name(cli, fake):
+    fake.publish(KEY, None)
+    fake.publish_release(KEY, "tag_blue", "b")
+    fake.release_history.clear()
+    missing = ("gray-release", f"{NAME}/tag_blue", "missing")
+    assert await cli.findings(*fake.remote, "--gray-tags=blue") == (1, {missing})

@@ -54,6 +54,7 @@ async def test_clients_and_configurations_are_reported_until_they_have_moved(cli
     configs = {("config", "DEFAULT_GROUP/changed", "different"), ("config", "DEFAULT_GROUP/new", "missing")}
     clients = {
         ("service", "DEFAULT_GROUP@@orders", "instances", "127.0.0.2:80", "127.0.0.3:80"),
+        ("offline-instance", "DEFAULT_GROUP@@orders", "missing", "127.0.0.2:80"),
         ("service", "DEFAULT_GROUP@@never-registered", "subscribers", "unknown"),
         ("config", "DEFAULT_GROUP/same", "listeners", "unknown"),
     }
@@ -272,3 +273,13 @@ async def test_health_that_is_set_by_hand_must_be_the_same_on_both_sides(cli, fa
     set_health(True)
     result = await cli.status(fake_nacos.address)
     assert (result.exit_code, "differs in alive" in result.stdout) == (1, True)
+    assert "make both sides equal" in result.stdout
+
+
+async def test_manifests_omit_the_services_of_mcp_servers(cli, nacos):
+    service = nacos.service("weather", "mcp-endpoints")
+    await nacos.create_service(service, 0.5)
+    await nacos.register_persistent(service, "127.0.0.1", free_port())
+    printed = await cli.status(nacos.address, "--manifests")
+    assert "weather" not in printed.stdout
+    assert "Rollbook has no MCP server API" in printed.stderr

@@ -11,6 +11,7 @@ import pytest
 from tests.support.kubernetes.rollbook_processes import until
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_naming import EDIT_LIFETIME, UNHEALTHY_AFTER
+from tests.support.nacos.migration_cli import Cli
 
 from rollbook import Entry, ServiceKey
 from rollbook_common.nacos.messages import GrpcInstance
@@ -180,3 +181,20 @@ async def test_a_killed_client_that_restarts_in_rollbook_stays_available_in_naco
 
     scene.east.remove(entry(1).ref)
     await scene.wait_in_rollbook(lambda found: not any(i.healthy for i in found))
+
+
+async def test_manifests_keep_an_offline_instance_offline_after_it_moves(scene):
+    await scene.nacos.register(scene.service, [GrpcInstance(ip=IP, port=1), GrpcInstance(ip=IP, port=2)])
+    await scene.take_offline(1)
+    await scene.wait_in_nacos((2, "", True))
+    cli, remote = (
+        Cli(scene.sides.local),
+        (scene.nacos.address, f"--namespaces=public={scene.nacos.namespace}"),
+    )
+    await cli.apply_manifests(*remote)
+    assert "offline-instance" not in (await cli.status(*remote)).stdout
+
+    await scene.nacos.register(scene.service, [])
+    scene.east.put(entry(1), entry(2))
+    moved = await scene.wait_in_rollbook(lambda found: len(found) == 2)
+    assert {i.port: i.enabled for i in moved} == {1: False, 2: True}
