@@ -8,9 +8,11 @@ make a new backup look like the oldest.
 from __future__ import annotations
 
 import functools
+import gzip
 import re
+import zlib
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _NAME_REGEX: Final = re.compile(r"records-([0-9]{6,15})-([0-9]{8}T[0-9]{6}Z)(?:-key-([0-9a-f]{8}))?\.jsonl")
+_COMPRESSED_SUFFIXES: Final = frozenset({".gz", ".bz2", ".lz4", ".xz", ".zip", ".zst"})
+GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
 _MAX_LINE_BYTES: Final = 4 * MAX_BATCH_BYTES
 
 
@@ -60,11 +64,15 @@ def is_backup_name(name: str) -> bool:
     return _NAME_REGEX.fullmatch(name) is not None
 
 
-def list_backups(directory: Path) -> list[BackupFile]:
-    """Return the backups in a directory, oldest first. All other files are left alone."""
+def list_backups(directory: Path, *, include_compressed: bool = False) -> list[BackupFile]:
+    """Return the backups in a directory, oldest first. All other files are left alone.
+
+    Compressed backups are neither rotated nor restored, but they still reveal a loss of data.
+    """
     backups = []
     for path in directory.iterdir() if directory.exists() else ():
-        if found := _NAME_REGEX.fullmatch(path.name):
+        name = path.stem if include_compressed and path.suffix in _COMPRESSED_SUFFIXES else path.name
+        if found := _NAME_REGEX.fullmatch(name):
             try:
                 created_at = datetime.fromisoformat(found[2]).timestamp()
             except ValueError:
@@ -84,20 +92,31 @@ def find_reference_backup(backups: Sequence[BackupFile]) -> BackupFile | None:
     return find_newest_good(backups) or next(damaged, None)
 
 
-def find_backup_evidence(backups: Sequence[BackupFile]) -> Evidence | None:
-    backup = find_reference_backup(backups)
+def find_backup_evidence(directory: Path) -> Evidence | None:
+    backup = find_reference_backup(list_backups(directory, include_compressed=True))
     if backup is None or not (content := inspect_backup(backup.path)).has_user_data:
         return None
     return Evidence(content.installation, str(backup.path))
 
 
+def open_backup(path: Path) -> IO[bytes]:
+    """Open a backup for inspection. Reading a damaged gzip file raises one of `GZIP_ERRORS`."""
+    if path.suffix == ".gz" and is_backup_name(path.stem):
+        return cast("IO[bytes]", gzip.open(path))
+    return path.open("rb")
+
+
 def inspect_backup(path: Path) -> BackupContent:
     """Check that a backup is complete, because copying the volume can truncate it. No key is needed."""
+    if path.suffix in _COMPRESSED_SUFFIXES - {".gz"}:
+        return BackupContent("is compressed", has_user_data=True)
     try:
         stat = path.stat()
         return _read_backup(path, (stat.st_ino, stat.st_size, stat.st_ctime_ns))
     except FileNotFoundError:
         return BackupContent("was deleted")
+    except GZIP_ERRORS:
+        return BackupContent("cannot be decompressed", has_user_data=True)
     except OSError as error:
         return BackupContent(f"cannot be read ({error.strerror})", has_user_data=True)
 
@@ -106,7 +125,7 @@ def inspect_backup(path: Path) -> BackupContent:
 def _read_backup(path: Path, _version: object) -> BackupContent:
     count, has_user_data = 0, False
     decode = msgspec.json.Decoder(_BackupLine).decode
-    with path.open("rb") as file:
+    with open_backup(path) as file:
         while data := file.readline(_MAX_LINE_BYTES):
             try:
                 line = decode(data)

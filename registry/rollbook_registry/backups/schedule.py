@@ -53,7 +53,7 @@ class BackupSchedule(BackupMonitor):
         try:
             backups = await asyncio.to_thread(list_backups, self._directory)
             newest = await asyncio.to_thread(find_newest_good, backups)
-            evidence = await asyncio.to_thread(find_backup_evidence, backups)
+            evidence = await asyncio.to_thread(find_backup_evidence, self._directory)
         except OSError as error:
             self._set_failure(f"cannot read {self._directory}: {error.strerror}")
             self.has_status = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_registry.backups.files import find_backup_evidence, list_backups
+from rollbook_registry.backups.files import find_backup_evidence
 from rollbook_registry.storage.core.interface import KeyChange
 from rollbook_registry.storage.generated_records import ACCEPTED_LOSS_KEY, are_all_generated
 from rollbook_registry.storage.store_identity import add_installations, find_mismatch, read_identity
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 async def accept_store(place: str, settings: StorageSettings, backup_dir: Path | None) -> str:
     """Make the store match the evidence in the data directory and the backups, and return a summary."""
     check_place_exists(place, settings)
-    backups = list_backups(backup_dir) if backup_dir is not None else []
-    evidence = list(filter(None, (find_directory_evidence(place, settings), find_backup_evidence(backups))))
+    from_backups = find_backup_evidence(backup_dir) if backup_dir is not None else None
+    evidence = list(filter(None, (find_directory_evidence(place, settings), from_backups)))
     if not evidence:
         raise Problem(
             "conflict",

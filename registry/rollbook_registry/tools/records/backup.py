@@ -12,6 +12,7 @@ from rollbook.errors import Problem
 from rollbook_common.files.durable_files import sync_directory
 from rollbook_common.program.wording import format_count
 from rollbook_registry.backups.files import find_reference_backup, list_backups, name_backup
+from rollbook_registry.tools.records.inventory import Inventory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,22 +29,37 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
     """Create a backup and return a summary. Nothing is deleted unless the new backup is valid."""
     with _lock_directory(directory):
         backups = list_backups(directory)
+        all_backups = list_backups(directory, include_compressed=True)
 
         earlier, earlier_name = None, ""
-        if not exporter.accepts_loss and (reference := find_reference_backup(backups)):
+        if not exporter.accepts_loss and (reference := find_reference_backup(all_backups)):
             earlier, earlier_name = exporter.read_earlier_export(reference.path), reference.path.name
+            if earlier is None:
+                # Even a backup that cannot be read shows that the store should not be empty.
+                earlier = Inventory()
+                earlier.is_unused = False
 
         # The final name contains the ID of the key, which is known only once the store is open.
         created_at, unnamed = time.time(), directory / UNNAMED_FILE
         count = await exporter.write_file(unnamed, earlier=earlier, earlier_name=earlier_name)
-        number = backups[-1].number + 1 if backups else 1
+        del earlier  # Free its memory before another backup is read.
+        number = all_backups[-1].number + 1 if all_backups else 1
         path = unnamed.rename(directory / name_backup(number, created_at=created_at, key_id=exporter.key_id))
         sync_directory(directory)
+        summary = f"{format_count(count, 'record')} backed up to {path}"
 
-        expired = [] if keep is None else backups[: max(0, len(backups) + 1 - keep)]
+        # Records can disappear so gradually that each backup resembles the previous one. The oldest backup is
+        # then the best copy of them, so the next oldest is deleted in its place.
+        excess = 0 if keep is None else max(0, len(backups) + 1 - keep)
+        if excess and not exporter.accepts_loss and (lost := exporter.count_lost_since(backups[0].path)):
+            oldest = backups.pop(0)
+            summary += (
+                f"; {oldest.path.name} is kept until you delete it, because the store no longer has "
+                f"{lost} of its records"
+            )
+        expired = backups[:excess]
         for backup in expired:
             backup.path.unlink(missing_ok=True)
-    summary = f"{format_count(count, 'record')} backed up to {path}"
     return f"{summary}; {format_count(len(expired), 'older backup')} deleted" if expired else summary
 
 

@@ -25,6 +25,8 @@ from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, detect_encoding
 from rollbook_common.program.wording import format_count
 from rollbook_registry.storage.core.encryption import NO_KEYS, RESERVED_KEYS, MissingKeyError, read_key_id
 from rollbook_registry.storage.core.interface import MAX_BATCH_BYTES, KeyChange, measure_batch
+from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
+from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.store_identity import decode_identity
 from rollbook_registry.tools.records.record_validation import check_imported_record
@@ -192,7 +194,7 @@ class ExportReader:
         self._is_export |= line.records is None
         if line.key is None:
             raise Problem("bad_value", "missing key: must be a record key, such as namespace/test")
-        if line.key in RESERVED_KEYS:
+        if line.key in RESERVED_KEYS or line.key in {ORIGIN_KEY, PROBE_KEY}:
             raise Problem("bad_value", f"the key {line.key} is reserved: must be a record key")
         if line.key in self._keys:
             raise Problem("bad_value", f"duplicate key {line.key}: each key must appear only once")

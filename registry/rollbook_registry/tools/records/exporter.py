@@ -1,7 +1,7 @@
 """Exports a store, and succeeds only if the result would restore a working registry.
 
-The records are checked as they stream past. If a check fails, the closing line is never written, so the
-output cannot be imported by mistake.
+The records are checked as they stream past. If a check fails, the output has no closing line or contains
+records that an import rejects, so it cannot be imported by mistake.
 
 The first line of an error never names a record, because a backup schedule shows that line to any client.
 """
@@ -23,10 +23,12 @@ from rollbook_common.api.encryption import NO_KEY
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.program.progress import Progress
 from rollbook_common.program.wording import format_count
+from rollbook_registry.backups.files import GZIP_ERRORS, open_backup
 from rollbook_registry.storage.core.encryption import NO_KEYS
 from rollbook_registry.storage.core.record_kind import UnreadableReason
 from rollbook_registry.storage.encrypted_store import read_keys_file
 from rollbook_registry.storage.etcd.core.copy_names import ORIGIN_KEY
+from rollbook_registry.storage.etcd.maintenance_api import PROBE_KEY
 from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.store_identity import Evidence, StoreIdentity, decode_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
@@ -105,6 +107,8 @@ class Exporter:
         await self._write_records(sys.stdout.buffer.write, shows_progress=not sys.stdout.isatty())
         sys.stdout.buffer.write(self._encoder.encode_closing_line())
         sys.stdout.buffer.flush()
+        # This check comes after the closing line, so that `import --keep-unreadable` can rescue the output.
+        self._check_nothing_corrupted()
         return self._encoder.count
 
     async def replace_file(self, path: Path) -> int:
@@ -144,13 +148,21 @@ class Exporter:
     def read_earlier_export(self, path: Path) -> Inventory | None:
         """Summarize the readable part of an export, even without its key. Return ``None`` for other files."""
         inventory, is_export = Inventory(), False
-        with path.open("rb") as file, contextlib.suppress(Problem):
+        with open_backup(path) as file, contextlib.suppress(Problem, *GZIP_ERRORS):
             reader = ExportReader(file, keep_unreadable=True, keys=self._keys, requires_keys=False)
             for key, value, _ in reader.read_records():
                 inventory.add_record(key, value)
                 is_export = True
             is_export, inventory.installation = True, reader.installation
         return inventory if is_export else None
+
+    def count_lost_since(self, path: Path) -> int:
+        """Return how many records of an earlier export this one lacks, or 0 unless that suggests a loss."""
+        try:
+            earlier = self.read_earlier_export(path)
+        except OSError:
+            return 0
+        return 0 if earlier is None else len(self._inventory.find_suspicious_loss(earlier))
 
     async def _write_records(self, write: Callable[[bytes], object], *, shows_progress: bool) -> None:
         check_place_exists(self.place, self.settings)
@@ -183,7 +195,7 @@ class Exporter:
             if key == IDENTITY_KEY:
                 self._identity = decode_identity(value)
                 self._encoder.installation = self._identity.own_id
-            if key in {ORIGIN_KEY, IDENTITY_KEY} or value is None:
+            if key in {ORIGIN_KEY, PROBE_KEY, IDENTITY_KEY} or value is None:
                 continue
             self._inventory.add_record(key, value)
             if not is_import_marker(key):
@@ -248,8 +260,8 @@ class Exporter:
         if corrupted and not self.accepts_damage:
             raise Problem(
                 "conflict",
-                f"the store contains {format_count(len(corrupted), 'corrupted record')}; run "
-                "`rollbook-records export` to list them, and then overwrite them or restore a backup. To "
+                f"the store contains {format_count(len(corrupted), 'corrupted record')}; overwrite "
+                "the records that `rollbook-records export` lists, or restore a backup. To "
                 "save them as they are, run "
                 f"`rollbook-records export --force`{format_list(corrupted)}",
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import lzma
 import os
 import re
 import sys
@@ -23,7 +24,7 @@ from tests.support.storage.record_exports import parse_export
 from rollbook_cli.diagnose.doctor_backups import GRACE_PERIOD, check_backups
 from rollbook_common.api.installation import BackupStatus
 from rollbook_registry.app.cli import main as registry_command
-from rollbook_registry.backups.files import list_backups, name_backup
+from rollbook_registry.backups.files import find_backup_evidence, list_backups, name_backup
 
 pytestmark = pytest.mark.slow
 
@@ -167,6 +168,36 @@ async def test_a_compressed_backup_is_not_skipped_silently(tmp_path):
     newest.unlink()
     assert f"{compressed} is newer" in (await site.run("import", "-i", site.backups, status=1)).stderr
     assert "decompress it" in (await site.run("import", "-i", compressed, status=1)).stderr
+
+
+@pytest.mark.parametrize(
+    ("suffix", "compress"),
+    [("gz", gzip.compress), ("gz", lambda data: gzip.compress(data)[:40]), ("xz", lzma.compress)],
+    ids=["gzip", "truncated gzip", "xz"],
+)
+async def test_compressed_backups_still_reveal_a_lost_store(tmp_path, suffix, compress):
+    site, new = BackupSite(tmp_path / "lost"), BackupSite(tmp_path / "new")
+    new.backups = site.backups
+    await fill(site)
+    for _ in range(2):
+        await site.back_up("--backup-keep=1")
+        (backup,) = list_backups(site.backups)
+        backup.path.with_suffix(f".jsonl.{suffix}").write_bytes(compress(backup.path.read_bytes()))
+        backup.path.unlink()
+    await fill(new, "")
+    assert "records-000002" in await new.back_up(status=1)
+    assert find_backup_evidence(site.backups) is not None
+    assert len(site.list_backups()) == 2
+
+
+async def test_a_gradual_deletion_does_not_rotate_the_last_full_backup_away(tmp_path):
+    site, roles = BackupSite(tmp_path), [f"role/r{number}" for number in range(16)]
+    await site.write(dict.fromkeys(roles, b"{}"))
+    await site.back_up()
+    for left in (10, 6, 4, 4):
+        await site.write(dict.fromkeys(roles[left:]))
+        summary = await site.back_up("--backup-keep=3")
+    assert (numbers(site), "no longer has 12 of its records" in summary) == ([1, 4, 5], True)
 
 
 async def test_ordinary_changes_do_not_stop_backups(tmp_path):

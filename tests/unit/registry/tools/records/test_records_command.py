@@ -343,12 +343,12 @@ def test_an_import_overwrites_a_record_whose_old_and_new_values_exceed_one_write
 
 def test_a_backup_of_a_file_is_restored_into_another(tmp_path):
     fill(tmp_path / "a.db", MIXED)
-    exported = run("export", tmp_path / "a.db").stdout_bytes
+    exported = run("export", "--force", tmp_path / "a.db").stdout_bytes
     assert read(exported) == MIXED
     assert (
         "10 records written" in run("import", "--keep-unreadable", tmp_path / "b.db", given=exported).stderr
     )
-    assert run("export", tmp_path / "b.db").stdout_bytes == exported
+    assert run("export", "--force", tmp_path / "b.db").stdout_bytes == exported
     assert (
         "0 records written, 10 unchanged"
         in run("import", "--keep-unreadable", tmp_path / "b.db", given=exported).stderr
@@ -366,7 +366,7 @@ def test_a_backup_of_a_file_is_restored_into_another(tmp_path):
         "1 deleted"
         in run("import", "--keep-unreadable", tmp_path / "b.db", "--replace", given=exported).stderr
     )
-    assert run("export", tmp_path / "b.db").stdout_bytes == exported
+    assert run("export", "--force", tmp_path / "b.db").stdout_bytes == exported
 
 
 def test_file_with_an_invalid_line_imports_nothing(tmp_path):
@@ -392,9 +392,17 @@ def test_a_dry_run_lists_the_changes_and_makes_none(tmp_path):
     assert read(run("export", tmp_path / "a.db").stdout_bytes) == existing
 
 
+@pytest.mark.parametrize("key", [".origin", ".probe"])
+def test_reserved_keys_are_never_imported(tmp_path, key):
+    done = run(
+        "import", tmp_path / "a.db", "--keep-unreadable", given=exported(GOOD | {key: b"{}"}), status=1
+    )
+    assert f"the key {key} is reserved" in done.stderr
+
+
 def test_an_export_names_unreadable_records(tmp_path):
     fill(tmp_path / "a.db", {**GOOD, "service/public/DEFAULT_GROUP/x": b'{"protect_threshold":2}'})
-    output = run("export", tmp_path / "a.db").stderr
+    output = run("export", tmp_path / "a.db", status=1).stderr
     assert (
         "service/public/DEFAULT_GROUP/x was exported, but this version cannot parse it: "
         "invalid protect_threshold 2"
@@ -467,7 +475,7 @@ def data_dir(request, tmp_path, monkeypatch):
 def test_the_file_of_a_running_registry_is_backed_up_and_restored(data_dir):
     fill(data_dir / "rulings.db", MIXED)
     at = ("--data-dir", data_dir)
-    _, exported = while_open(data_dir / "rulings.db", lambda: run("export", *at).stdout_bytes)
+    _, exported = while_open(data_dir / "rulings.db", lambda: run("export", "--force", *at).stdout_bytes)
     assert read(exported) == MIXED
 
     fill(data_dir / "rulings.db", {"odd": b"else", "new": b"1"})
@@ -478,7 +486,7 @@ def test_the_file_of_a_running_registry_is_backed_up_and_restored(data_dir):
     assert changes[-2:] == [KeyChange("odd", MIXED["odd"]), KeyChange("new", None)], (
         "the running registry receives the changes"
     )
-    assert run("export", *at).stdout_bytes == exported
+    assert run("export", "--force", *at).stdout_bytes == exported
     assert not (data_dir / "rulings.db.sock").exists()
 
 
@@ -508,7 +516,7 @@ def test_the_socket_of_a_killed_registry_is_ignored(data_dir):
     fill(path, MIXED)
     with contextlib.chdir(data_dir), socket.socket(socket.AF_UNIX) as left:
         left.bind(store_socket_path(path).name)
-    assert read(run("export", path).stdout_bytes) == MIXED
+    assert read(run("export", path, status=1).stdout_bytes) == MIXED
 
 
 @pytest.mark.slow
