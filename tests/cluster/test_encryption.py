@@ -116,7 +116,8 @@ def files_with_marker(cluster, kubectl):
 
 
 def key_ids(file):
-    return [hashlib.sha256(base64.b64decode(key)).hexdigest()[:8] for key in file.read_text().split()]
+    keys = dict.fromkeys(file.read_text().split())
+    return [hashlib.sha256(base64.b64decode(key)).hexdigest()[:8] for key in keys]
 
 
 def test_encryption_is_enabled_rotated_and_disabled_without_a_failed_request(

@@ -37,6 +37,7 @@ SAVED_FILES = {
 KUBECTL = """kubectl() {
     case "$*" in
         *"create secret"*) cp "$(sed 's/.*--from-file=\\(keys=\\)*\\([^ ]*\\).*/\\2/' <<< "$*")" secret ;;
+        *"get secret"*) echo; cat secret ;;
         replace*) cat ;;
     esac
 }
@@ -76,6 +77,10 @@ def test_the_commands_of_the_guide_keep_every_key_that_is_needed(tmp_path, name,
     assert read_keys_file(keys).ids == [new_id, *enabled]
 
     assert follow(disable) == ["none", new_id, *enabled]
+
+    for block in (rotate, disable):
+        keys.write_bytes(SAVED_FILES[name])  # This copy predates the rotation.
+        assert new_id in follow(block)
 
 
 @pytest.mark.parametrize("page", ["docs/guides/install.md", "charts/rollbook/values-production.yaml"])
