@@ -70,9 +70,14 @@ class OutageFile:
             return msgspec.msgpack.decode(ENVELOPE.unwrap(self._path.read_bytes()), type=list[OutageRecord])
         except FileNotFoundError:
             return []
-        except (OSError, UnusableFileError, msgspec.MsgspecError) as error:
+        except (OSError, UnusableFileError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             reason = str(error)
-        log.warning("outages_unreadable", file=str(self._path), reason=reason)
+        log.warning(
+            "outages_unreadable",
+            file=str(self._path),
+            reason=reason,
+            then="starting without the earlier outages",
+        )
         with contextlib.suppress(OSError):
             rename_damaged_file(self._path, name=self._path.name)
         return []

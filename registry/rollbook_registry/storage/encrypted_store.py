@@ -47,7 +47,7 @@ log = structlog.get_logger("rollbook.registry")
 MAX_KEYS_FILE_BYTES: Final = 64 * 1024
 AGREEMENT_CHECK_INTERVAL: Final = 0.5
 
-_LEFTOVER_PATTERNS: Final = (*MOVE_LEFTOVER_PATTERNS, "*.db.damaged-*", "*.db.incoming")
+_LEFTOVER_PATTERNS: Final = (*MOVE_LEFTOVER_PATTERNS, "*.db.damaged-*", "*.db.incoming", "*.db.new")
 _STALE_COPY_ADVICE: Final = (
     "Only the local copy of etcd has been read. If you removed the key after a rotation and etcd still "
     f"contains the records, delete {ETCD_COPY_FILE} from the data directory instead"

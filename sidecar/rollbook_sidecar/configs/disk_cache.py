@@ -179,7 +179,12 @@ class ConfigCopies:
                 with path.open("rb") as file:
                     yield decode_copy(file.read(status.st_size))
             except (OSError, UnusableFileError) as error:
-                log.warning("config_copy_unusable", file=str(path), reason=describe_os_error(error))
+                log.warning(
+                    "config_copy_unusable",
+                    file=str(path),
+                    reason=describe_os_error(error),
+                    then="ignoring this copy; the content must come from the registry",
+                )
 
     def note_change(self, ref: ConfigRef) -> None:
         """Schedule a configuration's file to be written or deleted."""

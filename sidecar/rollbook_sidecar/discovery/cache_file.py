@@ -58,7 +58,7 @@ def encode_cache_file(lists: Iterable[SavedList]) -> bytes:
 def decode_cache_file(data: bytes) -> list[SavedList]:
     try:
         return _list_decoder.decode(ENVELOPE.unwrap(data))
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         detail = f"the checksum is valid, but the lists cannot be decoded: {error}"
         raise UnusableFileError(FileFault.DAMAGED, detail) from None
 

@@ -122,6 +122,8 @@ async def test_the_database_of_the_other_kind_of_store_is_reported(run_registry,
         _, message = await records("reencrypt", to_etcd, using=[OLD])
         assert "rulings.db was not rewritten" in message
         assert (await describe(registry))["leftover_files"] == ["rulings.db"]
+        (data / "rulings.db.new").touch()  # A crash during a vacuum leaves this file behind.
+        assert "rulings.db.new was not rewritten" in (await records("reencrypt", to_etcd, using=[OLD]))[1]
     _, message = await records("reencrypt", str(data / "rulings.db"), using=[OLD])
     assert "etcd-copy.db was not rewritten" in message
     assert "rulings.db was not rewritten" not in message

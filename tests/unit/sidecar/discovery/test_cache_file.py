@@ -54,6 +54,12 @@ def test_truncation_is_detected(length):
         cache_file.decode_cache_file(VALID_FILE[:length])
 
 
+def test_invalid_utf8_with_a_valid_checksum_is_detected():
+    body = bytes(cache_file.ENVELOPE.unwrap(cache_file.encode_cache_file([a_list("orders")])))
+    with pytest.raises(UnusableFileError):
+        cache_file.decode_cache_file(cache_file.ENVELOPE.wrap(body.replace(b"orders", b"order\xff")))
+
+
 async def test_restart_loads_lists_and_their_age(harness):
     assert harness.cache_file.load_lists() is None
     await harness.cache_file.save_lists(Lists(a_list("a"), a_list("b", heard=900.0)))

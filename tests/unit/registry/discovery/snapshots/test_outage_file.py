@@ -19,6 +19,7 @@ from rollbook import protocol
 from rollbook.model.records import PersistentInstance
 from rollbook_common.files.durable_files import ReplaceableFile
 from rollbook_registry.discovery.outage_detection import RECONNECTION_GRACE
+from rollbook_registry.discovery.outage_persistence import ENVELOPE
 from rollbook_registry.naming.model.leases import http_lease_id
 
 pytestmark = pytest.mark.slow
@@ -152,7 +153,7 @@ async def test_nothing_is_written_while_the_outages_are_unchanged(start, file):
     assert (file.stat().st_ino, file.stat().st_mtime_ns) == (written.st_ino, written.st_mtime_ns)
 
 
-@pytest.mark.parametrize("damage", ["empty", "truncated", "altered", "newer", "directory"])
+@pytest.mark.parametrize("damage", ["empty", "truncated", "altered", "newer", "not UTF-8", "directory"])
 async def test_an_unusable_file_is_moved_aside(start, file, saved, logs, damage):
     file.unlink()
     if damage == "directory":
@@ -162,6 +163,7 @@ async def test_an_unusable_file_is_moved_aside(start, file, saved, logs, damage)
             "empty": b"",
             "truncated": saved[:-1],
             "altered": saved.replace(b"orders", b"orderz"),
+            "not UTF-8": ENVELOPE.wrap(bytes(ENVELOPE.unwrap(saved)).replace(b"orders", b"order\xff")),
             "newer": saved.replace(b"DOWN\0\1", b"DOWN\0\2"),
         }
         file.write_bytes(contents[damage])
