@@ -229,11 +229,6 @@ class Sidecar:
             secret=settings.drain_secret,
             render_metrics=self.metrics.respond_with_metrics if settings.hooks_metrics else None,
         )
-        if settings.nacos_client and settings.drain_secret:
-            from rollbook_sidecar.api.shared_hooks import receive_shared_hooks  # noqa: PLC0415  # saves memory
-
-            # Do this before the port opens, because a guard may already be retrying a hook.
-            stack.enter_context(receive_shared_hooks(hook_api, settings.hooks_port))
         server = await listeners.serve_hooks(
             hook_api,
             host=settings.hooks_address,
@@ -242,6 +237,10 @@ class Sidecar:
             allowed_hosts=settings.allowed_hosts,
         )
         stack.push_async_callback(server.aclose)
+        if settings.nacos_client and settings.drain_secret:
+            from rollbook_sidecar.api.shared_hooks import receive_shared_hooks  # noqa: PLC0415  # saves memory
+
+            stack.enter_context(receive_shared_hooks(hook_api, server))
         return server.port
 
     @contextlib.asynccontextmanager

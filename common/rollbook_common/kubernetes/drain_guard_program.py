@@ -4,7 +4,7 @@ Such a pod stays in service without its sidecar, but the kubelet sends SIGTERM a
 fails. The guard therefore binds the hook port at the pod's address and forwards requests to the sidecar. The
 sidecar binds the wildcard address, so it receives requests directly if the guard is down. If the sidecar does
 not complete a drain, the guard delays its response for as long as the drain could have taken. In case the
-guard itself dies, it shares the connection with the sidecar (see `shared_hooks` in the sidecar).
+guard itself fails, it shares its sockets with the sidecar (see `shared_hooks` in the sidecar).
 
 The webhook passes this source on the command line, so that it also runs in an older sidecar image. It must
 use only the standard library, and as little of it as possible to save memory.
@@ -24,11 +24,11 @@ removal_until = 0.0
 seen_ports: set[int] = set()
 
 
-def share(connection: socket.socket, target: bytes) -> None:
+def share(target: bytes, *sockets: socket.socket) -> None:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sidecar:
             sidecar.connect(SHARING_ADDRESS % port)
-            socket.send_fds(sidecar, [target + b" " + secret], [connection.fileno()])
+            socket.send_fds(sidecar, [target + b" " + secret], [each.fileno() for each in sockets])
     except OSError:  # The sidecar is down, or it is an older version.
         pass
 
@@ -69,7 +69,7 @@ def respond(connection: socket.socket) -> bytes:
     deadline = time.monotonic() + seconds
     while True:
         if request.startswith(b"GET /drain/wait"):
-            share(connection, target)
+            share(target, connection)
         if response := forward(request, deadline + 2):
             return response
         if time.monotonic() >= deadline:
@@ -91,8 +91,18 @@ def serve() -> None:
             pass
 
 
+def share_listener() -> None:
+    while True:
+        own_end, other_end = socket.socketpair()
+        with other_end:
+            share(b"listener", listener, other_end)
+        with own_end:
+            own_end.recv(1)  # This returns when the sidecar exits.
+        time.sleep(1)
+
+
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # Otherwise, any thread could receive it.
     port, seconds, ip = int(sys.argv[1]), float(sys.argv[2]), os.environ["ROLLBOOK_IP"]
     secret, family = os.environb[b"ROLLBOOK_DRAIN_SECRET"], socket.AF_INET6 if ":" in ip else socket.AF_INET
     try:
@@ -101,7 +111,9 @@ if __name__ == "__main__":
         os.write(1, f"cannot guard the drain: {error}\n".encode())
     else:
         os.write(1, b"guarding the drain\n")
+        listener.settimeout(3600)  # The sidecar's copy must not block, and the two copies share that flag.
+        _thread.start_new_thread(share_listener, ())
         for _ in range(THREADS):
             _thread.start_new_thread(serve, ())
-    while True:
-        signal.pause()
+    signal.sigwait({signal.SIGTERM})
+    os._exit(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import socket
 import sys
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, make_unscheduled_pod
+from tests.support.registry.servers import until
 
 from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER, find_missing_configs
 from rollbook_common.kubernetes.drain_guard_program import SHARING_ADDRESS
@@ -73,7 +75,8 @@ class Guarded:
 
     async def get(self, path, secret="secret"):
         reader, writer = await asyncio.open_connection("127.0.0.2", self.port)
-        writer.write(f"GET {path} HTTP/1.1\r\nHost: pod\r\nX-Rollbook-Drain: {secret}\r\n\r\n".encode())
+        headers = f"Host: pod\r\nConnection: close\r\nX-Rollbook-Drain: {secret}\r\n"
+        writer.write(f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
         response = await reader.read()
         writer.close()
         return response.removeprefix(b"HTTP/1.0 ").strip().decode()
@@ -152,7 +155,7 @@ async def test_the_sidecar_completes_a_hook_if_the_guard_fails_during_the_drain(
     async with guarded(600) as scene:
         scene.sidecar.close()
         server = await serve_hooks(api, host="127.0.0.1", port=scene.port, is_shared=True)
-        with receive_shared_hooks(api, scene.port):
+        with receive_shared_hooks(api, server):
             assert " 403 " in await scene.get("/drain/wait", "wrong")
             hook = asyncio.create_task(scene.get("/drain/wait"))
             await started.wait()
@@ -172,3 +175,26 @@ async def test_a_frozen_sidecar_does_not_keep_a_completed_hook_open():
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as unread:
             unread.bind(SHARING_ADDRESS % scene.port)
             assert await scene.get("/drain/wait") == "200"
+
+
+@pytest.mark.slow
+async def test_the_sidecar_serves_the_hooks_that_a_frozen_guard_does_not_accept():
+    def is_listener_shared():
+        return any(task.get_coro().__name__ == "_accept_neglected" for task in asyncio.all_tasks())
+
+    async def drain():
+        return "drained"
+
+    api = HookApi(SimpleNamespace(wait_until_drained=drain), is_serving=bool, secret="secret")
+    async with guarded(600) as scene:
+        scene.sidecar.close()
+        server = await serve_hooks(api, host="127.0.0.1", port=scene.port, is_shared=True)
+        with receive_shared_hooks(api, server):
+            await until(is_listener_shared)
+            scene.guard.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, scene.guard.pid, os.WSTOPPED)
+            assert (await scene.get("/drain/wait")).endswith('"drained"')
+            scene.guard.kill()
+            await scene.guard.wait()
+            await until(lambda: not is_listener_shared())
+        await server.aclose()
