@@ -10,12 +10,14 @@ library do not affect the result. Calls in the threads that write to disk are in
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import itertools
 import logging
 import sys
 import threading
+import time
 
 import pytest
 import structlog
@@ -23,6 +25,7 @@ from tests.support.nacos.grpc_client import connected
 from tests.support.registry.catalog import a_ref, an_entry
 
 from rollbook import protocol
+from rollbook_registry.api.nacos.grpc import client_state
 
 LOOPS = ("uvloop",)
 
@@ -43,10 +46,8 @@ BUDGETS = {
 MIN_SHARE = 0.8
 """An operation must use at least this share of its budget, so that budgets are lowered after improvements."""
 
-ROUNDS = 3
-"""Only the cheapest round is used, because the others can include a cache miss or a background task."""
-
-OPERATIONS_PER_ROUND = 8
+REPETITIONS = 8
+"""Only the cheapest repetition is used, because the others can include a cache miss."""
 
 COMPREHENSIONS = {"<listcomp>", "<setcomp>", "<dictcomp>"}
 """Not counted, because Python 3.12 and later inline comprehensions."""
@@ -87,21 +88,49 @@ def counter():
     threading.setprofile(None)
 
 
-async def count_calls(counter, operation):
-    """Return the average number of calls to each function per operation, in the cheapest round."""
-    rounds = []
-    numbers = itertools.count(1)
-    for _ in range(ROUNDS):
+class Timers:
+    """Postpones the event loop's timers, so that no periodic task runs, however slow the machine is."""
+
+    def __init__(self, monkeypatch):
+        self._postponed = None
+        loop = asyncio.get_running_loop()
+        call_later = loop.call_later  # In uvloop, `call_at` also uses this method.
+
+        def schedule(delay, callback, *args, **options):
+            return call_later(delay, lambda: self._fire(callback, args), **options)
+
+        monkeypatch.setattr(loop, "call_later", schedule)
+
+    def _fire(self, callback, args):
+        if self._postponed is None:
+            callback(*args)
+        else:
+            self._postponed.append((callback, args))
+
+    @contextlib.asynccontextmanager
+    async def postponed(self):
+        self._postponed = []
+        try:
+            yield
+        finally:
+            for callback, args in self._postponed:
+                asyncio.get_running_loop().call_soon(callback, *args)
+            self._postponed = None
+
+
+async def count_calls(counter, operation, stall):
+    """Return the number of calls to each function in the cheapest repetition of an operation."""
+    repetitions = []
+    for number in range(1, REPETITIONS + 1):
+        time.sleep(stall)  # simulates a process that gets no CPU time
         counter.calls.clear()
         sys.setprofile(counter)
         try:
-            for number in itertools.islice(numbers, OPERATIONS_PER_ROUND):
-                await operation(number)
+            await operation(number)
         finally:
             sys.setprofile(None)
-        rounds.append(counter.calls.copy())
-    cheapest = min(rounds, key=collections.Counter.total)
-    return {name: count / OPERATIONS_PER_ROUND for name, count in cheapest.most_common()}
+        repetitions.append(counter.calls.copy())
+    return dict(min(repetitions, key=collections.Counter.total).most_common())
 
 
 def make_sender(registry):
@@ -180,14 +209,20 @@ async def session(registry):
 
 
 @pytest.mark.parametrize("api", [http, nacos_http, nacos_grpc, session])
-async def test_frequent_operations_stay_within_their_call_budgets(counter, start, api):
+@pytest.mark.parametrize("stall", [0, pytest.param(1.1, marks=pytest.mark.thorough)])
+async def test_frequent_operations_stay_within_their_call_budgets(counter, start, monkeypatch, api, stall):
+    timers = Timers(monkeypatch)
+    # Some work, such as formatting the Date header, is repeated whenever enough time has passed.
+    for clock in ("time", "monotonic"):
+        monkeypatch.setattr(time, clock, itertools.repeat(getattr(time, clock)()).__next__)
+    monkeypatch.setattr(client_state, "MIN_RENEWAL_INTERVAL", 3600)
     registry = await start(nacos_grpc=True, grpc_port=0)
     failures = []
-    async with api(registry) as operations:
+    async with api(registry) as operations, timers.postponed():
         for name, budget in BUDGETS[api.__name__].items():
-            calls = await count_calls(counter, operations[name])
+            calls = await count_calls(counter, operations[name], stall)
             total = sum(calls.values())
             if not MIN_SHARE * budget <= total <= budget:
-                failures.append(f"a {name} makes {total:.1f} calls, but its budget is {budget}:")
-                failures += [f"{count:8.1f}  {function}" for function, count in calls.items()]
+                failures.append(f"a {name} makes {total} calls, but its budget is {budget}:")
+                failures += [f"{count:8}  {function}" for function, count in calls.items()]
     assert not failures, "\n".join(failures)
