@@ -291,7 +291,9 @@ def _unescape_non_ascii(text: str) -> str:
 def _parse_export_line(text: str) -> _ExportLine:
     try:
         return msgspec.json.decode(text, type=_ExportLine)
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except RecursionError:
+        raise Problem("bad_value", "invalid record: its value is nested too deeply") from None
+    except msgspec.MsgspecError as error:
         accepted = 'an object such as {"key":"namespace/test","value":{"title":"Test"}}'
         raise Problem("bad_value", f"invalid record ({error}): must be {accepted}") from None
 

@@ -93,7 +93,10 @@ class ConfigRequestHandlers:
                 parameters.get("src_user") or "",
                 can_read=self._center.access.can_read(identity, key),
             ),
-            details=config_parameters.parse_config_details(parameters),
+            # A bridge sends an empty description in order to clear it.
+            details=config_parameters.parse_config_details(
+                parameters, ignore_empty=not connection.peer.is_bridge
+            ),
             condition=config_parameters.require_cas_md5(request.cas_md5 or ""),
             gray=gray,
             rule=rule,

@@ -187,6 +187,7 @@ INSTANCE = (
         ('{"value":{}}', "missing key: must be a record key"),
         ('{"key":"namespace/first","value":{}}', "each key must appear only once"),
         ("namespace/a", "invalid record"),
+        pytest.param('{"key":"namespace/a","value":' + "[" * 500_000, "nested too deeply", id="nested"),
     ],
 )  # fmt: skip
 def test_invalid_record_error_names_the_field_and_accepted_values(line, message):
