@@ -108,7 +108,7 @@ class RolloutRelease:
                 f"the configuration is managed by {regular.source}; make the change there instead"
             )
         syntax_error = find_syntax_error(self.data_id, regular.type, self.text, b"", quote=True)
-        change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error)
+        change = StagedChange(self.text, b"", find_precedent(self.md5, history), syntax_error, regular.type)
         beta, stop_first = await self._fetch_beta(), f"stop it first with `{self.stop_command}`"
         if beta is not None and beta.version.md5 != self.md5:
             if is_unchanged or change.precedent is Precedent.NONE:

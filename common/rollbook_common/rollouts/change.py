@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, NamedTuple
 
+from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ class StagedChange(NamedTuple):
     previous: bytes
     precedent: Precedent
     syntax_error: str
+    type: str = ""
 
     def __repr__(self) -> str:
         return "StagedChange()"  # the content may contain passwords
@@ -35,6 +37,22 @@ class StagedChange(NamedTuple):
     @property
     def md5(self) -> str:
         return compute_md5(self.content)
+
+    def breaks_sdk(self) -> bool:
+        """Return whether the SDK can no longer parse the content. It is stricter than the syntax check."""
+        return not _can_sdk_parse(self.content, self.type) and (
+            not self.previous or _can_sdk_parse(self.previous, self.type)
+        )
+
+
+def _can_sdk_parse(content: bytes, type_: str) -> bool:
+    from rollbook.parsers.values import parse_config_value  # noqa: PLC0415  # most programs parse nothing
+
+    try:
+        parse_config_value(content.decode(), type_)
+    except Problem:
+        return False
+    return True
 
 
 def find_syntax_error(data_id: str, type_: str, content: bytes, previous: bytes, *, quote: bool) -> str:

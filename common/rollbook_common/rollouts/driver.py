@@ -7,6 +7,7 @@ selection of clients, but each has its own judge, because a client can watch any
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import enum
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -97,6 +98,7 @@ class RolloutDriver:
     wall: Callable[[], float]
     has_reached_clients: bool = False
     steps: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+    _is_invalid: bool = False
 
     def __post_init__(self) -> None:
         self._judges = [RolloutJudge(change.md5, self.options) for change in self.changes]
@@ -118,15 +120,9 @@ class RolloutDriver:
         return _is_outage((await self.release.poll_clients(0))[0])
 
     async def _verify(self) -> str:
-        # Many clients keep their previous values if they cannot parse the content, and so they stay healthy.
         for change in self.changes:
-            if change.syntax_error and self.options.evidence and self.options.force:
-                raise RolloutError(
-                    f"{change.syntax_error}; a client that ignores invalid content stays healthy, so it "
-                    "cannot provide the required evidence. Correct the syntax, or do not require evidence"
-                )
             if change.syntax_error:
-                self._fail_unless_forced(change.syntax_error, "correct the syntax")
+                self._note_invalid_content(change.syntax_error)
         for _ in range(MAX_REPETITIONS):
             try:
                 return await self._run_steps()
@@ -157,7 +153,26 @@ class RolloutDriver:
         return "; ".join([*self._summarize().describe(), *warnings])
 
     def _summarize(self) -> Findings:
-        return summarize(self._judges, may_be_ignored=any(change.syntax_error for change in self.changes))
+        return summarize(self._judges, may_be_ignored=self._is_invalid)
+
+    def _note_invalid_content(self, reason: str) -> None:
+        """Many clients keep their previous values if they cannot parse content, and so they stay healthy."""
+        if self.options.evidence:
+            raise RolloutError(
+                f"{reason}; correct the syntax, because a client that ignores invalid content cannot provide "
+                "the required evidence"
+            )
+        self._fail_unless_forced(reason, "correct the syntax")
+        self._is_invalid = True
+
+    async def _check_older_sdks(self) -> None:
+        """Parse the content on behalf of the SDK clients that are too old to report a failure."""
+        for change, found in zip(self.changes, self._lists, strict=True):
+            older = [client for client in list_candidates(found) if client.hides_parse_errors]
+            if older and not self._is_invalid and await asyncio.to_thread(change.breaks_sdk):
+                self._note_invalid_content(
+                    f"the SDK at {older[0].ip} cannot parse the content as {change.type}"
+                )
 
     def _fail_unless_forced(self, reason: str, remedy: str) -> None:
         if not self.options.force:
@@ -232,6 +247,7 @@ class RolloutDriver:
 
     async def _run_step(self, percent: float) -> None:
         while True:
+            await self._check_older_sdks()
             await self._begin_step(percent)
             progress = await self._poll_while(Progress.WAITING)
             if progress is Progress.WATCHING:

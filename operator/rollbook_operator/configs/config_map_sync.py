@@ -413,7 +413,7 @@ class ConfigPublisher:
         error = await asyncio.to_thread(
             find_syntax_error, key.data_id, desired.published.type, *contents, quote=False
         )
-        return StagedChange(*contents, precedent, error)
+        return StagedChange(*contents, precedent, error, desired.published.type)
 
     async def _look_up_owner(self, key: ConfigKey) -> None:
         if not self._owners.find_owner(key) and (source := await self._registry_client.read_last_source(key)):

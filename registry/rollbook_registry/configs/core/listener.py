@@ -89,6 +89,7 @@ class ClientProcess(NamedTuple):
         ip: The address of a sidecar's application, if it was configured.
         lease: The ID of the lease that holds the client's instances, if it has any. It must stay secret.
         silent_for: The seconds since the last message in a session.
+        is_older_sdk: Whether a session has not announced that it reports content that it cannot parse.
     """
 
     reloads: bool | None = None
@@ -97,6 +98,7 @@ class ClientProcess(NamedTuple):
     ip: str = ""
     lease: str = ""
     silent_for: float = 0.0
+    is_older_sdk: bool = False
 
 
 class ListenerState(NamedTuple):

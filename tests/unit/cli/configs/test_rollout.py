@@ -418,6 +418,17 @@ async def test_the_health_of_a_client_that_ignores_invalid_content_is_not_eviden
     assert "stayed healthy" not in forced["progress"]
 
 
+@pytest.mark.parametrize("is_older", [True, False])
+async def test_a_rollout_parses_the_content_on_behalf_of_an_older_sdk(fleet, is_older):
+    client = Client(fleet.registry.address)
+    if is_older:
+        del client._connection.client_fields["parse_errors"]
+    async with client, client.config("app.yaml"):
+        await fleet.roll_out()
+        # The syntax check accepts a template, and a current SDK that only reads the text does not object.
+        await fleet.roll_out(content="a: {{ .Values.x }}", fails="cannot parse" if is_older else None)
+
+
 async def test_missing_and_managed_configurations_are_rejected(fleet):
     await fleet.roll_out("--group OTHER", fails="does not exist")
     await fleet.write("DELETE", "")

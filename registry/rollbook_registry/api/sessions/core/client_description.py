@@ -39,6 +39,7 @@ def read_description(header: str, identity: ClientIdentity, now: float) -> Clien
         checks=fields.get("checks") != "false",
         check_time=_read_seconds(fields.get("check_time", "")),
         ip=fields.get("ip", "")[:_MAX_ADDRESS_LENGTH],
+        is_older_sdk=fields.get("parse_errors") != "true" and "reloads" not in fields,
     )
     return ClientDescription(
         id=make_client_id(pod_uid, fields.get("process", "")),
