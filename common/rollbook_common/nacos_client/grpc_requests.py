@@ -307,7 +307,7 @@ class RemoteConnection:
             **_name_config(key),
             content=content.decode(),
             cas_md5=cas_md5 or None,
-            addition_map=dict(details or {}) | ({"type": type} if type else {}),
+            addition_map={**(details or {}), **({"type": type} if type else {})},
         )
         await self._request("ConfigPublishRequest", request, key)
 

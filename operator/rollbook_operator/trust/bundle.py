@@ -60,6 +60,7 @@ class TrustedCas(ObjectWatch):
         self._namespace_path = f"/api/v1/namespaces/{read_pod_namespace(settings.pod_namespace)}"
         secrets_path, selector = f"{self._namespace_path}/secrets", f"metadata.name={settings.ca_secret}"
         super().__init__(kube, secrets_path, metrics, kind="Secret", fieldSelector=selector)
+        self._ca_expiry = metrics.ca_expiry
         self._delivery = delivery
         self._settings = settings
         self._initial_context = initial_context
@@ -124,7 +125,7 @@ class TrustedCas(ObjectWatch):
         while len("".join(trusted)) > trusted_cas.MAX_BUNDLE_CHARS:
             trusted = trusted[:-1]  # the oldest CA comes last
         bundle = "".join(trusted)
-        self._metrics.ca_expiry.set(trusted_cas.find_ca_expiry(chain, trusted))
+        self._ca_expiry.set(trusted_cas.find_ca_expiry(chain, trusted))
 
         # Store the bundle before delivering it. The operator and the bridge mount the ConfigMap, so it must
         # be current when the patch makes their kubelets refresh the volume.
