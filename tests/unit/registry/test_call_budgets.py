@@ -216,6 +216,7 @@ async def test_frequent_operations_stay_within_their_call_budgets(counter, start
     for clock in ("time", "monotonic"):
         monkeypatch.setattr(time, clock, itertools.repeat(getattr(time, clock)()).__next__)
     monkeypatch.setattr(client_state, "MIN_RENEWAL_INTERVAL", 3600)
+    monkeypatch.setattr("tests.support.nacos.grpc_client.TIMEOUT", 3600)  # It starts at the frozen time.
     registry = await start(nacos_grpc=True, grpc_port=0)
     failures = []
     async with api(registry) as operations, timers.postponed():
