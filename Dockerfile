@@ -67,10 +67,11 @@ LABEL org.opencontainers.image.title="rollbook-registry" \
 COPY --from=registry-build /opt/rollbook /opt/rollbook
 # Import every module to verify that no dependency is missing. This also compiles the standard library modules
 # that Rollbook uses, because the base image has no bytecode and a read-only filesystem cannot cache it. Skip
-# kubernetes_api and kubeconfig, which need the kubernetes package that only the operator image includes.
+# the modules that need kubernetes or sqlglot, which only the operator image includes.
 RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_registry', 'rollbook_bridge') \
-for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig'))]"
+for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) \
+and not m.name.startswith('rollbook_cli.configs.sql')]"
 # Use the C library's allocator, which returns more free memory to the operating system. A single live object
 # pins a 1 MiB arena in Python's allocator, but only a 4 KiB page with malloc. See
 # registry/rollbook_registry/runtime/heap_trimming.py.
@@ -105,7 +106,7 @@ RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_sidecar') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') \
 if not m.name.endswith(('__main__', 'kubernetes_api', 'kubeconfig')) \
-and not m.name.startswith('rollbook_common.nacos')]"
+and not m.name.startswith(('rollbook_common.nacos', 'rollbook_cli.configs.sql'))]"
 USER 65532:65532
 EXPOSE 8849 8850
 ENTRYPOINT ["rollbook-sidecar"]

@@ -39,7 +39,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-pythons test-macos test-slow test-console test-cluster test-upgrade test-sdks
 .PHONY: test-guarantees test-thorough test-simulation test-integration test-privileged test-cluster-all
-.PHONY: test-all test-faults sdks cluster cluster-down
+.PHONY: test-interop test-all test-faults sdks cluster cluster-down
 .PHONY: lint format hooks bench docs reference translations image images chart wheel release publish requirements clean
 
 help: ## Show this list
@@ -76,6 +76,10 @@ test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version u
 test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go, Java) against a registry
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
 
+test-interop: $(VENV)/.dev ## Test SQL imports and DNS with MariaDB, dig, CoreDNS and HAProxy; installs them if run as root
+	@tests/interop/install-tools.sh
+	@$(BIN)/pytest tests/interop
+
 test-guarantees: $(VENV)/.dev ## Check the consistency guarantees in short, seeded runs with faults; requires root and Go
 	@tests/replicas/install-tools.sh
 	@PYTHONPATH=tests/simulation $(BIN)/python -m simulation 1 --count 150
@@ -105,7 +109,7 @@ test-cluster-all: $(VENV)/.dev ## Run all cluster tests, including those that ar
 test-all: ## Run every suite, including simulations and fault injection; takes about three hours on two cores
 	@tests/console/install-chromium.sh
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going test test-slow test-console test-sdks test-thorough \
-	  test-simulation test-cluster-all test-integration test-privileged test-faults
+	  test-interop test-simulation test-cluster-all test-integration test-privileged test-faults
 
 test-faults: $(VENV)/.dev ## Inject random faults into three replicas (FAULT_SECONDS=600, ROLLBOOK_REPLICAS_SEED=...)
 	@ROLLBOOK_REPLICAS_SECONDS=$(FAULT_SECONDS) $(BIN)/pytest tests/replicas -m chance -s

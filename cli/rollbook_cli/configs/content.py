@@ -162,27 +162,32 @@ async def write_config(
 
 
 async def change_after_question(
-    changes: dict[str, Callable[[], Awaitable[object]]], *, question: str, activity: str, result: str
+    changes: dict[str, Callable[[], Awaitable[object]]],
+    *,
+    question: str,
+    activity: str,
+    result: str,
+    preparations: dict[str, Callable[[], Awaitable[object]]] | None = None,
 ) -> None:
     """Ask for confirmation, then apply the changes in order. ``changes`` is keyed by configuration name.
 
     An empty ``question`` skips the prompt. A failed change does not stop the remaining changes, but it is
     reported and makes the command exit with 1. ``result`` is the verb for the summary, such as "deleted",
-    and ``activity`` labels the progress bar.
+    and ``activity`` labels the progress bar. ``preparations`` run first and do not count as configurations.
     """
     if question:
         with handle_interrupts(signal.default_int_handler):
             click.confirm(question, abort=True)
-    refused = 0
-    for name, change in track_progress(changes.items(), activity):
+    refused = set()
+    for name, change in track_progress(((preparations or {}) | changes).items(), activity):
         try:
             await change()
         except click.ClickException as error:
-            refused += 1
+            refused.add(name)
             click.echo(f"{name}: {error.message}", err=True)
     click.echo(
-        f"{format_count(len(changes) - refused, 'configuration')} {result}"
-        + (f", {refused} failed" if refused else "")
+        f"{format_count(len(changes.keys() - refused), 'configuration')} {result}"
+        + (f", {len(refused)} failed" if refused else "")
     )
     if refused:
         raise click.exceptions.Exit(exit_codes.FAILURE)

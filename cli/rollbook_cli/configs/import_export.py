@@ -8,13 +8,16 @@ therefore reads a file again for each step: to plan the changes, to check its sy
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import io
 import os
 import shutil
 import tempfile
+import zipfile
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+from urllib.parse import quote
 
 import click
 
@@ -32,9 +35,11 @@ from rollbook_cli.configs.content import (
 from rollbook_cli.configs.directories import DirectoryWriter, iter_directory_files
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
 from rollbook_cli.connection.api_client import RefusedError, is_unknown_parameter
-from rollbook_cli.connection.namespace_titles import describe_namespace
+from rollbook_cli.connection.conditional_writes import require_unchanged
+from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
 from rollbook_cli.output.formats import no_headers_option
 from rollbook_cli.subcommand_base import api_command
+from rollbook_common.api.responses import Namespaces
 from rollbook_common.configs.archive import (
     DETAIL_FIELDS,
     ArchivedConfig,
@@ -44,16 +49,20 @@ from rollbook_common.configs.archive import (
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.durable_files import AtomicFile
+from rollbook_common.program.extras import format_install_hint
 from rollbook_common.program.progress import track_progress
 from rollbook_common.program.tables import format_table
 from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
     from rollbook.model.config_responses import ConfigInfo
+    from rollbook_cli.configs.sql.dump import SqlDump
     from rollbook_cli.connection.api_client import ApiClient
+
+    _Source = ConfigArchive | SqlDump
 
 ALL_GROUPS: Final = "*"
 
@@ -167,11 +176,14 @@ async def import_configs(
     verbose: bool,
     note: str | None,
 ) -> None:
-    """Import configurations from a directory or zip file.
+    """Import configurations from a directory, zip file, or SQL file.
 
     SOURCE is a directory, or a zip file exported by `rollbook config export` or by Nacos. Files must be named
     GROUP/DATAID. Files at the top level of a directory, and the files of a zip file without folders, are
     imported into the group given by --group.
+
+    SOURCE can also be a MySQL script or dump of a Nacos database, optionally compressed with gzip. Its
+    default namespace is imported into --namespace, and its other namespaces keep their IDs.
 
     Summarizes the changes, warns about syntax errors, and asks for confirmation. Exits with 1 if any file or
     metadata cannot be imported, unless an option asks to skip it.
@@ -184,7 +196,7 @@ async def import_configs(
     """
     with contextlib.ExitStack() as stack:
         with _report_file_errors(source):
-            archive = _open_archive(source, api.scope["group"], stack)
+            archive = _open_archive(source, api.scope, stack)
             readable = _examine_files(archive, skip_unreadable=skip_unreadable)
         if not archive.configs and not archive.losses:
             _warn(f"{source} contains no configurations")
@@ -195,7 +207,9 @@ async def import_configs(
         planned = await _plan_imports(api, readable, skip_existing=skip_existing)
         if planned:
             _print_plan(planned, len(readable), verbose=verbose)
-            await _publish_all(api, archive, planned, yes=yes, note=note)
+        namespaces = {} if isinstance(archive, ConfigArchive) else await _plan_namespaces(api, archive)
+        if planned or namespaces:
+            await _publish_all(api, archive, planned, namespaces, yes=yes, note=note)
         elif readable or not archive.losses:
             click.echo("No changes to publish.")
     if archive.losses:
@@ -204,7 +218,8 @@ async def import_configs(
         )
 
 
-def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> ConfigArchive:
+def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitStack) -> _Source:
+    group = scope["group"]
     if source.is_dir():
         return ConfigArchive(iter_directory_files(source), group=group, has_loose_files=True)
     file: BinaryIO = stack.enter_context(source.open("rb"))
@@ -212,17 +227,49 @@ def _open_archive(source: Path, group: str, stack: contextlib.ExitStack) -> Conf
         # The directory of a zip file is at its end, so a pipe has to be copied first.
         pipe, file = file, stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115  # closed by the stack
         shutil.copyfileobj(pipe, file)
-    return ConfigArchive(iter_zip_files(file, ArchiveLimits()), group=group)
+    file.seek(0)
+    if file.read(2) == b"PK" or source.suffix.lower() == ".zip" or zipfile.is_zipfile(file):
+        return ConfigArchive(iter_zip_files(file, ArchiveLimits()), group=group)
+    if importlib.util.find_spec("sqlglot") is None:
+        raise click.ClickException(
+            f"{source} is not a zip file, and SQL files require sqlglot.\n{format_install_hint('sql')}"
+        )
+    from rollbook_cli.configs.sql.dump import SqlDump  # noqa: PLC0415  # optional dependency
+
+    return SqlDump(file, scope["namespace"])
 
 
-def _read_text(archive: ConfigArchive, config: ArchivedConfig) -> bytes:
+async def _plan_namespaces(api: ApiClient, dump: SqlDump) -> dict[str, Callable[[], Awaitable[object]]]:
+    """Print and return the requests that create the missing namespaces. Existing titles are kept."""
+    if not dump.namespaces:
+        return {}
+    listed = (await api.fetch_json("/namespaces", Namespaces, scoped=False)).namespaces
+    existing = {each.namespace: each.record for each in listed if each.record}
+    requests: dict[str, Callable[[], Awaitable[object]]] = {}
+    for name, (title, description) in dump.namespaces.items():
+        if name not in existing:
+            click.echo(f"New namespace: {format_namespace(name, {name: title})}")
+            path, record = f"/namespaces/{quote(name, safe='')}", {"title": title, "description": description}
+            requests[f"namespace {name}"] = partial(
+                api.write, "PUT", path, record, {}, require_unchanged(None)
+            )
+        elif existing[name].title != title:
+            _warn(f"namespace {name} already exists, so its title is not changed to {title!r}")
+    return requests
+
+
+def _locate(api: ApiClient, config: ArchivedConfig) -> ConfigKey:
+    return ConfigKey(config.namespace or api.scope["namespace"], config.group, config.data_id)
+
+
+def _read_text(archive: _Source, config: ArchivedConfig) -> bytes:
     try:
         return archive.read_text(config)
     except ValueError as error:
         raise Problem("bad_value", f"{config.name}: {error}") from None
 
 
-def _examine_files(archive: ConfigArchive, *, skip_unreadable: bool) -> list[_PlannedImport]:
+def _examine_files(archive: _Source, *, skip_unreadable: bool) -> list[_PlannedImport]:
     readable, faults = [], []
     for config in track_progress(archive.configs, "Reading"):
         try:
@@ -242,10 +289,14 @@ def _examine_files(archive: ConfigArchive, *, skip_unreadable: bool) -> list[_Pl
 async def _plan_imports(
     api: ApiClient, readable: list[_PlannedImport], *, skip_existing: bool
 ) -> list[_PlannedImport]:
-    present = {(c.group, c.data_id): c for c in await fetch_config_pages(api, group=ALL_GROUPS)}
+    present = {
+        (namespace, info.group, info.data_id): info
+        for namespace in {item.config.namespace for item in readable} or {""}
+        for info in await fetch_config_pages(api, namespace=namespace, group=ALL_GROUPS)
+    }
     planned = []
     for item in track_progress(readable, "Comparing"):
-        info = present.get((item.config.group, item.config.data_id))
+        info = present.get((item.config.namespace, item.config.group, item.config.data_id))
         if info is None:
             planned.append(item)
         elif not skip_existing and await _differs(api, item, info):
@@ -260,7 +311,7 @@ async def _differs(api: ApiClient, item: _PlannedImport, info: ConfigInfo) -> bo
     if not config.encrypted_data_key:
         return False
     # Lists do not include data keys.
-    present = await fetch_formal_text(api, config.data_id, group=config.group)
+    present = await fetch_formal_text(api, config.data_id, namespace=info.namespace, group=config.group)
     return present.encrypted_data_key != config.encrypted_data_key
 
 
@@ -270,12 +321,12 @@ def _print_plan(planned: list[_PlannedImport], total: int, *, verbose: bool) -> 
     if is_long and not verbose:
         # Overwritten configurations come first, because they need the closest review.
         shown = sorted(planned, key=lambda item: not item.present_md5)[:MAX_PLAN_ROWS]
-    rows = [("CHANGE", "GROUP", "NAME", "BYTES")]
+    rows = [("CHANGE", "NAMESPACE", "GROUP", "NAME", "BYTES")]
     rows += [
-        ("changed" if present_md5 else "new", config.group, config.data_id, str(size))
+        ("changed" if present_md5 else "new", config.namespace, config.group, config.data_id, str(size))
         for config, _, size, present_md5, _ in shown
     ]
-    click.echo(format_table(rows))
+    click.echo(format_table(rows if planned[0].config.namespace else [(row[0], *row[2:]) for row in rows]))
     if hidden := len(planned) - len(shown):
         click.echo(f"... and {hidden:,} more. Use --verbose to list them all.")
     if is_long:
@@ -286,30 +337,37 @@ def _print_plan(planned: list[_PlannedImport], total: int, *, verbose: bool) -> 
 
 
 async def _publish_all(
-    api: ApiClient, archive: ConfigArchive, planned: list[_PlannedImport], *, yes: bool, note: str | None
+    api: ApiClient,
+    archive: _Source,
+    planned: list[_PlannedImport],
+    namespaces: dict[str, Callable[[], Awaitable[object]]],
+    *,
+    yes: bool,
+    note: str | None,
 ) -> None:
     for item in track_progress(planned, "Checking syntax"):
         _check_syntax(archive, item)
-    namespace = api.scope["namespace"]
-    await warn_of_all_kept_clients(
-        api, {ConfigKey(namespace, p.config.group, p.config.data_id) for p in planned}
-    )
+    await warn_of_all_kept_clients(api, {_locate(api, item.config) for item in planned})
+    question = "Apply these changes?"
+    if isinstance(archive, ConfigArchive) and not yes:
+        question = f"Publish these configurations to namespace {await describe_namespace(api)}?"
     await change_after_question(
         {item.config.name: partial(_publish, api, archive, item, note) for item in planned},
-        question="" if yes else f"Publish these configurations to namespace {await describe_namespace(api)}?",
+        question="" if yes else question,
+        preparations=namespaces,
         activity="Publishing",
         result="published",
     )
 
 
-def _read_again(archive: ConfigArchive, item: _PlannedImport) -> bytes:
+def _read_again(archive: _Source, item: _PlannedImport) -> bytes:
     try:
         return _read_text(archive, item.config)
     except Problem as problem:
         raise click.ClickException(problem.detail) from None
 
 
-def _check_syntax(archive: ConfigArchive, item: _PlannedImport) -> None:
+def _check_syntax(archive: _Source, item: _PlannedImport) -> None:
     config = item.config
     if not config.encrypted_data_key:
         stored_type = config.details.get("type") or item.present_type or config.type
@@ -317,7 +375,7 @@ def _check_syntax(archive: ConfigArchive, item: _PlannedImport) -> None:
             warn_of_syntax_error(config.name, _read_again(archive, item), stored_type)
 
 
-async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport, note: str | None) -> None:
+async def _publish(api: ApiClient, archive: _Source, item: _PlannedImport, note: str | None) -> None:
     config, text = item.config, _read_again(archive, item)
     if compute_md5(text) != item.md5:
         raise click.ClickException("the file has changed since the import started")
@@ -326,7 +384,7 @@ async def _publish(api: ApiClient, archive: ConfigArchive, item: _PlannedImport,
         config.data_id,
         check_text(text, "the content"),
         expected_md5=item.present_md5,
-        details={"group": config.group, **config.details},
+        details={"namespace": _locate(api, config).namespace, "group": config.group, **config.details},
         note=note,
     )
 

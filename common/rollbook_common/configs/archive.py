@@ -53,6 +53,7 @@ class ArchivedConfig(NamedTuple):
     Attributes:
         is_type_inferred: whether the type comes from the file extension rather than from the metadata. An
             inferred type never replaces the type of an existing configuration.
+        namespace: the destination, if the source covers several namespaces.
     """
 
     group: str
@@ -66,10 +67,11 @@ class ArchivedConfig(NamedTuple):
     schema: str = ""
     encrypted_data_key: str = ""
     is_type_inferred: bool = False
+    namespace: str = ""
 
     @property
     def name(self) -> str:
-        return f"{self.group}/{self.data_id}"
+        return f"{self.namespace}/" * bool(self.namespace) + f"{self.group}/{self.data_id}"
 
     @property
     def details(self) -> dict[str, Any]:

@@ -72,6 +72,8 @@ NOT_RUN = {
     "source": "activates that environment",
     "pip": "needs the network, except for the packages in examples/",
     "sqlite3": "needs a damaged database; see tests/integration/test_rescue.py",
+    "java": "needs an application",
+    "rollbook config import sql/ry_config_*.sql": "needs RuoYi-Cloud; see tests/interop",
     "rollbook config rollout": "needs connected clients; see tests/unit/cli/configs/test_rollout.py",
     "rollbook config wait": "needs an operator; see tests/cluster/test_rollouts.py",
     "rollbook user logout": "needs an identity provider; see tests/console/test_single_sign_on.py",
@@ -106,7 +108,7 @@ def is_for_developers(block):
 
 def is_run(command):
     is_skipped = command.program in NOT_RUN or any(
-        part.startswith(f"{name} ") for part in command.text.split(" | ") for name in NOT_RUN
+        f"{part} ".startswith(f"{name} ") for part in command.text.split(" | ") for name in NOT_RUN
     )
     return installs_example(command) or not (is_skipped or names_other_hosts(command.text))
 
