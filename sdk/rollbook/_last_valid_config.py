@@ -28,6 +28,12 @@ class ParsedValue:
         self._value: Any = None
         self._problem: Problem | None = None
         self.has_value = False
+        self.on_parsed: Callable[[ConfigVersion | None], None] = lambda _: None
+        """Receives the newest version if it is invalid, and ``None`` if it is valid."""
+
+    @property
+    def is_used(self) -> bool:
+        return self.has_value or self._problem is not None
 
     def add_replaced_version(self, version: ConfigVersion) -> None:
         if not version.exists:
@@ -58,6 +64,7 @@ class ParsedValue:
                 else:
                     self.has_value = True
                     break
+            self.on_parsed(newest if self._problem else None)
         return self._value, self._problem
 
 

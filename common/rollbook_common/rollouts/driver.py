@@ -148,6 +148,7 @@ class RolloutDriver:
             await self._poll(self._choose_delay())
         if await self._poll_while(Progress.WAITING, Progress.WATCHING) is not Progress.PASSED:
             await self._run_step(percents[-1])
+        await self._check_older_sdks()
         has_new_pod = any(c.is_new and is_working(c) for found in self._lists for c in list_candidates(found))
         warnings = [NO_NEW_POD] if options.new_pods and not has_new_pod else []
         return "; ".join([*self._summarize().describe(), *warnings])
@@ -258,6 +259,7 @@ class RolloutDriver:
                 break
             self.report(Report.ROLLOUT, "The selected pods have terminated, so this step starts again")
             await self._wait_for_clients()
+        await self._check_older_sdks()  # One may have connected during the step.
         findings = self._summarize()
         self.steps[-1] |= {"passed": True, "seen": dataclasses.asdict(findings)}
         for line in findings.describe():

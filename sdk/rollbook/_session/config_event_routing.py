@@ -50,6 +50,7 @@ class ConfigTable:
             shared = self._configs[config] = SharedConfig(
                 self._session.config_watches.follow_config(config, known)
             )
+            shared.parsed.on_parsed = lambda invalid: self._set_unparsable(config, invalid)
         return shared
 
     def unfollow(self, config: ConfigRef) -> None:
@@ -62,6 +63,7 @@ class ConfigTable:
         shared = self._configs.get(config)
         if shared is not None and not (shared.users or shared.is_followed):
             del self._configs[config]
+            shared.parsed.on_parsed = lambda _: None
             self._set_unparsable(config, None)
             self._session.config_watches.unfollow_config(config)
             shared.end_notifications(Problem("not_followed", f"the subscription to {config} has ended"))
@@ -101,9 +103,8 @@ class ConfigTable:
                 shared.parsed.add_replaced_version(old)
                 # The application keeps its last valid value and stays healthy, so a rollout would not notice
                 # invalid content unless the SDK reported it.
-                new = shared.view.current
-                is_invalid = new and shared.parsed.has_value and shared.parsed.parse_newest(new)[1]
-                self._set_unparsable(event.config, new if is_invalid else None)
+                if shared.parsed.is_used and shared.view.current is not None:
+                    shared.parsed.parse_newest(shared.view.current)
             case events.ConfigRefused(config, problem):
                 is_raised = shared.view.current is None and not shared.is_followed
                 if not shared.is_refused and (is_temporary(problem) or not is_raised):

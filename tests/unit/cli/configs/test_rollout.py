@@ -429,6 +429,21 @@ async def test_a_rollout_parses_the_content_on_behalf_of_an_older_sdk(fleet, is_
         await fleet.roll_out(content="a: {{ .Values.x }}", fails="cannot parse" if is_older else None)
 
 
+@pytest.mark.parametrize("is_older", [True, False])
+async def test_an_sdk_client_that_starts_with_unparsable_content_fails_the_step(fleet, is_older):
+    pod, client = await fleet.add(ip="127.0.0.1"), Client(fleet.registry.address)
+    if is_older:
+        del client._connection.client_fields["parse_errors"]
+    rollout = asyncio.create_task(
+        fleet.roll_out("--steps 100% --pause 3s", "a: {{ x }}", fails="cannot parse")
+    )
+    await until(lambda: len(pod.seen) > 1)
+    async with client, client.config("app.yaml") as config:
+        assert is_older or config.value_problem
+        await rollout
+        await fleet.wait_for_client("127.0.0.1", state="delivered", md5=OLD_MD5)
+
+
 async def test_missing_and_managed_configurations_are_rejected(fleet):
     await fleet.roll_out("--group OTHER", fails="does not exist")
     await fleet.write("DELETE", "")
