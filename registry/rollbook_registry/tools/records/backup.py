@@ -42,6 +42,7 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
         # The final name contains the ID of the key, which is known only once the store is open.
         created_at, unnamed = time.time(), directory / UNNAMED_FILE
         count = await exporter.write_file(unnamed, earlier=earlier, earlier_name=earlier_name)
+        is_shrinking = earlier is not None and exporter.has_shrunk_since(earlier)
         del earlier  # Free its memory before another backup is read.
         number = all_backups[-1].number + 1 if all_backups else 1
         path = unnamed.rename(directory / name_backup(number, created_at=created_at, key_id=exporter.key_id))
@@ -57,6 +58,8 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
                 f"; {oldest.path.name} is kept until you delete it, because the store no longer has "
                 f"{lost} of its records"
             )
+        elif is_shrinking and len(backups) > excess + 1:
+            del backups[0]  # Keep it until the deletions stop, but never instead of the previous backup.
         expired = backups[:excess]
         for backup in expired:
             backup.path.unlink(missing_ok=True)

@@ -156,6 +156,9 @@ class Exporter:
             is_export, inventory.installation = True, reader.installation
         return inventory if is_export else None
 
+    def has_shrunk_since(self, earlier: Inventory) -> bool:
+        return self._inventory.lasting_count < earlier.lasting_count
+
     def count_lost_since(self, path: Path) -> int:
         """Return how many records of an earlier export this one lacks, or 0 unless that suggests a loss."""
         try:

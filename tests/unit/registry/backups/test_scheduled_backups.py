@@ -200,6 +200,19 @@ async def test_a_gradual_deletion_does_not_rotate_the_last_full_backup_away(tmp_
     assert (numbers(site), "no longer has 12 of its records" in summary) == ([1, 4, 5], True)
 
 
+async def test_the_oldest_backup_is_kept_for_as_long_as_configurations_keep_disappearing(tmp_path):
+    site = BackupSite(tmp_path)
+    async with site.registry() as registry:
+        for number in range(20):
+            await publish(registry, f"app-{number}", "a")
+        for number in range(5):
+            await registry.exchange("DELETE", f"/configs/app-{number}")
+            await site.back_up("--backup-keep=3")
+    assert numbers(site) == [1, 4, 5]
+    await site.back_up("--backup-keep=3")
+    assert numbers(site) == [4, 5, 6]
+
+
 async def test_ordinary_changes_do_not_stop_backups(tmp_path):
     site, override = BackupSite(tmp_path), "override/public/DEFAULT_GROUP/db/10.0.0.7:5432:DEFAULT"
     await site.write({override: b'{"enabled":false}'})
