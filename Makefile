@@ -76,7 +76,7 @@ test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version u
 test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go, Java) against a registry
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
 
-test-interop: $(VENV)/.dev ## Test SQL imports and DNS with MariaDB, dig, CoreDNS and HAProxy; installs them if run as root
+test-interop: $(VENV)/.dev build/coredns/bin/coredns ## Test SQL imports and DNS with MariaDB, dig, CoreDNS and HAProxy; requires root and micromamba
 	@tests/interop/install-tools.sh
 	@$(BIN)/pytest tests/interop
 
@@ -191,6 +191,10 @@ requirements: | $(VENV)/bin/python ## Regenerate the pinned requirements from py
 
 clean: ## Remove .venv and all build output
 	rm -rf $(VENV) build dist
+
+build/coredns/bin/coredns:
+	MAMBA_REGISTER_ENVS=false micromamba create --quiet --yes --override-channels --channel conda-forge \
+	  --prefix "$(CURDIR)/build/coredns" coredns=1.8.4
 
 build/python-%/bin/python:
 	MAMBA_REGISTER_ENVS=false micromamba create --quiet --yes --override-channels --channel conda-forge \

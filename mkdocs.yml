@@ -74,6 +74,7 @@ nav:
       - guides/canary-releases.md
       - guides/take-offline.md
       - guides/outside-kubernetes.md
+      - guides/dns.md
   - Configurations:
       - guides/configurations.md
       - guides/configuration-files.md

@@ -38,7 +38,7 @@ SUBJECTS: Final = {
     "replicas": ("replicated_push", "replicated_load", "replication", "joining", "durable_writes"),
     "nacos": ("nacos_http", "nacos_udp", "nacos_grpc", "nacos_configs", "bridge"),
     "sdk": ("balancing", "queues", "deltas"),
-    "sidecar": ("sidecar_lookups", "sidecar_life", "drains", "proxy", "xds", "nacos_relay"),
+    "sidecar": ("sidecar_lookups", "sidecar_life", "drains", "proxy", "xds", "dns_queries", "nacos_relay"),
     "cluster": ("cluster_detection", "pods", "rollout", "endpoint_slices"),
     "capacity": ("capacity_sqlite", "capacity_etcd", "capacity_sidecar", "capacity_operator"),
 }

@@ -32,6 +32,7 @@ jobs:
           - test-slow
           - test-console
           - test-sdks
+          - test-interop
     # actionlint does not accept the syntax that zizmor suggests.
     uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
     with:

@@ -684,6 +684,10 @@ class Client:
         self.session.config_watches.set_config_status(configs, owner)
         self._connection.request_send()
 
+    async def _find_services(self, services: set[ServiceKey]) -> protocol.Done:
+        """Send `protocol.Find`. This is not part of the SDK's public API."""
+        return await self._wait_for_answer(self.session.request_spellings(services))
+
     def _send_ack(self, ack: protocol.Ack) -> None:
         """Send an acknowledgment that has been deferred. This is not part of the SDK's public API."""
         self.session.subscriptions.send_ack(ack)

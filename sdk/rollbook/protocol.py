@@ -61,6 +61,9 @@ CLIENT_HEADER: Final = "X-Rollbook-Client"
 The fields are listed in ``docs/reference/session-protocol.md``.
 """
 
+MAX_FOUND_SERVICES: Final = 512
+"""The most services that one `Find` message can name."""
+
 SessionKind = Literal["session", "operator"]
 
 
@@ -233,6 +236,20 @@ class Barrier(Frame, frozen=True, kw_only=True):
     pod_state: str = ""
 
 
+class Find(Frame, frozen=True, kw_only=True):
+    """Looks up the spelling of up to 512 services, ignoring case. Older registries reject this message.
+
+    The ``done`` response lists the services that exist and that the client can read. During initial sync, it
+    has ``complete: false``.
+
+    Attributes:
+        services: Services as (namespace, group, service) tuples.
+    """
+
+    id: int
+    services: list[tuple[str, str, str]]
+
+
 class Close(Frame, frozen=True, kw_only=True):
     """Sent by the operator when pods are terminating.
 
@@ -403,6 +420,7 @@ class Done(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     term: int = 0
     complete: bool = True
     pod_state: str = ""
+    services: tuple[tuple[str, str, str], ...] = ()
 
 
 class Refused(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -578,6 +596,7 @@ ClientFrame = (
     | Ack
     | Ping
     | Barrier
+    | Find
     | Close
     | Fence
     | PodStatus

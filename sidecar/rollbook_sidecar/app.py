@@ -156,12 +156,19 @@ class Sidecar:
             stack.push_async_callback(self.client.aclose)
             if self._nacos_instances is not None:
                 stack.push_async_callback(self._nacos_instances.leave_report_behind)
+            if settings.dns_port:
+                from rollbook_sidecar.dns.server import DnsServer  # noqa: PLC0415  # saves memory
+
+                await stack.enter_async_context(
+                    DnsServer(settings, self.client, self.cache, self.metrics).listening()
+                )
             self.client.start()
             log.info(
                 "serving",
                 lookups=f"{settings.lookup_host} port {self.lookup_port}",
                 hooks=f"{settings.hooks_address} port {self.hooks_port}" if self.hooks_port else "none",
                 xds=f"port {settings.xds_port}" if settings.xds_port else "none",
+                dns=f"{settings.dns_host} port {settings.dns_port}" if settings.dns_port else "none",
                 nacos=f"port {settings.nacos_port}" if settings.nacos_port else "none",
                 registry=list(settings.registry),
                 service=settings.service or "none",

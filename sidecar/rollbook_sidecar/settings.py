@@ -8,13 +8,15 @@ for both ``--help`` and the settings reference. The settings that a pod can chan
 from __future__ import annotations
 
 import dataclasses
+import importlib.util
 import ipaddress
+import re
 import socket
 from pathlib import Path  # noqa: TC003  # annotations are evaluated at run time
 from typing import TYPE_CHECKING, Final
 
 from rollbook.balance import Rules, check_strategy
-from rollbook.errors import bad_size, bad_value, missing_value
+from rollbook.errors import Problem, bad_size, bad_value, missing_value
 from rollbook.model import (
     HEARTBEAT_INTERVAL_KEY,
     REMOVE_AFTER_KEY,
@@ -36,6 +38,7 @@ from rollbook.model.limits import MAX_WEIGHT
 from rollbook.net.registry_address import check_registry_addresses
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
 from rollbook_common.net.tls import make_tls_context_factory
+from rollbook_common.program.extras import format_install_hint
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.sidecar_tuning import MAX_TIMING, SidecarTuning
 from rollbook_common.settings.toml_values import TomlForm, format_file_mode, format_list, format_string_table
@@ -261,6 +264,15 @@ class SidecarSettings(SidecarTuning):
         minimum=0,
         maximum=MAX_PORT,
     )
+    dns_port: int = setting(
+        0, "UDP and TCP port for DNS queries. 0 disables DNS.", minimum=0, maximum=MAX_PORT
+    )
+    dns_host: str = setting(
+        "127.0.0.1",
+        "Address on which the DNS server listens.",
+        danger="A non-loopback address lets other machines find every service that this sidecar can read.",
+    )
+    dns_domain: str = setting("rollbook", "Domain of the DNS names, as in orders.rollbook.")
     token_file: Path | None = setting(
         None,
         "File that contains a registry token or a user's NAME:PASSWORD. It is read again for each "
@@ -304,6 +316,8 @@ class SidecarSettings(SidecarTuning):
         self._check_listen_addresses()
         self._check_registration_options()
         self._check_config_options()
+        if self.dns_port:
+            self._check_dns_options()
         check_strategy(self.strategy, "--strategy")
         identifiers.check_namespace(self.home_namespace, "--home-namespace")
         if len(set(self.subscribed_services)) > self.max_services:
@@ -418,6 +432,15 @@ class SidecarSettings(SidecarTuning):
             raise bad_value(
                 "--xds-port", self.xds_port, "a different port from --lookup-port and --hooks-port"
             )
+
+    def _check_dns_options(self) -> None:
+        identifiers.check_ip(self.dns_host, "--dns-host")
+        if not re.fullmatch(rf"(?=.{{1,100}}$){identifiers.HOSTNAME_REGEX}", self.dns_domain):
+            raise bad_value("--dns-domain", self.dns_domain, "a domain name of at most 100 characters")
+        if self.dns_port in {self.lookup_port, self.hooks_port, self.xds_port}:
+            raise bad_value("--dns-port", self.dns_port, "a different port from the sidecar's other ports")
+        if importlib.util.find_spec("dns") is None:
+            raise Problem("bad_value", f"--dns-port requires dnspython.\n{format_install_hint('sidecar')}")
 
     def _check_config_options(self) -> None:
         files = self.config_files

@@ -37,6 +37,7 @@ VALID = [
     protocol.Barrier(id=5, services=[ORDERS], timeout=0.01),
     protocol.Close(id=6, uids=["u1"]),
     protocol.Fence(id=7, pods=[protocol.GonePod(uid="u2", ips=["10.0.0.1"])]),
+    protocol.Find(id=7, services=[("public", "DEFAULT_GROUP", "Orders")]),
     protocol.PodStatus(id=7, pods=[protocol.PodHealth(uid="u2", restarts=1)], gone=["u3"]),
     protocol.Synced(id=8),
 ]

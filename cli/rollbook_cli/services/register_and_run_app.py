@@ -46,6 +46,8 @@ REGISTRATION_TIMEOUT: Final = 5.0
 REMOVAL_TIMEOUT: Final = 2.0
 """Seconds to wait for the registry to confirm the deregistration."""
 
+LINGER: Final = 2.0
+"""Seconds that cover callers that have just looked up the address, including the TTL of DNS responses."""
 DRAIN_TIMEOUT: Final = 5.0
 """Seconds to wait for subscribers. This covers the time that the registry allows for Ingress controllers."""
 
@@ -100,6 +102,8 @@ class RunningInstance:
             async with asyncio.timeout(REMOVAL_TIMEOUT):
                 await self._client.deregister(self._entry.ref)
             await self._client.barrier(self._entry.service_key, timeout=DRAIN_TIMEOUT)
+            if self._application is not None:
+                await asyncio.sleep(LINGER)
         if self._application is not None:
             await self._application.stop(number, timeout=None)
 

@@ -100,6 +100,11 @@ def intern_service_key(namespace: str, group: str, name: str) -> ServiceKey:
 
 
 @functools.lru_cache(maxsize=1024)
+def fold_service_key(namespace: str, group: str, name: str) -> ServiceKey:
+    """Return a key for comparisons that ignore case. For most services, it equals the original key."""
+    return ServiceKey(namespace.lower(), group.upper(), name.lower())
+
+
 def check_namespace(value: str, field: str = "namespace") -> str:
     if len(value) > MAX_NAMESPACE_LENGTH or not _NAMESPACE.fullmatch(value):
         raise bad_value(

@@ -693,6 +693,7 @@ session(
     lambda: [protocol.Barrier(id=1, services=[("", "", "")] * ALMOST_MIB)],
     "at most 500000 values",
 )
+session("Find", "most services", lambda: [protocol.Find(id=1, services=[("a", "b", "É" * 3000)] * 512)])
 session(
     "{Close,Fence,PodStatus,Synced}",
     "not an operator",

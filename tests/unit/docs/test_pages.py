@@ -72,6 +72,7 @@ NOT_RUN = {
     "source": "activates that environment",
     "pip": "needs the network, except for the packages in examples/",
     "sqlite3": "needs a damaged database; see tests/integration/test_rescue.py",
+    "dig": "needs a DNS server; see tests/interop",
     "java": "needs an application",
     "rollbook config import sql/ry_config_*.sql": "needs RuoYi-Cloud; see tests/interop",
     "rollbook config rollout": "needs connected clients; see tests/unit/cli/configs/test_rollout.py",

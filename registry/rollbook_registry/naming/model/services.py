@@ -17,7 +17,7 @@ import xxhash
 
 from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
-from rollbook.model.identifiers import InstanceKey, ServiceKey
+from rollbook.model.identifiers import InstanceKey, ServiceKey, fold_service_key
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.model.metadata_size import metadata_size
@@ -231,6 +231,32 @@ class ServiceIndex:
         self._outdated_digests: dict[ServiceKey, None] = {}
         # A standalone registry rarely needs digests, so changes are tracked only after their first use.
         self._tracks_digests = False
+        # Only DNS needs the spellings. They include only the keys that differ from their folded form.
+        self._spellings: dict[ServiceKey, set[ServiceKey]] = {}
+        self._unindexed: list[ServiceKey] | None = None
+
+    def index_spellings(self, limit: int) -> bool:
+        """Prepare up to ``limit`` services for `find_ignoring_case`, and return whether any remain."""
+        if self._unindexed is None:
+            self._unindexed = list(self._services)
+        for _ in range(min(limit, len(self._unindexed))):
+            self._update_spelling(self._unindexed.pop())
+        return bool(self._unindexed)
+
+    def _update_spelling(self, key: ServiceKey) -> None:
+        folded = fold_service_key(*key)
+        if key != folded and key in self._services:
+            self._spellings.setdefault(folded, set()).add(key)
+        elif spellings := self._spellings.get(folded):
+            spellings.discard(key)
+            if not spellings:
+                del self._spellings[folded]
+
+    def find_ignoring_case(self, namespace: str, group: str, name: str) -> list[Service]:
+        folded = fold_service_key(namespace, group, name)
+        return [
+            self._services[key] for key in (folded, *self._spellings.get(folded, ())) if key in self._services
+        ]
 
     def keys(self) -> Collection[ServiceKey]:
         return self._services.keys()
@@ -280,6 +306,8 @@ class ServiceIndex:
         service = self._services[key] = Service(key, self.namespace_counts[key.namespace])
         self._namespaces[key.namespace][key] = service
         self.totals.podless_services += 1
+        if self._unindexed is not None:
+            self._update_spelling(key)
         return service
 
     def remove_service(self, key: ServiceKey) -> None:
@@ -287,6 +315,8 @@ class ServiceIndex:
         if service is None:
             return
         self.totals.podless_services -= not service.pod_instances
+        if self._spellings:
+            self._update_spelling(key)
         namespace = self._namespaces[key.namespace]
         del namespace[key]
         if key not in self._service_digests:

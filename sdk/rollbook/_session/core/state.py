@@ -128,6 +128,9 @@ class SessionState:
             )
         )
 
+    def request_spellings(self, services: Iterable[ServiceKey]) -> int:
+        return self._send_or_fail(lambda id_: protocol.Find(id=id_, services=list(services)))
+
     def request_release(self) -> int:
         """Release the lease, and return the ID of the resulting :class:`rollbook.events.Answered` event."""
         self.registrations.clear()

@@ -354,6 +354,8 @@ class RegistrySession:
                 return self._handle_release(frame)
             case protocol.Barrier():
                 self._handle_barrier(frame)
+            case protocol.Find():
+                return self._handle_find(frame)
             case protocol.Close():
                 self._require_operator("mark pods as terminating")
                 uids = [check_id(uid, f"uids[{n}]") for n, uid in enumerate(frame.uids)]
@@ -373,6 +375,19 @@ class RegistrySession:
                     frame.id, lambda c, now: c.registrations.complete_operator_sync(lease, now)
                 )
         return None
+
+    def _handle_find(self, frame: protocol.Find) -> Steps[None]:
+        _check_item_count(frame.services, "services", protocol.MAX_FOUND_SERVICES)
+        is_complete = self._registry.subscriptions.initial_sync_complete
+        services, found = self._registry.catalog.services, []
+        while services.index_spellings(1000):
+            yield
+        for name in frame.services:
+            if readable := [s for s in services.find_ignoring_case(*name) if self._transport.can_read(s.key)]:
+                # Among names that differ only in case, prefer one that is in use, and then the lowercase one.
+                found.append(max(readable, key=lambda service: (bool(service.instances), service.key)).key)
+                yield
+        self._transport.send_response(protocol.Done(id=frame.id, services=tuple(found), complete=is_complete))
 
     def _handle_pod_status(self, frame: protocol.PodStatus) -> None:
         self._require_operator("report the health of pods")

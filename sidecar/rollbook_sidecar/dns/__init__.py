@@ -1,0 +1,1 @@
+"""The DNS server, which is imported only if ``--dns-port`` is set."""

@@ -1,0 +1,1 @@
+"""DNS names and messages, without any I/O."""

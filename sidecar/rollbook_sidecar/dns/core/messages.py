@@ -1,0 +1,220 @@
+"""Parses DNS queries and assembles responses.
+
+dnspython needs about 100 microseconds for a message, so parsed queries and encoded records are cached. A
+response joins those records in a new order each time, and copies the question from the query, which preserves
+its letter case.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import struct
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import dns.exception
+import dns.message
+import dns.name
+import dns.rdata
+from dns import flags, rcode, rdataclass, rdatatype
+
+from rollbook.model.traffic_split import divide_traffic
+from rollbook_sidecar.dns.core import names
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Iterable, Sequence
+
+    from rollbook.model import Instance
+    from rollbook.model.identifiers import ServiceKey
+    from rollbook.model.traffic_split import Subset
+
+TTL: Final = 1
+"""Seconds for which any response can be cached. The linger time of a drain must be longer."""
+
+PLAIN_BYTES: Final = 512
+EDNS_BYTES: Final = 1232
+TCP_BYTES: Final = 65_535
+HEADER_BYTES: Final = 12
+MAX_SRV_WEIGHT: Final = 65_535
+MAX_CACHED_QUERIES: Final = 4096
+
+_QUESTION_NAME: Final = b"\xc0\x0c"  # a compression pointer
+_QR, _AA, _TC = int(flags.QR), int(flags.AA), int(flags.TC)  # Operations on the enum are slow.
+_COPIED_FLAGS: Final = 0x7800 | int(flags.RD | flags.CD)  # 0x7800 is the opcode.
+
+
+class Record(NamedTuple):
+    answer: bytes
+    additional: bytes = b""
+
+
+class Query(NamedTuple):
+    """A parsed query. ``code`` and ``records`` are the response if none of the ``services`` exists.
+
+    Attributes:
+        end: The offset at which the question ends.
+        edns: The OPT record of the response, if the query has one.
+    """
+
+    flags: int
+    code: int
+    end: int = HEADER_BYTES
+    type: int = 0
+    udp_bytes: int = PLAIN_BYTES
+    edns: bytes = b""
+    services: tuple[ServiceKey, ...] = ()
+    records: tuple[Record, ...] = ()
+
+
+class RecordSet:
+    """The records of one service and type, with the share of the traffic that each should receive."""
+
+    def __init__(self, shares: dict[Record, float], *, is_alias: bool = False) -> None:
+        self._records = list(shares)
+        self._totals = list(itertools.accumulate(shares.values()))
+        self._is_alias = is_alias
+
+    def order(self, rng: random.Random) -> list[Record]:
+        """Choose the first record by weight, because most clients use only that one."""
+        if len(self._records) <= 1:
+            return self._records
+        (first,) = rng.choices(range(len(self._records)), cum_weights=self._totals)
+        if self._is_alias:  # A name can have only one CNAME record.
+            return [self._records[first]]
+        return self._records[first:] + self._records[:first]
+
+
+class Zone:
+    """Encodes the messages for one domain. ``namespace`` applies to the names that specify none."""
+
+    def __init__(self, domain: str, namespace: str) -> None:
+        self._domain, self._namespace = dns.name.from_text(domain.lower()), namespace
+        soa = f"ns.{self._domain} hostmaster.{self._domain} 1 3600 600 86400 {TTL}"
+        self._soa = _encode_record(rdatatype.SOA, soa, self._domain.to_digestable())
+        self._parse_cached = functools.lru_cache(MAX_CACHED_QUERIES)(self._parse)
+
+    def parse_query(self, data: bytes) -> Query | None:
+        """Return ``None`` for a message that must be ignored. Answering a response could start a loop."""
+        if not HEADER_BYTES <= len(data) <= EDNS_BYTES or data[2] << 8 & _QR:
+            return None
+        end = max(HEADER_BYTES, data.find(0, HEADER_BYTES))
+        return self._parse_cached(
+            b"\0\0" + data[2:HEADER_BYTES] + data[HEADER_BYTES:end].lower() + data[end:]
+        )
+
+    def _parse(self, data: bytes) -> Query:
+        query = Query(_QR | int.from_bytes(data[2:4]) & _COPIED_FLAGS, rcode.FORMERR)
+        try:
+            message = dns.message.from_wire(data)
+            (question,) = message.question
+        except (dns.exception.DNSException, ValueError, NotImplementedError):
+            return query
+        name = question.name.to_wire() or b""
+        if not data.startswith(name, HEADER_BYTES):
+            return query
+        query = query._replace(end=HEADER_BYTES + len(name) + 4, type=question.rdtype, code=rcode.NOERROR)
+        if message.edns >= 0:
+            # The high byte of the TTL extends the response code, and 1 means that the version is unknown.
+            edns = struct.pack(
+                "!xHHBxHxx", rdatatype.OPT, EDNS_BYTES, message.edns > 0, message.ednsflags & flags.DO
+            )
+            query = query._replace(edns=edns, udp_bytes=max(PLAIN_BYTES, min(EDNS_BYTES, message.payload)))
+        if message.edns > 0:
+            return query
+        if message.opcode() or question.rdtype in {rdatatype.AXFR, rdatatype.IXFR}:
+            return query._replace(code=rcode.NOTIMP)
+        if question.rdclass != rdataclass.IN or not question.name.is_subdomain(self._domain):
+            return query._replace(code=rcode.REFUSED)
+        labels = [label.decode(errors="replace") for label in question.name.relativize(self._domain)]
+        return self._interpret(query._replace(flags=query.flags | _AA), labels)
+
+    def _interpret(self, query: Query, labels: list[str]) -> Query:
+        if not labels:
+            return query._replace(records=(Record(self._soa),) if query.type == rdatatype.SOA else ())
+        if address := names.parse_address_name(labels):
+            record = Record(_encode_record(_find_type(address), str(address)))
+            return query._replace(records=(record,) if query.type == _find_type(address) else ())
+        return query._replace(
+            services=names.list_candidates(labels, self._namespace),
+            code=rcode.NOERROR if names.is_parent(labels) else rcode.NXDOMAIN,
+        )
+
+    def encode_records(self, type_: int, eligible: Sequence[Instance], split: Sequence[Subset]) -> RecordSet:
+        addresses = {instance.ip: names.parse_address(instance.ip) for instance in eligible}
+        if type_ != rdatatype.SRV:
+            # An alias cannot coexist with addresses, so host names are used only if there is nothing else.
+            type_ = type_ if any(addresses.values()) else rdatatype.CNAME
+            eligible = [instance for instance in eligible if _find_type(addresses[instance.ip]) == type_]
+        shares: dict[tuple[str, int], float] = {}
+        for subset in divide_traffic(split, eligible):
+            total = sum(instance.weight for instance in subset.instances)
+            for instance in subset.instances if subset.share else ():
+                target = instance.ip, instance.port if type_ == rdatatype.SRV else 0
+                shares[target] = shares.get(target, 0) + subset.share * (instance.weight / total)
+        records, largest = {}, max(shares.values(), default=1)
+        for (host, port), share in shares.items():
+            address, absolute = addresses[host], f"{host.removesuffix('.')}."
+            if type_ == rdatatype.SRV:
+                # HAProxy divides weights by 256, so use their whole range.
+                record = self._encode_srv(
+                    address or absolute, port, max(1, round(MAX_SRV_WEIGHT * share / largest))
+                )
+            else:
+                record = Record(_encode_record(type_, str(address or absolute)))
+            records[record] = share
+        return RecordSet(records, is_alias=type_ == rdatatype.CNAME)
+
+    def _encode_srv(self, target: names.Address | str, port: int, weight: int) -> Record:
+        if isinstance(target, str):
+            return Record(_encode_record(rdatatype.SRV, f"0 {weight} {port} {target}"))
+        name = dns.name.from_text(names.format_address_name(target), self._domain)
+        return Record(
+            _encode_record(rdatatype.SRV, f"0 {weight} {port} {name}"),
+            _encode_record(_find_type(target), str(target), name.to_digestable()),
+        )
+
+    def encode_response(
+        self, data: bytes, query: Query, code: int, records: Sequence[Record], *, is_tcp: bool
+    ) -> bytes:
+        room = (TCP_BYTES if is_tcp else query.udp_bytes) - query.end - len(query.edns)
+        answers, room = _fill([record.answer for record in records], room)
+        # Additional records are optional, so omitting some of them does not count as truncation.
+        additional = []
+        if query.type == rdatatype.SRV:
+            additional, _ = _fill({r.additional: None for r in records[: len(answers)] if r.additional}, room)
+        is_negative = not records and query.flags & _AA and code != rcode.SERVFAIL
+        authority, _ = _fill([self._soa] if is_negative else [], room)
+        header = struct.pack(
+            "!2s5H",
+            data,
+            query.flags | code | (_TC if len(answers) < len(records) and not is_tcp else 0),
+            query.end > HEADER_BYTES,
+            len(answers),
+            len(authority),
+            len(additional) + bool(query.edns),
+        )
+        return b"".join(
+            [header, data[HEADER_BYTES : query.end], *answers, *authority, *additional, query.edns]
+        )
+
+
+def _fill(records: Iterable[bytes], room: int) -> tuple[list[bytes], int]:
+    """Return the records that fit, and the room that remains."""
+    fitting = []
+    for record in records:
+        if len(record) > room:
+            break
+        room -= len(record)
+        fitting.append(record)
+    return fitting, room
+
+
+def _find_type(address: names.Address | None) -> int:
+    return rdatatype.CNAME if address is None else {4: rdatatype.A, 6: rdatatype.AAAA}[address.version]
+
+
+@functools.lru_cache(16_384)  # A change to a list leaves most of its records as they were.
+def _encode_record(type_: int, text: str, name: bytes = _QUESTION_NAME) -> bytes:
+    data = dns.rdata.from_text(rdataclass.IN, rdatatype.RdataType(type_), text).to_digestable()
+    return name + struct.pack("!HHIH", type_, rdataclass.IN, TTL, len(data)) + data

@@ -1,0 +1,96 @@
+"""Finds the service for a DNS name, whose letter case says nothing about the service's own.
+
+The registry is asked for the spelling before the sidecar subscribes, so unknown names never enter the cache.
+They are sent in batches, with one request in flight, which limits the load that a flood can cause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import Problem
+from rollbook.model.identifiers import ServiceKey, fold_service_key
+from rollbook.protocol import MAX_FOUND_SERVICES
+
+if TYPE_CHECKING:
+    from rollbook.client import Client
+    from rollbook_sidecar.discovery.cache import ServiceCache
+    from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
+
+BATCH_INTERVAL: Final = 0.02
+MAX_REMEMBERED_NAMES: Final = 4096
+
+Candidates = tuple[ServiceKey, ...]
+
+
+class ServiceFinder:
+    def __init__(self, client: Client, cache: ServiceCache, *, timeout: float) -> None:
+        self._client, self._cache, self._timeout = client, cache, timeout
+        self._known: dict[Candidates, ServiceKey] = {}
+        self._waiting: dict[asyncio.Future[ServiceKey | Problem | None], Candidates] = {}
+        self._has_waiting = asyncio.Event()
+        self._cached_spellings: dict[ServiceKey, ServiceKey] | None = None
+
+    def get_list(self, candidates: Candidates) -> ListSnapshot | None:
+        """Return a list without waiting. An empty service is looked up again, in case it was renamed."""
+        service = self._known.get(candidates)
+        cached = self._cache.get_cached_service(service) if service else None
+        if cached is None or cached.error is not None or not cached.current_snapshot.instances:
+            return None
+        return cached.snapshot
+
+    async def find_list(self, candidates: Candidates) -> ListSnapshot | None:
+        """Return ``None`` if no readable service has this name, or raise `Problem` if that is unknown."""
+        service = await self._ask_registry(candidates)
+        if isinstance(service, Problem):
+            service = self._find_in_cache(candidates, service)
+        if service is None:
+            return None
+        if len(self._known) >= MAX_REMEMBERED_NAMES:
+            del self._known[next(iter(self._known))]
+        self._known[candidates] = service
+        cached = await self._cache.wait_for_initial_list(service)
+        return None if cached.error and cached.error.code == "forbidden" else cached.snapshot
+
+    async def _ask_registry(self, candidates: Candidates) -> ServiceKey | Problem | None:
+        result: asyncio.Future[ServiceKey | Problem | None] = asyncio.get_running_loop().create_future()
+        self._waiting[result] = candidates
+        self._has_waiting.set()
+        try:
+            return await asyncio.wait_for(result, self._timeout)
+        except TimeoutError:
+            return Problem("registry_unreachable", "the registry has not responded, or is too old for DNS")
+        finally:
+            self._waiting.pop(result, None)
+
+    def _find_in_cache(self, candidates: Candidates, problem: Problem) -> ServiceKey:
+        if self._cached_spellings is None:
+            # A lookup of a misspelled name leaves an empty list behind, so longer lists take precedence.
+            snapshots = sorted(self._cache.list_snapshots(), key=lambda snapshot: len(snapshot.instances))
+            self._cached_spellings = {fold_service_key(*each.service): each.service for each in snapshots}
+            asyncio.get_running_loop().call_later(0.1, setattr, self, "_cached_spellings", None)
+        for candidate in candidates:
+            if candidate in self._cached_spellings:
+                return self._cached_spellings[candidate]
+        raise problem
+
+    async def send_batches(self) -> None:
+        while True:
+            await self._has_waiting.wait()
+            oldest = list(self._waiting)[: MAX_FOUND_SERVICES // 2]  # A name has at most two candidates.
+            batch = {result: self._waiting.pop(result) for result in oldest}
+            if not self._waiting:
+                self._has_waiting.clear()
+            found, reason = {}, "no registry is reachable"
+            with contextlib.suppress(Problem):
+                wanted = {service for candidates in batch.values() for service in candidates}
+                done = await self._client._find_services(wanted)  # noqa: SLF001  # internal to Rollbook
+                found = {fold_service_key(*service): ServiceKey(*service) for service in done.services}
+                reason = "" if done.complete else "the registry is in initial sync"
+            for result, candidates in batch.items():
+                if not result.done():
+                    otherwise = Problem("not_ready", reason) if reason else None
+                    result.set_result(next((found[c] for c in candidates if c in found), otherwise))
+            await asyncio.sleep(BATCH_INTERVAL)
