@@ -158,7 +158,7 @@ async def test_responses_follow_the_roles_of_the_sidecar(tmp_path):
         async def run(text):
             await asyncio.to_thread(subprocess.run, [*command, *text.split()], check=True)
 
-        (await registry.client(token=root)).put(an_entry(), an_entry(service="secret"))
+        (await registry.client(token=lambda: root)).put(an_entry(), an_entry(service="secret"))
         await run("roles set vm --user ann --read-services public/*/orders")
         async with Scene().running(registry, token_file=tmp_path / "token") as scene:
             await poll(lambda: scene.resolve("orders"), bool, "the address")

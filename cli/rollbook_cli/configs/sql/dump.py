@@ -55,6 +55,10 @@ class SqlDump:
         script = _run_script(file)
         rows = _choose_database(script)
         self.losses: list[Loss] = []
+        if script.reader.awaits_footer:
+            self.losses.append(
+                Loss("the rest of the dump", "'-- Dump completed' is missing, so it may be truncated")
+            )
         self.notes = {
             f"{subject} are not imported ({', '.join(sorted(tables & script.other_tables))})"
             for subject, tables in _LEFT_BEHIND.items()
@@ -133,7 +137,7 @@ def _choose_database(script: Script) -> dict[str, list[Row]]:
         )
     if len(names) > 1:
         raise Problem(
-            "bad_value", f"several databases contain configurations ({', '.join(names)}); dump only one"
+            "bad_value", f"several databases contain configurations ({str(names)[1:-1]}); dump only one"
         )
     return {key[1]: list(table.rows.values()) for key, table in script.tables.items() if key[0] == names[0]}
 

@@ -116,10 +116,25 @@ class Scope:
                 if value is not None and any(i is not None and self._equals(node, value, i) for i in items):
                     return True
                 return None if None in (value, *items) else False
+            case exp.If() | exp.Case(this=None):
+                for branch in node.args.get("ifs") or [node]:
+                    if self._test(branch.this, row):
+                        return self.evaluate(branch.args["true"], row)
+                return self.evaluate(node.args.get("default") or node.args.get("false") or exp.Null(), row)
             case exp.Coalesce():
                 values = (self.evaluate(item, row) for item in node.iter_expressions())
                 return next((value for value in values if value is not None), None)
-            case _ if node.key in {*_ARITHMETIC, "not", "eq", "neq", "like", "concat", "replace", "chr"}:
+            case _ if node.key in {
+                *_ARITHMETIC,
+                "not",
+                "eq",
+                "neq",
+                "like",
+                "concat",
+                "replace",
+                "chr",
+                "strposition",
+            }:
                 operands = [self.evaluate(item, row) for item in node.iter_expressions()]
                 return None if None in operands and node.key != "chr" else self._apply(node, operands)
         name = node.name if isinstance(node, exp.Anonymous) else node.key
@@ -144,6 +159,10 @@ class Scope:
                     return text
                 self._allocate(len(text) + text.count(old) * (len(new) - len(old)))
                 return text.replace(old, new)
+            case "strposition", [_, _] as pair:  # INSTR and LOCATE
+                given = dict(zip((item.arg_key for item in node.iter_expressions()), pair, strict=True))
+                fold = str.lower if self._ignores_case(node) else str
+                return fold(given["this"].decode()).find(fold(given["substr"].decode())) + 1
             case "chr", codes:
                 return bytes(map(to_number, codes))
             case name, [left, right] if name in _ARITHMETIC:

@@ -29,6 +29,7 @@ ROW_BYTES: Final = 1000
 
 _MENTION: Final = re.compile(rf"(?i)(?<![\w@])({'|'.join(KEYS)})\b")
 _UNUSED_COLUMN: Final = re.compile(r"md5|gmt_\w+|src_\w+|create_source")
+_HARMLESS: Final = re.compile(r"(?i)(select|show|desc|lock|grant|analyze|optimize|create (unique )?index)")
 _TARGET: Final = re.compile(
     rf"(?i)(?P<verb>create|alter|truncate)(?: table\b|(?<=truncate))(?P<if> if not exists)? ?{TABLE} ?"
 )
@@ -88,6 +89,8 @@ class Script:
             self._has_dynamic_sql |= any(_MENTION.search(each.decode(errors="replace")) for each in strings)
         if verb == "source" or text.startswith("\\"):
             raise ScriptError("client commands such as SOURCE are not supported; combine the files instead")
+        if re.match(r"(?i)(create table|(insert|replace)( ignore)? into|update) '", text):
+            raise ScriptError("names in double quotes are not supported; use the MySQL syntax")
         if verb in {"execute", "call"} and self._has_dynamic_sql:
             raise ScriptError("prepared statements are not supported")
         if found := re.fullmatch(r"(?i)use\b ?(`[^`]*`|\S+) ?(.*)", text):
@@ -108,17 +111,7 @@ class Script:
             # sqlglot does not parse REPLACE, which has the same syntax as INSERT.
             self._change(_parse(re.sub(r"(?i)^replace", "INSERT", text)), replaces=verb == "replace")
         else:
-            is_harmless = verb in {
-                "select",
-                "show",
-                "desc",
-                "describe",
-                "lock",
-                "grant",
-                "analyze",
-                "optimize",
-            }
-            if _MENTION.search(text) and not is_harmless and not (found and verb == "create"):
+            if _MENTION.search(text) and not _HARMLESS.match(text) and not (found and verb == "create"):
                 raise ScriptError(f"this {verb.upper():.20} statement is not supported")
             if re.search(r"(?i):=|into ?@|^call", text):
                 self._forget_variables(text)

@@ -26,6 +26,10 @@ _DELIMITER: Final = re.compile(rb"(?i)delimiter[ \t]+(\S{1,16})")
 _NEXT_CHANGE: Final = re.compile(
     rb"(?i)\n[ \t]*+(?:(?:insert|replace)[ a-z]{1,16}into|update|delete from) +`?(\w+)"
 )
+_COMPLETE: Final = re.compile(
+    r"(?i)|(commit|rollback|unlock tables)|(select|set|update|delete|flush|drop|use) .*"
+    r"|(create|alter) .*\).*|(insert|replace) .*\b(values? ?\(|select |set ).*"
+)
 _LOOKAHEAD: Final = 256
 _ESCAPES: Final = {b"\\%c" % byte: b"%c" % byte for byte in range(256) if byte not in b"%_"}
 _ESCAPES |= {b"\\%c" % name: b"%c" % byte for name, byte in zip(b"0bnrtZ", b"\0\b\n\r\t\x1a", strict=True)}
@@ -53,6 +57,9 @@ class StatementReader:
     def __init__(self, read: Callable[[int], bytes], tables: Container[str]) -> None:
         self.line = self._current_line = 1
         self.has_escapes = True
+        self.awaits_footer = False
+        """Whether the script has the opening comment of ``mysqldump``, but no closing comment yet."""
+        self._last_byte = b""
         self._read, self._tables = read, tables
         self._buffer, self._position, self._is_exhausted = b"", 0, False
         self._delimiter = b";"
@@ -116,12 +123,24 @@ class StatementReader:
                 strings.append(self._decode_string(token[0]))
 
     def _check_token(self, token: re.Match[bytes], text: bytearray) -> None:
-        """Reject the mistakes that would hide a statement inside an earlier one."""
+        """Reject the mistakes that would hide a statement, and notice signs of truncation."""
+        if token.lastgroup == "code":
+            self._last_byte = token[0].rstrip()[-1:] or self._last_byte
+        elif token[0].startswith((b"-- MySQL dump", b"-- MariaDB dump", b"-- Dump completed")):
+            self.awaits_footer = b"completed" not in token[0]
+        elif not token[0] and not self._is_complete(text):
+            raise ScriptError("the last statement is incomplete; the file may be truncated")
         if token.lastgroup == "unclosed":
             raise ScriptError("a string or a comment is not closed; the file may be truncated")
         found = _NEXT_CHANGE.match(self._buffer, token.start())
         if found and found[1].decode().lower() in self._tables and text[:3].lower() not in (b"", b"use"):
             raise ScriptError("a semicolon is missing, or a stored program changes the configurations")
+
+    def _is_complete(self, text: bytearray) -> bool:
+        """Judge a last statement that has no delimiter, which the client accepts."""
+        if self._find_other_table(text) and b"select" not in text.lower():
+            return self._last_byte == b")" and b"value" in text.lower()
+        return text.count(b"(") == text.count(b")") and bool(_COMPLETE.fullmatch(_normalize(text)))
 
     def _find_other_table(self, text: bytearray) -> str:
         found = _INSERT.match(_normalize(text[:1000]))

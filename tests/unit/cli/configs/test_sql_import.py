@@ -86,6 +86,7 @@ async def test_the_namespace_option_moves_only_the_default_namespace(run, regist
         "SET @s = 'DELETE FROM config_info'; PREPARE s FROM @s; EXECUTE s",
         "SET @a = 'x'; SELECT 'y' INTO @a; UPDATE config_info SET content = @a",
         "source other.sql",
+        'INSERT INTO "config_info" VALUES (1);',
         "BEGIN; DELETE FROM config_info",
         "LOCK TABLES users WRITE",
         "INSERT INTO users VALUES ('hunter2",
@@ -94,24 +95,37 @@ async def test_the_namespace_option_moves_only_the_default_namespace(run, regist
         INSERT + "('b', 'G', '', '\udcc5\udce4')",
         f"SET NAMES latin1; {INSERT} ('b', 'G', '', 'é')",
         pytest.param("UPDATE config_info SET content = CONCAT(content, content);" * 40, id="growth"),
-        pytest.param(f"UPDATE config_info SET content = {'(' * 5000}", id="nesting"),
+        pytest.param(f"UPDATE config_info SET content = {'(' * 5000}1{')' * 5000}", id="nesting"),
         pytest.param(f"UPDATE config_info SET content = {'DATE(' * 25}1{')' * 25}", id="backtracking"),
     ],
 )
 def test_a_statement_that_cannot_be_applied_is_reported_with_its_line(statement):
     with pytest.raises(Problem, match=rf"line {SCRIPT.count(chr(10)) + 2}: .*Nothing was imported") as caught:
-        read(f"{SCRIPT}-- a comment\n{statement}")
+        read(f"{SCRIPT}-- a comment\n{statement};")
     assert "hunter2" not in caught.value.detail
 
 
 @pytest.mark.parametrize(
     ("script", "message"),
-    [("", "expected a zip"), (SCHEMA, "expected a zip"), (f"USE a\n{SCRIPT} USE b; {SCRIPT}", "(a, b)")],
+    [("", "expected a zip"), (SCHEMA, "expected a zip"), (f"USE a\n{SCRIPT} USE b; {SCRIPT}", "'a', 'b'")],
     ids=["empty", "no rows", "two databases"],
 )
 def test_a_script_must_fill_exactly_one_database(script, message):
     with pytest.raises(Problem, match=message):
         read(script)
+
+
+@pytest.mark.parametrize(
+    "end", ["INSERT I", "CREATE TABLE a (id int(1),", "INSERT INTO users VALUES ('a'), (1"]
+)
+def test_a_script_that_ends_inside_a_statement_is_rejected(end):
+    with pytest.raises(Problem, match="may be truncated"):
+        read(SCRIPT + end)
+
+
+def test_a_dump_without_its_closing_comment_is_incomplete():
+    assert read(f"-- MySQL dump 10.13{SCRIPT}").losses
+    assert not read(f"-- MySQL dump 10.13{SCRIPT}-- Dump completed").losses
 
 
 def test_rows_that_cannot_be_served_are_losses():
