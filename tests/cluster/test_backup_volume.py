@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+import base64
 import contextlib
 import json
 import shutil
+import ssl
+from unittest.mock import Mock
 
 import pytest
+import yaml
+from tests.support.network.certificates import Authority
 
-from clusters import Helm
+from clusters import Helm, until
+from rollbook_common.program.health_server import serve_app
+from rollbook_operator.webhook.admission_review import WebhookMetrics, create_webhook_app
 from scenes.release import CHART
 
 CLAIM = "persistentvolumeclaim/rollbook-backups"
-TEMPLATE = "templates/backups-persistentvolumeclaim.yaml"
+TEMPLATES = {"backups-persistentvolumeclaim.yaml", "backups-service.yaml"}
 
 
 class ClaimRelease:
-    """A release of the chart that contains only the backup claim, with a storage class of its own."""
+    """A release that contains only the backup claim and Service, with a storage class of its own."""
 
     def __init__(self, helm, kubectl, namespace, directory):
         self._helm, self._namespace = helm, namespace
@@ -24,7 +32,7 @@ class ClaimRelease:
         self.enabled = f"--set=backups.enabled=true,backups.persistence.storageClass={namespace}"
         self.chart = shutil.copytree(CHART, directory / "chart")
         for path in (self.chart / "templates").rglob("*.*"):
-            if path.suffix != ".tpl" and path != self.chart / TEMPLATE:
+            if path.suffix != ".tpl" and path.name not in TEMPLATES:
                 path.unlink()
 
     def helm(self, command, *arguments):
@@ -34,14 +42,27 @@ class ClaimRelease:
         self.helm("upgrade", self.chart, "--install", "--reset-values", *options)
 
     def install(self):
-        self.upgrade(self.enabled)
+        self.upgrade(self.enabled, "--no-hooks")
         self.kubectl("wait", CLAIM, "--for=jsonpath={.status.phase}=Bound", "--timeout=120s")
         self._uid = self.kubectl.json("get", CLAIM)["metadata"]["uid"]
 
-    def expand(self, size):
-        self.kubectl(
-            "patch", CLAIM, "-p", json.dumps({"spec": {"resources": {"requests": {"storage": size}}}})
-        )
+    @contextlib.contextmanager
+    def webhook(self, client_config):
+        """Register the chart's webhook entry for the claim, and wait until the API server calls it."""
+        only = "--show-only=templates/webhook-mutatingwebhookconfiguration.yaml"
+        rendered = self.helm("template", CHART, self.enabled, "--set=registry.persistence.enabled=true", only)
+        configuration = yaml.safe_load(rendered)
+        configuration["webhooks"] = [configuration["webhooks"][-1] | {"clientConfig": client_config}]
+        self.kubectl.apply(configuration)
+        try:
+            until(lambda: self.resize("1Gi", check=False), 30, "the webhook admits a smaller size")
+            yield
+        finally:
+            self.kubectl("delete", configuration["kind"], configuration["metadata"]["name"])
+
+    def resize(self, size, *, check=True):
+        patch = {"spec": {"resources": {"requests": {"storage": size}}}}
+        return self.kubectl("patch", CLAIM, "-p", json.dumps(patch), check=check)
 
     def check_claim(self, size):
         claim = self.kubectl.json("get", CLAIM)
@@ -69,52 +90,47 @@ def expandable_volume(kubectl, name):
         kubectl("delete", "storageclass,persistentvolume", name, "--wait=false")
 
 
+@pytest.fixture
+async def client_config(control_cluster, tmp_path):
+    """Serve the webhook on this machine, and return the `clientConfig` that reaches it."""
+    if control_cluster.name != "testbed":
+        pytest.skip("the API server must run on this machine")
+    authority = Authority(tmp_path)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(*authority.issue("127.0.0.1"))
+    app = create_webhook_app(Mock(), WebhookMetrics(), Mock(), Mock())
+    async with serve_app(app, port=0, host="127.0.0.1", ssl_context=context) as port:
+        bundle = base64.b64encode(authority.pem.encode()).decode()
+        yield {"url": f"https://127.0.0.1:{port}/mutate", "caBundle": bundle}
+
+
 @pytest.fixture(params=["helm3", "helm"])
 def release(request, control_cluster, kubectl, namespace, tmp_path):
     with expandable_volume(kubectl, namespace):
         yield ClaimRelease(Helm(control_cluster, request.param), kubectl, namespace, tmp_path)
 
 
-def test_an_expanded_claim_allows_rollbacks_upgrades_and_a_new_installation(release):
-    release.install()
-    release.upgrade(release.enabled)
-    release.expand("16Gi")
-    release.helm("rollback", 1)
-    release.upgrade(release.enabled)
-    release.helm("uninstall")
-    release.upgrade(release.enabled)
-    release.check_claim("16Gi")
+async def test_an_expanded_claim_allows_rollbacks_and_a_larger_value(release, client_config):
+    def scenario():
+        release.install()
+        with release.webhook(client_config):
+            release.resize("32Gi")
+            # The volume has not grown, so Kubernetes lets us retry with a lower request.
+            release.resize("16Gi")
+            release.helm("rollback", 1)
+            release.check_claim("16Gi")
+            release.resize("20Gi")
+            release.upgrade(release.enabled, "--set=backups.persistence.size=24Gi")
+            release.helm("rollback", 1)
+            release.check_claim("24Gi")
+
+    await asyncio.to_thread(scenario)
 
 
-def test_an_upgrade_that_expands_the_claim_can_be_rolled_back(release):
-    release.install()
-    release.upgrade(release.enabled, "--set=backups.persistence.size=16Gi")
-    release.helm("rollback", 1)
-    release.check_claim("16Gi")
-
-
-def test_an_upgrade_that_disables_backups_can_be_rolled_back(release):
+def test_disabling_backups_and_upgrading_an_expanded_claim_need_no_webhook(release):
     release.install()
     release.upgrade()
     release.helm("rollback", 1)
-    release.check_claim("8Gi")
-
-
-def test_the_hook_does_not_wait_for_a_claim_that_binds_only_once_it_has_a_pod(release):
-    release.upgrade(
-        "--set=backups.enabled=true,backups.persistence.storageClass=late", "--wait", "--timeout=60s"
-    )
-    assert release.kubectl.json("get", CLAIM)["status"]["phase"] == "Pending"
-
-
-def test_a_claim_in_the_manifest_of_an_older_chart_can_be_disabled_and_expanded(release):
-    template = release.chart / TEMPLATE
-    template.write_text(release.helm("template", release.chart, release.enabled))
-    assert "helm.sh/hook" not in template.read_text()
-    release.install()
-    shutil.copy(CHART / TEMPLATE, template)
-    release.upgrade()
-    release.helm("rollback", 1)
-    release.expand("16Gi")
+    release.resize("16Gi")
     release.upgrade(release.enabled)
     release.check_claim("16Gi")

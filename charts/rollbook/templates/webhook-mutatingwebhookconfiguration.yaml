@@ -50,10 +50,32 @@ webhooks:
         expression: >-
           object.metadata.?labels[?'app.kubernetes.io/part-of'].orValue('') != 'rollbook'
   {{- end }}
+  {{- with include (print .Template.BasePath "/backups-persistentvolumeclaim.yaml") . | fromYaml }}
+  # A rollback reapplies the backup claim's earlier size, which Kubernetes would reject after an expansion.
+  - name: backup-claim.rollbook.io
+    {{- include "rollbook.webhookCall" $ }}
+    failurePolicy: Ignore
+    rules:
+      - apiGroups: [""]
+        apiVersions: ["v1"]
+        operations: ["UPDATE"]
+        resources: ["persistentvolumeclaims"]
+        scope: Namespaced
+    namespaceSelector:
+      matchLabels:
+        kubernetes.io/metadata.name: {{ $.Release.Namespace | quote }}
+    objectSelector:
+      matchLabels:
+        app.kubernetes.io/component: backups
+    # The claim has no instance label, so its name identifies the release.
+    matchConditions:
+      - name: this-release
+        expression: object.metadata.name == '{{ .metadata.name }}'
+  {{- end }}
 {{- end }}
 
-{{- /* The fields that both entries share. */}}
-{{- define "rollbook.webhookEntry" }}
+{{- /* The fields that all entries share. */}}
+{{- define "rollbook.webhookCall" }}
     admissionReviewVersions: ["v1"]
     clientConfig:
       service:
@@ -61,16 +83,21 @@ webhooks:
         name: {{ include "rollbook.fullname" . }}-webhook
         port: 443
         path: /mutate
+    timeoutSeconds: {{ .Values.webhook.timeoutSeconds }}
+    sideEffects: None
+{{- end }}
+
+{{- /* The fields that both entries for pods share. */}}
+{{- define "rollbook.webhookEntry" }}
+    {{- include "rollbook.webhookCall" . }}
     rules:
       - apiGroups: [""]
         apiVersions: ["v1"]
         operations: ["CREATE"]
         resources: ["pods"]
         scope: Namespaced
-    timeoutSeconds: {{ .Values.webhook.timeoutSeconds }}
     # Run again if a later webhook modifies the pod, because it may have added containers.
     reinvocationPolicy: IfNeeded
-    sideEffects: None
     matchPolicy: Equivalent
     namespaceSelector:
       {{- with .Values.webhook.namespaceSelector.matchLabels }}

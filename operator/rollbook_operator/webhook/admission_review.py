@@ -20,6 +20,7 @@ from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.webhook.core import sidecar_resources
+from rollbook_operator.webhook.core.backup_claim import review_claim_update
 from rollbook_operator.webhook.core.injection import Injection, inject_sidecar
 from rollbook_operator.webhook.core.nested_mounts import MountConflictError
 from rollbook_operator.webhook.custom_dns import LOOKUP_TIMEOUT, add_host_aliases
@@ -87,7 +88,9 @@ def create_webhook_app(
             metrics.reviews.labels("bad_request").inc()
             details = msgspec.json.encode(problem.details())
             return web.Response(body=details, status=problem.status, content_type=PROBLEM_CONTENT_TYPE)
-        if len(body) > MAX_INJECTED_BYTES:
+        if (review.get("kind") or {}).get("kind") == "PersistentVolumeClaim":
+            result = review_claim_update(review.get("oldObject") or {}, review.get("object") or {})
+        elif len(body) > MAX_INJECTED_BYTES:
             result = Injection(patch=[], warnings=[TOO_LARGE_WARNING], reason="too_large")
         else:
             known = get_policies(review.get("namespace", ""))
