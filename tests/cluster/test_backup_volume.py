@@ -127,6 +127,9 @@ async def test_an_expanded_claim_allows_rollbacks_and_a_larger_value(release, cl
     await asyncio.to_thread(scenario)
 
 
+@pytest.mark.parametrize(
+    "release", ["helm3", pytest.param("helm", marks=pytest.mark.thorough)], indirect=True
+)
 def test_disabling_backups_and_upgrading_an_expanded_claim_need_no_webhook(release):
     release.install()
     release.upgrade()
