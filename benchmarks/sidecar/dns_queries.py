@@ -1,4 +1,4 @@
-"""DNS queries per second, beside CoreDNS serving the same records from a file. Requires micromamba."""
+"""DNS queries per second, versus CoreDNS serving the same records from a file. Requires micromamba."""
 
 from __future__ import annotations
 

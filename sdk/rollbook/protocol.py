@@ -62,7 +62,7 @@ The fields are listed in ``docs/reference/session-protocol.md``.
 """
 
 MAX_FOUND_SERVICES: Final = 512
-"""The most services that one `Find` message can name."""
+"""The maximum number of services in one `Find` message."""
 
 SessionKind = Literal["session", "operator"]
 
@@ -237,7 +237,7 @@ class Barrier(Frame, frozen=True, kw_only=True):
 
 
 class Find(Frame, frozen=True, kw_only=True):
-    """Looks up the spelling of up to 512 services, ignoring case. Older registries reject this message.
+    """Looks up the exact names of up to 512 services, ignoring case. Older registries reject this message.
 
     The ``done`` response lists the services that exist and that the client can read. During initial sync, it
     has ``complete: false``.

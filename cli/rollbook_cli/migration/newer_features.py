@@ -99,7 +99,7 @@ async def check_tables(
             except Problem as problem:
                 if problem.code != "not_found":
                     raise
-                # A disabled module cannot be told from a proxy that hides the path, or from a renamed path.
+                # A disabled module looks the same as a path that was renamed or that a proxy hides.
                 if is_ai_disabled:
                     report.note("", kind, "", f"not checked, because {problem.detail}")
                 elif versions or any(known.startswith("/v3/") for known in api.working_paths):

@@ -47,7 +47,7 @@ REMOVAL_TIMEOUT: Final = 2.0
 """Seconds to wait for the registry to confirm the deregistration."""
 
 LINGER: Final = 2.0
-"""Seconds that cover callers that have just looked up the address, including the TTL of DNS responses."""
+"""Seconds to keep serving callers that have just looked up the address. This also covers the DNS TTL."""
 DRAIN_TIMEOUT: Final = 5.0
 """Seconds to wait for subscribers. This covers the time that the registry allows for Ingress controllers."""
 

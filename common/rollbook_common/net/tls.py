@@ -43,7 +43,7 @@ class ValidityPeriod(NamedTuple):
 
 
 def read_validity_period(chain: bytes) -> ValidityPeriod:
-    """Return when both a certificate and the intermediate that issued it are valid.
+    """Return the period during which both a certificate and the intermediate that issued it are valid.
 
     The rest of the chain is ignored, because clients can often bypass an expired root or cross-signature.
 

@@ -39,7 +39,7 @@ class StagedChange(NamedTuple):
         return compute_md5(self.content)
 
     def breaks_sdk(self) -> bool:
-        """Return whether the SDK can no longer parse the content. It is stricter than the syntax check."""
+        """Return whether the change breaks parsing in the SDK, which is stricter than the syntax check."""
         return not _can_sdk_parse(self.content, self.type) and (
             not self.previous or _can_sdk_parse(self.previous, self.type)
         )

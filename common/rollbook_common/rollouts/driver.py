@@ -157,7 +157,10 @@ class RolloutDriver:
         return summarize(self._judges, may_be_ignored=self._is_invalid)
 
     def _note_invalid_content(self, reason: str) -> None:
-        """Many clients keep their previous values if they cannot parse content, and so they stay healthy."""
+        """Reject invalid content, unless the rollout is forced and requires no evidence.
+
+        Many clients keep their previous values if they cannot parse the content, so they stay healthy.
+        """
         if self.options.evidence:
             raise RolloutError(
                 f"{reason}; correct the syntax, because a client that ignores invalid content cannot provide "
@@ -167,7 +170,7 @@ class RolloutDriver:
         self._is_invalid = True
 
     async def _check_older_sdks(self) -> None:
-        """Parse the content on behalf of the SDK clients that are too old to report a failure."""
+        """Parse the content on behalf of SDK clients that are too old to report a failure."""
         for change, found in zip(self.changes, self._lists, strict=True):
             older = [client for client in list_candidates(found) if client.hides_parse_errors]
             if older and not self._is_invalid and await asyncio.to_thread(change.breaks_sdk):
@@ -259,7 +262,7 @@ class RolloutDriver:
                 break
             self.report(Report.ROLLOUT, "The selected pods have terminated, so this step starts again")
             await self._wait_for_clients()
-        await self._check_older_sdks()  # One may have connected during the step.
+        await self._check_older_sdks()  # An older SDK may have connected during the step.
         findings = self._summarize()
         self.steps[-1] |= {"passed": True, "seen": dataclasses.asdict(findings)}
         for line in findings.describe():

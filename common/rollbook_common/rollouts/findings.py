@@ -64,7 +64,7 @@ class Findings:
 
 
 def summarize(judges: Iterable[RolloutJudge], *, may_be_ignored: bool = False) -> Findings:
-    """Describe the watched clients. One that watches several of the configurations is counted once.
+    """Describe the watched clients. A client that watches several configurations is counted once.
 
     ``may_be_ignored`` means that the content is invalid. Nacos clients and older SDKs then keep their
     previous values without reporting an error, so their health is not evidence that the content works.

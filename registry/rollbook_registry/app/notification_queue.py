@@ -92,7 +92,7 @@ def _merge_events(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[
 
 
 def _list_names(event: Mapping[str, Any]) -> list[str]:
-    """Prefer ``changed`` to ``object``, because its names identify gray releases."""
+    """Return the names of an event's objects, preferring ``changed`` because it identifies gray releases."""
     return list(event.get("changed", [event["object"]])[:MAX_NAMED_OBJECTS])
 
 

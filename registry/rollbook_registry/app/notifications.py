@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.notifications")
 
 CHAT_MESSAGES_PER_MINUTE: Final = 15
-"""The rate of all replicas together. DingTalk and WeCom allow 20, Slack allows 60, and Feishu allows 100."""
+"""The total for all replicas. DingTalk and WeCom allow 20, Slack allows 60, and Feishu allows 100."""
 BURST_DELAY: Final = 1.0
-"""Seconds for which a chat message waits for further events."""
+"""Seconds to wait for more events before sending a chat message."""
 
 MAX_RESPONSE_BYTES: Final = 8192
 REQUEST_TIMEOUT: Final = 5.0
@@ -53,7 +53,7 @@ class Attempt(NamedTuple):
 class Notifier:
     """Queues events without ever blocking a request, and sends them one at a time, in order.
 
-    A receiver's rate limit applies to all notifications, so a request to wait pauses the whole queue.
+    A receiver's rate limit applies to all notifications, so being throttled pauses the whole queue.
 
     Attributes:
         failure: Why a notification was dropped, or an empty string if one has been delivered since then.
@@ -120,7 +120,8 @@ class Notifier:
         while True:
             await self._has_work.wait()
             if self._receiver.load_current().is_chat:
-                # The rate leaves room for one early message, so a shutdown does not have to drop it.
+                # The rate limit has enough headroom to send one message early at shutdown, instead of
+                # dropping it.
                 delay = max(BURST_DELAY, self._next_message_at - time.monotonic())
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(delay):

@@ -18,7 +18,7 @@ class ConfigSettings(AuthSettings):
     max_config_bytes: int = setting(
         512 * 1024 * 1024,
         "Maximum total size of all configurations, including their history. Each version counts as at least "
-        "1 KiB. The registry keeps this data in memory. A return to earlier content can exceed the limit by "
+        "1 KiB. The registry keeps this data in memory. Restoring earlier content can exceed the limit by "
         "10% or 8 MiB, whichever is more.",
         unit="bytes",
         minimum=0,

@@ -222,8 +222,8 @@ class QuotaChecks:
     def count_reserved_overrides(self, ref: EntryRef, wanted: Override) -> int:
         """Return how far this write can exceed a limit on the number of overrides.
 
-        There is room to take every instance out of service. The room is finite because an override can
-        outlive its instance.
+        The reserve is large enough to take every instance out of service. It is capped because an override
+        can outlive its instance.
         """
         is_registered = group_key(ref) in self._groups
         return self.limits.max_instances if is_registered and stops_traffic(wanted) else 0
@@ -271,7 +271,8 @@ class QuotaChecks:
         group = self._groups.get(group_key(ref))
         if group is None:
             return 0
-        # The listed instance is no baseline, because an override or the operator can change its metadata.
+        # Do not compare with the instance that callers see, because an override or the operator can change
+        # its metadata.
         previous = [
             other.entry.metadata
             for other in group.entries

@@ -99,12 +99,12 @@ def intern_service_key(namespace: str, group: str, name: str) -> ServiceKey:
     return ServiceKey(sys.intern(namespace), sys.intern(group), sys.intern(name))
 
 
-@functools.lru_cache(maxsize=1024)
 def fold_service_key(namespace: str, group: str, name: str) -> ServiceKey:
     """Return a key for comparisons that ignore case. For most services, it equals the original key."""
     return ServiceKey(namespace.lower(), group.upper(), name.lower())
 
 
+@functools.lru_cache(maxsize=1024)
 def check_namespace(value: str, field: str = "namespace") -> str:
     if len(value) > MAX_NAMESPACE_LENGTH or not _NAMESPACE.fullmatch(value):
         raise bad_value(

@@ -14,6 +14,7 @@ from dns import rcode, rdatatype
 
 from rollbook.errors import Problem
 from rollbook_common.program.log_throttle import LogThrottle
+from rollbook_common.program.pacing import Pacer
 from rollbook_sidecar.dns.core.messages import Zone
 from rollbook_sidecar.dns.service_finder import ServiceFinder
 from rollbook_sidecar.transport.http_server import ListenError
@@ -38,7 +39,7 @@ _SERVED_TYPES: Final = frozenset({rdatatype.A, rdatatype.AAAA, rdatatype.SRV})
 
 
 class DnsServer(asyncio.DatagramProtocol):
-    """Owns the sockets, the queries that wait for the registry, and the encoded records of each list."""
+    """Owns the sockets, the queries that are waiting for the registry, and each service's encoded records."""
 
     def __init__(
         self, settings: SidecarSettings, client: Client, cache: ServiceCache, metrics: SidecarMetrics
@@ -53,6 +54,7 @@ class DnsServer(asyncio.DatagramProtocol):
         self._connections: dict[asyncio.StreamWriter, None] = {}
         self._rng = random.Random()  # noqa: S311
         self._throttle = LogThrottle(time.monotonic)
+        self._pacer = Pacer()
         self._queries = self._failures = 0
         metrics.add_counter("dns_queries", "Number of DNS queries.", lambda: self._queries)
         metrics.add_counter(
@@ -101,8 +103,9 @@ class DnsServer(asyncio.DatagramProtocol):
             while not writer.is_closing():
                 async with asyncio.timeout(IDLE_TIMEOUT):
                     data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
-                    # Yield even for a cached response, so that pipelined queries cannot delay other clients.
-                    await (self._handle_query(data, send, is_tcp=True) or asyncio.sleep(0))
+                    if task := self._handle_query(data, send, is_tcp=True):
+                        await task
+                    await self._pacer.pause_if_due()
                     await writer.drain()
         except (OSError, EOFError):
             pass

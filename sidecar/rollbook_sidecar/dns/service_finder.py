@@ -1,7 +1,7 @@
-"""Finds the service for a DNS name, whose letter case says nothing about the service's own.
+"""Finds the service for a DNS name. DNS names are case-insensitive, but service names are not.
 
-The registry is asked for the spelling before the sidecar subscribes, so unknown names never enter the cache.
-They are sent in batches, with one request in flight, which limits the load that a flood can cause.
+The sidecar asks the registry for the exact service name before it subscribes, so unknown names never enter
+the cache. Lookups are batched, with one request in flight, which limits the load from a flood of queries.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class ServiceFinder:
         self._cached_spellings: dict[ServiceKey, ServiceKey] | None = None
 
     def get_list(self, candidates: Candidates) -> ListSnapshot | None:
-        """Return a list without waiting. An empty service is looked up again, in case it was renamed."""
+        """Return the cached instances. An empty service is a cache miss, because it may have been renamed."""
         service = self._known.get(candidates)
         cached = self._cache.get_cached_service(service) if service else None
         if cached is None or cached.error is not None or not cached.current_snapshot.instances:
@@ -42,7 +42,11 @@ class ServiceFinder:
         return cached.snapshot
 
     async def find_list(self, candidates: Candidates) -> ListSnapshot | None:
-        """Return ``None`` if no readable service has this name, or raise `Problem` if that is unknown."""
+        """Return the service's instances, or ``None`` if no readable service has this name.
+
+        Raises:
+            Problem: the sidecar cannot determine whether the service exists.
+        """
         service = await self._ask_registry(candidates)
         if isinstance(service, Problem):
             service = self._find_in_cache(candidates, service)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-import itertools
 import logging
 import sys
 import threading
@@ -58,7 +57,7 @@ class CallCounter:
         self.calls = collections.Counter()
 
     def __call__(self, frame, event, _):
-        if event != "call" or frame.f_code.co_name in COMPREHENSIONS:
+        if event != "call" or frame.f_code.co_name in COMPREHENSIONS or name_module(frame) == __name__:
             return
         # The test's clients also use Rollbook functions. To exclude those calls, find the outside caller.
         entry = frame if is_rollbook(frame) else frame.f_back
@@ -116,6 +115,13 @@ class Timers:
             for callback, args in self._postponed:
                 asyncio.get_running_loop().call_soon(callback, *args)
             self._postponed = None
+
+
+def make_frozen_clock(name):
+    """Return a clock that runs again after the test, because a newly imported module may keep using it."""
+    real = getattr(time, name)
+    now = real()
+    return lambda: real() if getattr(time, name) is real else now
 
 
 async def count_calls(counter, operation, stall):
@@ -214,9 +220,9 @@ async def test_frequent_operations_stay_within_their_call_budgets(counter, start
     timers = Timers(monkeypatch)
     # Some work, such as formatting the Date header, is repeated whenever enough time has passed.
     for clock in ("time", "monotonic"):
-        monkeypatch.setattr(time, clock, itertools.repeat(getattr(time, clock)()).__next__)
+        monkeypatch.setattr(time, clock, make_frozen_clock(clock))
     monkeypatch.setattr(client_state, "MIN_RENEWAL_INTERVAL", 3600)
-    monkeypatch.setattr("tests.support.nacos.grpc_client.TIMEOUT", 3600)  # It starts at the frozen time.
+    monkeypatch.setattr("tests.support.nacos.grpc_client.TIMEOUT", 3600)  # relative to the frozen clock
     registry = await start(nacos_grpc=True, grpc_port=0)
     failures = []
     async with api(registry) as operations, timers.postponed():

@@ -273,7 +273,8 @@ def _find_description_conflict(local: Version, remote: Version, history: Sequenc
 def _has_edited_description(local: Version, remote: Version, history: Sequence[ConfigInfo]) -> bool:
     """Return whether the remote side has a description that could not be restored from Rollbook.
 
-    The author reveals nothing here, because the bridge repeats such a description when it exports content.
+    The version's author does not show who edited the description, because the bridge writes an edited
+    description back when it exports content.
     """
     known = [local.description, *(old.description for old in history)]
     shortened = [text[:MAX_NACOS_DESCRIPTION] for text in known if text]

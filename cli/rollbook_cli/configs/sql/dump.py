@@ -190,5 +190,5 @@ def _decode_stream(file: BinaryIO) -> Any:
     start = stream.read(len(codecs.BOM_UTF8))
     if start != codecs.BOM_UTF8:
         stream.seek(0)
-    is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell redirects to UTF-16.
+    is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's > writes UTF-16.
     return codecs.EncodedFile(stream, "utf-8", "utf-16") if is_utf16 else stream

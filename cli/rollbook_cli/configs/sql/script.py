@@ -1,4 +1,4 @@
-"""Applies the statements of a MySQL script to the tables of Nacos.
+"""Applies the statements of a MySQL script to the Nacos tables.
 
 A statement that could change one of those tables is either applied or rejected, but never skipped.
 """
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 MAX_TOKENS: Final = 500_000
 ROW_BYTES: Final = 1000
-"""The approximate memory of a row, apart from its strings."""
+"""The approximate memory usage of a row, excluding its strings."""
 
 _MENTION: Final = re.compile(rf"(?i)(?<![\w@])({'|'.join(KEYS)})\b")
 _UNUSED_COLUMN: Final = re.compile(r"md5|gmt_\w+|src_\w+|create_source")
@@ -41,7 +41,7 @@ class Script:
     """The state of a MySQL session.
 
     Attributes:
-        tables: The tables of Nacos, by database and name.
+        tables: The Nacos tables, by database and name.
         other_tables: The names of the other tables into which the script inserts rows.
     """
 
@@ -170,7 +170,7 @@ class Script:
             if isinstance(target, exp.Parameter):
                 self._scope.variables[name] = value
             elif name in self._settings and target.text("kind").lower() != "global":
-                # A bare word is its own value, and CONCAT(@@sql_mode, ...) adds the modes that it names.
+                # An unquoted word is a literal, and CONCAT(@@sql_mode, ...) adds the modes that it names.
                 is_concat = isinstance(source, exp.Concat)
                 words = b",".join(self._scope.strings) if is_concat else source.name.encode()
                 self._settings[name] = to_bytes(words if value is ... else value).lower()
@@ -242,7 +242,7 @@ def _parse(text: str) -> exp.Expr:
         raise ScriptError(f"the statement has more than {MAX_TOKENS:,} tokens; insert fewer rows at a time")
     try:
         tokens = MySQL().tokenize(text)
-        # Some nested constructs make the parser backtrack exponentially, which the limit on nodes stops.
+        # The node limit stops the parser from backtracking exponentially on some nested constructs.
         (statement,) = MySQL().parser(max_nodes=100 + 3 * len(tokens)).parse(tokens, text)
     except (SqlglotError, ValueError):
         statement = None
@@ -259,7 +259,7 @@ def _compute(scope: Scope, column: str, item: exp.Expr | Value, row: Row) -> Val
     if _UNUSED_COLUMN.fullmatch(column):
         return scope.attempt(item, row) if isinstance(item, exp.Expr) else item
     value = scope.evaluate(item, row) if isinstance(item, exp.Expr) else item
-    to_bytes(value).decode()  # Fail now, while the line is known.
+    to_bytes(value).decode()  # Fail now, so that the error includes the line number.
     return value
 
 

@@ -31,8 +31,9 @@ _COMPLETE: Final = re.compile(
     r"|(create|alter) .*\).*|(insert|replace) .*\b(values? ?\(|select |set ).*"
 )
 _LOOKAHEAD: Final = 256
-_ESCAPES: Final = {b"\\%c" % byte: b"%c" % byte for byte in range(256) if byte not in b"%_"}
-_ESCAPES |= {b"\\%c" % name: b"%c" % byte for name, byte in zip(b"0bnrtZ", b"\0\b\n\r\t\x1a", strict=True)}
+_ESCAPES: Final = {b"\\%c" % byte: b"%c" % byte for byte in range(256) if byte not in b"%_"} | {
+    b"\\%c" % name: b"%c" % byte for name, byte in zip(b"0bnrtZ", b"\0\b\n\r\t\x1a", strict=True)
+}
 
 
 class ScriptError(Exception):
@@ -104,7 +105,7 @@ class StatementReader:
                 self.line = self._current_line
                 if command := _DELIMITER.match(self._buffer, self._position):
                     token, kind, self._delimiter = command, "end", command[1]
-                elif self._buffer.startswith(b"--", self._position):  # The client needs no space here.
+                elif self._buffer.startswith(b"--", self._position):  # mysql allows "--text" here.
                     token, kind = self._match(re.compile(rb".*")), "comment"
             self._position = token.end()
             self._current_line += self._buffer.count(b"\n", *token.span())
@@ -133,11 +134,15 @@ class StatementReader:
         if token.lastgroup == "unclosed":
             raise ScriptError("a string or a comment is not closed; the file may be truncated")
         found = _NEXT_CHANGE.match(self._buffer, token.start())
-        if found and found[1].decode().lower() in self._tables and text[:3].lower() not in (b"", b"use"):
+        if (
+            found
+            and found[1].decode().lower() in self._tables
+            and bytes(text[:3]).lower() not in (b"", b"use")
+        ):
             raise ScriptError("a semicolon is missing, or a stored program changes the configurations")
 
     def _is_complete(self, text: bytearray) -> bool:
-        """Judge a last statement that has no delimiter, which the client accepts."""
+        """Return whether the final statement looks complete. ``mysql`` accepts it without a delimiter."""
         if self._find_other_table(text) and b"select" not in text.lower():
             return self._last_byte == b")" and b"value" in text.lower()
         return text.count(b"(") == text.count(b")") and bool(_COMPLETE.fullmatch(_normalize(text)))
@@ -147,7 +152,7 @@ class StatementReader:
         return unquote(found["table"]) if found and unquote(found["table"]) not in self._tables else ""
 
     def _decode_string(self, literal: bytes) -> bytes:
-        # The client removes the CR of a line ending even inside a string. Dumps escape theirs as \r.
+        # The mysql client converts CRLF to LF even inside a string. Dumps escape carriage returns as \r.
         quote, body = literal[:1], literal[1:-1].replace(b"\r\n", b"\n")
         if not self.has_escapes:
             return body.replace(quote * 2, quote)

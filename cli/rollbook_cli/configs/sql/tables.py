@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, TypeAlias
 from rollbook_cli.configs.sql.statements import NAME, ScriptError, unquote
 
 Value: TypeAlias = bytes | int | EllipsisType | None
-"""An ellipsis is a value that is unknown, such as the result of ``NOW()``. Using it is an error."""
+"""An ellipsis represents an unknown value, such as the result of ``NOW()``. Using it is an error."""
 Row: TypeAlias = dict[str, Value]
 
 KEYS: Final = {

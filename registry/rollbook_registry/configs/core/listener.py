@@ -89,7 +89,7 @@ class ClientProcess(NamedTuple):
         ip: The address of a sidecar's application, if it was configured.
         lease: The ID of the lease that holds the client's instances, if it has any. It must stay secret.
         silent_for: The seconds since the last message in a session.
-        is_older_sdk: Whether a session has not announced that it reports content that it cannot parse.
+        is_older_sdk: Whether the client uses a session but has not declared that it reports parse errors.
     """
 
     reloads: bool | None = None

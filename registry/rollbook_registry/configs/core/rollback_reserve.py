@@ -1,7 +1,7 @@
-"""Space beyond ``--max-config-bytes`` that only a return to earlier content can use.
+"""Space beyond ``--max-config-bytes`` that is reserved for restoring earlier content.
 
 A rollback adds a version, so it needs space like any other publish. It is recognized by its content, because
-Nacos clients, ConfigMaps, and rollouts go back by publishing the earlier content again.
+Nacos clients, ConfigMaps, and rollouts roll back by publishing the earlier content again.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ MIN_RESERVE_BYTES: Final = 8 * 1024 * 1024
 def find_rollback_reserve(catalog: ConfigCatalog, changes: Iterable[RecordChange], max_bytes: int) -> int:
     """Return the number of bytes by which the changes can exceed the limit.
 
-    One restored configuration qualifies a whole batch. A reverted ConfigMap can also bring back a deleted
-    key, whose history is the first thing that a full registry purges.
+    A whole batch can use the reserve if it restores at least one configuration. This is because reverting a
+    ConfigMap can also restore a deleted key, and a full registry purges the history of deleted keys first.
     """
     for change in changes:
         if isinstance(change, ConfigChange) and _is_rollback(catalog, change.key, change.record):
@@ -48,6 +48,6 @@ def _is_rollback(catalog: ConfigCatalog, key: VersionKey, record: ConfigRecord |
         served += catalog.history(key)
     regular = VersionKey(key.config)
     if key != regular:
-        # Every step of a rollout that leads back to a regular version qualifies, not only the first.
+        # A rollout that restores a regular version can use the reserve at every step, not only the first.
         served += [catalog.find_record(regular), *catalog.history(regular)]
     return any(earlier is not None and earlier.md5 == record.md5 for earlier in served)

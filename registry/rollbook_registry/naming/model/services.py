@@ -231,7 +231,7 @@ class ServiceIndex:
         self._outdated_digests: dict[ServiceKey, None] = {}
         # A standalone registry rarely needs digests, so changes are tracked only after their first use.
         self._tracks_digests = False
-        # Only DNS needs the spellings. They include only the keys that differ from their folded form.
+        # This case-insensitive index is used only for DNS. It omits keys that are already case-folded.
         self._spellings: dict[ServiceKey, set[ServiceKey]] = {}
         self._unindexed: list[ServiceKey] | None = None
 

@@ -363,7 +363,7 @@ class RejectionsAnswer(PeerMessage, frozen=True, kw_only=True, tag="rejectionrep
 
 
 class NotifierRequest(PeerMessage, frozen=True, kw_only=True, tag="notifier"):
-    """Asks why the latest notification was dropped. The report is empty if it was not."""
+    """Asks why the latest notification was dropped. An empty report means that it was not dropped."""
 
     n: int
 

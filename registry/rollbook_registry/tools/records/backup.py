@@ -50,7 +50,7 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
         summary = f"{format_count(count, 'record')} backed up to {path}"
 
         # Records can disappear so gradually that each backup resembles the previous one. The oldest backup is
-        # then the best copy of them, so the next oldest is deleted in its place.
+        # then the best copy of the lost records, so the second oldest is deleted instead.
         excess = 0 if keep is None else max(0, len(backups) + 1 - keep)
         if excess and not exporter.accepts_loss and (lost := exporter.count_lost_since(backups[0].path)):
             oldest = backups.pop(0)
@@ -59,7 +59,8 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
                 f"{lost} of its records"
             )
         elif is_shrinking and len(backups) > excess + 1:
-            del backups[0]  # Keep it until the deletions stop, but never instead of the previous backup.
+            # Keep the oldest backup until the deletions stop, but never at the expense of the previous one.
+            del backups[0]
         expired = backups[:excess]
         for backup in expired:
             backup.path.unlink(missing_ok=True)

@@ -160,7 +160,10 @@ class Exporter:
         return self._inventory.lasting_count < earlier.lasting_count
 
     def count_lost_since(self, path: Path) -> int:
-        """Return how many records of an earlier export this one lacks, or 0 unless that suggests a loss."""
+        """Count the records that have disappeared since an earlier export.
+
+        Return 0 if their absence does not suggest data loss.
+        """
         try:
             earlier = self.read_earlier_export(path)
         except OSError:

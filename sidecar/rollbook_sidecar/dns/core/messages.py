@@ -86,7 +86,7 @@ class RecordSet:
 
 
 class Zone:
-    """Encodes the messages for one domain. ``namespace`` applies to the names that specify none."""
+    """Encodes the messages for one domain. ``namespace`` is the default for names without a namespace."""
 
     def __init__(self, domain: str, namespace: str) -> None:
         self._domain, self._namespace = dns.name.from_text(domain.lower()), namespace
@@ -126,7 +126,7 @@ class Zone:
             return query._replace(code=rcode.NOTIMP)
         if question.rdclass != rdataclass.IN or not question.name.is_subdomain(self._domain):
             return query._replace(code=rcode.REFUSED)
-        labels = [label.decode(errors="replace") for label in question.name.relativize(self._domain)]
+        labels = [label.decode(errors="replace") for label in question.name.relativize(self._domain).labels]
         return self._interpret(query._replace(flags=query.flags | _AA), labels)
 
     def _interpret(self, query: Query, labels: list[str]) -> Query:
@@ -180,7 +180,7 @@ class Zone:
         room = (TCP_BYTES if is_tcp else query.udp_bytes) - query.end - len(query.edns)
         answers, room = _fill([record.answer for record in records], room)
         # Additional records are optional, so omitting some of them does not count as truncation.
-        additional = []
+        additional: list[bytes] = []
         if query.type == rdatatype.SRV:
             additional, _ = _fill({r.additional: None for r in records[: len(answers)] if r.additional}, room)
         is_negative = not records and query.flags & _AA and code != rcode.SERVFAIL
@@ -214,7 +214,7 @@ def _find_type(address: names.Address | None) -> int:
     return rdatatype.CNAME if address is None else {4: rdatatype.A, 6: rdatatype.AAAA}[address.version]
 
 
-@functools.lru_cache(16_384)  # A change to a list leaves most of its records as they were.
+@functools.lru_cache(16_384)  # Most records stay the same when a service's instances change.
 def _encode_record(type_: int, text: str, name: bytes = _QUESTION_NAME) -> bytes:
     data = dns.rdata.from_text(rdataclass.IN, rdatatype.RdataType(type_), text).to_digestable()
     return name + struct.pack("!HHIH", type_, rdataclass.IN, TTL, len(data)) + data

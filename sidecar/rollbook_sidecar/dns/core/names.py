@@ -13,7 +13,7 @@ ADDRESS_LABEL: Final = "addr"
 
 
 def list_candidates(labels: list[str], namespace: str) -> tuple[ServiceKey, ...]:
-    """Return the services that the labels before the domain can mean, in order of precedence.
+    """Return the services that the labels before the domain can refer to, in order of precedence.
 
     The suffixes ``GROUP.group`` and ``NAMESPACE.ns`` are the same as in the proxy's host names.
     """

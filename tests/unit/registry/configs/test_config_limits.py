@@ -109,7 +109,7 @@ FULL_BYTES = 20_000
 
 @pytest.fixture
 async def full(tmp_path):
-    """A registry without a free byte, in which a bad version has replaced `CONTENT`."""
+    """A registry at its size limit, in which a bad version has replaced `CONTENT`."""
     async with open_config_center(tmp_path, max_config_bytes=FULL_BYTES) as center:
         for content in (CONTENT, b"bad"):
             await center.writer.publish(KEY, content, author=OPERATOR)

@@ -811,7 +811,7 @@ def _check_gone_pod(pod: protocol.GonePod, field: str) -> protocol.GonePod:
 
 
 def _check_item_count(
-    items: Collection[Entry | EntryRef | protocol.HeldList],
+    items: Collection[object],
     field: str = "entries",
     limit: int = MAX_ENTRIES_PER_FRAME,
 ) -> None:
