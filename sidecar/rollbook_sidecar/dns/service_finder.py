@@ -10,6 +10,8 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
+import structlog
+
 from rollbook.errors import Problem
 from rollbook.model.identifiers import ServiceKey, fold_service_key
 from rollbook.protocol import MAX_FOUND_SERVICES
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from rollbook.client import Client
     from rollbook_sidecar.discovery.cache import ServiceCache
     from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
+
+log = structlog.get_logger("rollbook.sidecar")
 
 BATCH_INTERVAL: Final = 0.02
 MAX_REMEMBERED_NAMES: Final = 4096
@@ -91,10 +95,23 @@ class ServiceFinder:
             with contextlib.suppress(Problem):
                 wanted = {service for candidates in batch.values() for service in candidates}
                 done = await self._client._find_services(wanted)  # noqa: SLF001  # internal to Rollbook
-                found = {fold_service_key(*service): ServiceKey(*service) for service in done.services}
+                found = _index_by_folded_key(done.services)
                 reason = "" if done.complete else "the registry is in initial sync"
             for result, candidates in batch.items():
                 if not result.done():
                     otherwise = Problem("not_ready", reason) if reason else None
                     result.set_result(next((found[c] for c in candidates if c in found), otherwise))
             await asyncio.sleep(BATCH_INTERVAL)
+
+
+def _index_by_folded_key(services: tuple[tuple[str, str, str], ...]) -> dict[ServiceKey, ServiceKey]:
+    """Choose among services that differ only in case. A lowercase name sorts last and takes precedence."""
+    found: dict[ServiceKey, ServiceKey] = {}
+    for service in sorted(map(ServiceKey._make, services)):
+        folded = fold_service_key(*service)
+        if folded in found:
+            log.warning(
+                "dns_name_ambiguous", served=str(service), hidden=str(found[folded]), remedy="rename one"
+            )
+        found[folded] = service
+    return found

@@ -12,6 +12,7 @@ import sys
 import dns.asyncquery
 import dns.message
 import pytest
+import structlog.testing
 from dns import flags, rcode
 from tests.support.kubernetes.rollbook_processes import until as poll
 from tests.support.network.ports import free_port
@@ -67,6 +68,13 @@ async def test_names_match_without_case(scene):
     names = {"oRDers": 1, "orders.default_group": 1, "orders.v2": 2, "orders.PAY": 3, "_orders._tcp.pay": 3}
     for name, number in (names | {"orders.pay.group": 3, "orders.shop.ns": 4, "ORDERS": 1}).items():
         assert str((await scene.ask(name)).answer[0]) == f"{name}.rollbook. 1 IN A 10.0.0.{number}"
+
+
+async def test_services_that_differ_only_in_case_are_reported(scene):
+    await scene.register(an_entry(), an_entry(service="Orders", ip="10.0.0.2"))
+    with structlog.testing.capture_logs() as logged:
+        assert await scene.resolve("Orders") == ["10.0.0.1"]
+    assert [entry["hidden"] for entry in logged if "hidden" in entry] == ["public/DEFAULT_GROUP@@Orders"]
 
 
 async def test_negative_responses_have_an_soa_and_other_domains_are_refused(scene):

@@ -280,7 +280,8 @@ class Exporter:
             raise Problem(
                 "conflict",
                 f"the store appears to have lost its data: it is missing {len(lost)} of the "
-                f"{earlier.lasting_count} configurations and other records in {name}. Restore that backup. "
+                f"{earlier.lasting_count} configurations and other records in {name}. Restore that backup, "
+                "or an older one if the loss was gradual. "
                 "If the change is intended, run `rollbook-records backup` or `export` once with "
                 f"--force{format_list(lost)}",
             )

@@ -384,8 +384,9 @@ class RegistrySession:
             yield
         for name in frame.services:
             if readable := [s for s in services.find_ignoring_case(*name) if self._transport.can_read(s.key)]:
-                # Among names that differ only in case, prefer one that is in use, and then the lowercase one.
-                found.append(max(readable, key=lambda service: (bool(service.instances), service.key)).key)
+                # Two names that are in use are enough for the client to report the ambiguity.
+                in_use = [service.key for service in readable if service.instances]
+                found += sorted(in_use)[-2:] or [readable[0].key]
                 yield
         self._transport.send_response(protocol.Done(id=frame.id, services=tuple(found), complete=is_complete))
 
