@@ -15,6 +15,7 @@ import msgspec
 
 from rollbook.errors import bad_value
 from rollbook.net.registry_address import guess_http_urls, make_authorization_header, make_http_url
+from rollbook.net.tls_context import choose_system_context
 from rollbook_common.api.cluster_view import ClusterView
 from rollbook_common.files.text_encoding import read_token_file
 from rollbook_common.net.tls import make_tls_context_factory
@@ -61,7 +62,7 @@ async def _fetch_boot_ids(url: str, ca: str, token_file: Path | None) -> set[str
             http.get(
                 f"{url}/cluster",
                 headers={"Authorization": make_authorization_header(token)} if token else {},
-                ssl=tls() if tls else True,
+                ssl=tls() if tls else choose_system_context(url),
                 allow_redirects=False,
             ) as response,
         ):

@@ -53,6 +53,7 @@ from rollbook.net.http_client import (
     service_url_path,
 )
 from rollbook.net.registry_address import make_http_url
+from rollbook.net.tls_context import choose_system_context
 from rollbook_common.api.config_delivery import FILE_KEPT
 from rollbook_common.api.nacos_clients import NacosClientReport
 from rollbook_common.api.responses import DriftReport, Namespaces
@@ -333,7 +334,7 @@ class RegistryClient(HttpClient):
                 params=request.query,
                 data=request.body,
                 headers=headers,
-                ssl=self._ssl_context() if self._ssl_context is not None else True,
+                ssl=self._ssl_context() if self._ssl_context else choose_system_context(request.url),
             ) as response:
                 return HttpResponse(request, response.status, response.headers, await response.read())
         except ValueError as error:  # For example, the token may not be a valid header value.

@@ -27,6 +27,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.config_responses import ROLLOUT_FAILED, ConfigPage, PodDeliveries
 from rollbook.model.identifiers import MAX_PORT, format_url_host
+from rollbook.net.tls_context import make_verifying_context
 from rollbook_cli.admin.cluster import fetch_replica_views
 from rollbook_cli.connection.api_client import (
     ApiClient,
@@ -285,7 +286,7 @@ class _Server:
         self._grpc_port = grpc_port or self._port + GRPC_PORT_OFFSET
         self._http = http
         self._token = token
-        self._tls = tls if isinstance(tls, ssl.SSLContext) else ssl.create_default_context()
+        self._tls = tls if isinstance(tls, ssl.SSLContext) else make_verifying_context()
         self._is_stored = is_stored
         self._api = ApiClient(self._url, http, token, is_stored=is_stored)
 

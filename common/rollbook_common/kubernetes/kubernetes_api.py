@@ -147,6 +147,7 @@ class KubeApi:
                 raise LookupError(f"cannot load the kubeconfig: {error}") from None
             if token_file := self._kubeconfig["users"][0]["user"].get("tokenFile"):
                 self._configuration.refresh_api_key_hook = _make_token_hook(Path(token_file))
+        self._configuration.disable_strict_ssl_verification = True  # See `make_verifying_context`.
         self._client = ApiClient(self._configuration)
         return self
 

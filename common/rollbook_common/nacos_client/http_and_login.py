@@ -18,6 +18,7 @@ import msgspec
 from rollbook import __version__
 from rollbook.errors import Problem, copy_problem
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook.net.tls_context import choose_system_context
 from rollbook_common.nacos_client.remote_settings import read_credentials
 from rollbook_common.net.tls import make_tls_context_factory
 
@@ -121,7 +122,7 @@ class RemoteHttpApi:
         )
 
         async def attempt(address: RemoteAddress) -> HttpResponse:
-            url, tls = address.url + path, self._tls() if self._tls else True
+            url, tls = address.url + path, self._tls() if self._tls else choose_system_context(address.url)
             try:
                 # Following a redirect would send the credentials to a server that is not in --remote.
                 async with session.request(method, url, ssl=tls, allow_redirects=False, **options) as sent:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import ssl
 import weakref
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
@@ -20,6 +19,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, ServiceKey
+from rollbook.net.tls_context import make_verifying_context
 from rollbook.patterns import WILDCARD
 from rollbook_common.nacos_client.http_and_login import (
     CONNECT_TIMEOUT,
@@ -127,7 +127,7 @@ class RemoteServer:
         self._api = RemoteHttpApi(settings)
         # gRPC needs its own TLS context, because it negotiates a different protocol.
         tls = make_tls_context_factory(str(settings.remote_ca_file or ""), "--remote-ca-file")
-        self._tls = tls or functools.cache(ssl.create_default_context)
+        self._tls = tls or functools.cache(make_verifying_context)
         self._connections: weakref.WeakSet[RemoteConnection] = weakref.WeakSet()
         self._last_connected: dict[str, RemoteAddress] = {}
         self._shared_connections: dict[str, RemoteConnection] = {}

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from rollbook.errors import Problem
+from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.files.text_encoding import detect_encoding
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ def make_tls_context_factory(ca: str, field: str) -> Callable[[], ssl.SSLContext
 
 
 def make_client_context(cas: str) -> ssl.SSLContext:
-    context = ssl.create_default_context(cadata=cas)
+    context = make_verifying_context(cadata=cas)
     # Without this flag, OpenSSL accepts only one of several self-signed certificates that have the same
     # subject, which is what a self-signed issuer produces at each renewal. It is the default in Python 3.13.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import json
 import os
-import ssl
 from typing import TYPE_CHECKING, Any, Self
 
 import aiohttp
 
 from rollbook import __version__
 from rollbook.model.identifiers import format_url_host
+from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.kubernetes.service_account import SERVICE_ACCOUNT_DIR, TokenFile
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Mapping
     from pathlib import Path
 
@@ -56,7 +57,7 @@ class ApiServerClient:
         port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")
         return cls(
             f"https://{format_url_host(host)}:{port}",
-            ssl_context=ssl.create_default_context(cafile=str(SERVICE_ACCOUNT_DIR / "ca.crt")),
+            ssl_context=make_verifying_context(cafile=str(SERVICE_ACCOUNT_DIR / "ca.crt")),
             token_file=token,
         )
 

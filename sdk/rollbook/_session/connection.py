@@ -24,6 +24,7 @@ from rollbook.model.limits import MAX_FRAME_BYTES
 from rollbook.net import websocket
 from rollbook.net.outage_causes import OutageCauses
 from rollbook.net.registry_address import make_authorization_header
+from rollbook.net.tls_context import choose_system_context
 from rollbook.protocol import BOOT_HEADER, CLIENT_HEADER, FOLLOWS_SPLITS_HEADER
 
 if TYPE_CHECKING:
@@ -173,10 +174,11 @@ class RegistryConnection:
         # Imported lazily because aiohttp uses a lot of memory.
         import aiohttp  # noqa: PLC0415
 
+        tls = self._get_tls_context() or choose_system_context(url)
         async with asyncio.timeout(timeout), aiohttp.ClientSession() as http:
             headers = await self._make_identity_headers() | (headers or {})
             async with http.request(
-                method, url, params=query, headers=headers, data=data, ssl=self._get_tls_context() or True
+                method, url, params=query, headers=headers, data=data, ssl=tls
             ) as response:
                 return response.status, await response.read(), response.headers
 

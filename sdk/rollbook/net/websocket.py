@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import ipaddress
 import logging
 import re
 import socket
-import ssl
 from collections import deque
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, cast
@@ -29,8 +27,10 @@ from websockets.uri import parse_uri
 from rollbook import timeouts
 from rollbook.errors import ProblemDetails
 from rollbook.net import dns
+from rollbook.net.tls_context import get_system_context
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable, Mapping
 
     from websockets.http11 import Response
@@ -201,7 +201,7 @@ async def connect_websocket(
     connected = await aiohappyeyeballs.start_connection(
         found * timeouts.ATTEMPTS_PER_ADDRESS, happy_eyeballs_delay=timeouts.NEXT_ADDRESS_DELAY
     )
-    context = (tls or _default_tls_context()) if uri.secure else None
+    context = (tls or get_system_context()) if uri.secure else None
     reader, writer = await asyncio.open_connection(
         sock=connected, ssl=context, server_hostname=uri.host if context else None
     )
@@ -224,11 +224,6 @@ async def _resolve_addresses(host: str, port: int) -> list[AddressInfo]:
         if "%" not in host:
             return [(socket.AF_INET6, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port, 0, 0))]
     return await dns.lookup_host(host, port)
-
-
-@functools.cache
-def _default_tls_context() -> ssl.SSLContext:
-    return ssl.create_default_context()
 
 
 def _make_refusal_error(response: Response) -> WebSocketError:

@@ -19,9 +19,13 @@ LOOPBACK = ("127.0.0.1", "localhost")
 
 
 class Authority:
-    """A self-signed CA whose certificate is written to ``<directory>/<name>.pem``."""
+    """A self-signed CA whose certificate is written to ``<directory>/<name>.pem``.
 
-    def __init__(self, directory: Path, name: str = "authority") -> None:
+    Unless it is `conforming`, its certificates lack the key usage and key identifiers that RFC 5280 requires.
+    """
+
+    def __init__(self, directory: Path, name: str = "authority", *, conforming: bool = True) -> None:
+        self._conforming = conforming
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = _name(name)
@@ -96,7 +100,7 @@ class Authority:
             decipher_only=False,
         )
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
-        return (
+        builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
             .issuer_name(self._name)
@@ -105,7 +109,11 @@ class Authority:
             .not_valid_before(now - dt.timedelta(days=age))
             .not_valid_after(now + dt.timedelta(days=days))
             .add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
-            .add_extension(usage, critical=True)
+        )
+        if not self._conforming:
+            return builder
+        return (
+            builder.add_extension(usage, critical=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
             .add_extension(issuer, critical=False)
         )

@@ -32,6 +32,7 @@ spec:
           import json, socket, ssl, time, urllib.parse, urllib.request
           registry = "{{ include "rollbook.scheme" . }}://{{ include "rollbook.fullname" . }}.{{ .Release.Namespace }}.svc:8848"
           trusted = ssl.create_default_context({{ if include "rollbook.tlsAuthority" . }}cafile="/etc/rollbook/tls/ca.crt"{{ end }})
+          trusted.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Accept the same CAs as the sidecars do.
           # A NetworkPolicy starts to admit a new pod only after a short delay.
           deadline = time.monotonic() + 20
           while time.monotonic() < deadline:

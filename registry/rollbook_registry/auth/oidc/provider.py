@@ -18,6 +18,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.net.tls_context import get_system_context
 from rollbook_registry.auth.oidc.claims import (
     Claims,
     describe_groups,
@@ -214,7 +215,7 @@ class OidcProvider:
 
     @contextlib.asynccontextmanager
     async def _connect(self) -> AsyncIterator[aiohttp.ClientSession]:
-        tls = True if self._make_tls_context is None else self._make_tls_context()
+        tls = get_system_context() if self._make_tls_context is None else self._make_tls_context()
         try:
             async with (
                 asyncio.timeout(TIMEOUT),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +15,7 @@ import structlog
 from rollbook import __version__
 from rollbook.errors import Problem
 from rollbook.model.identifiers import MAX_PORT
+from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.files.durable_files import PRIVATE_FILE_MODE
 from rollbook_common.program import logs
 from rollbook_common.settings.command_group import CommandGroup
@@ -26,6 +26,7 @@ from rollbook_registry.tools.etcd import certificate_authority, joining
 from rollbook_registry.tools.etcd.members import EtcdClusterClient, EtcdClusterError, search_domain
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Sequence
 
     from rollbook_registry.tools.etcd.joining import EtcdMember, MemberAddress
@@ -141,7 +142,7 @@ def member(directory: Path, secret_file: Path, **options: Any) -> None:
             for leftover in options["data_dir"].glob(pattern):
                 leftover.unlink()
     else:
-        context = ssl.create_default_context(cafile=str(client["trusted-ca-file"]))
+        context = make_verifying_context(cafile=str(client["trusted-ca-file"]))
         context.load_cert_chain(client["cert-file"], client["key-file"])
         members = asyncio.run(_join_cluster(own, addresses, context))
     content = joining.make_etcd_config(

@@ -6,17 +6,18 @@ import codecs
 import contextlib
 import dataclasses
 import errno
-import ssl
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
 from rollbook.backoff import compute_backoff
+from rollbook.net.tls_context import make_verifying_context
 from rollbook_common.files.text_encoding import BYTE_ORDER_MARK, check_pem_encoding, read_text
 from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_ca_date_fault, read_validity_period
 from rollbook_registry.storage.core.interface import StoreOpenError, StoreOutcome
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
@@ -83,9 +84,7 @@ class EtcdTlsContext:
         access = self._access
         for file in self._files:
             check_pem_encoding(file)
-        context = ssl.create_default_context(
-            cafile=str(access.ca_file) if access.ca_file is not None else None
-        )
+        context = make_verifying_context(cafile=access.ca_file)
         validity = None
         if access.certificate_file is not None:
             context.load_cert_chain(access.certificate_file, access.key_file, password=_reject_encrypted_key)

@@ -1,0 +1,32 @@
+"""TLS client contexts that accept the same certificates on every version of Python."""
+
+from __future__ import annotations
+
+import functools
+import ssl
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def make_verifying_context(*, cafile: Path | str | None = None, cadata: str | None = None) -> ssl.SSLContext:
+    """Return a context that trusts the given CAs, or the system's CAs if there are none.
+
+    Since 3.13, Python requires extensions that Java and Go do not. It would reject a CA from a plain
+    ``openssl req -x509``, and the CAs of older Kubernetes clusters. Signatures, names, and dates are still
+    verified without that flag.
+    """
+    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+@functools.cache
+def get_system_context() -> ssl.SSLContext:
+    return make_verifying_context()
+
+
+def choose_system_context(url: str) -> ssl.SSLContext | bool:
+    """Return aiohttp's ``ssl`` argument for a URL, without loading the system's CAs for plain HTTP."""
+    return get_system_context() if url.lower().startswith("https:") else True
