@@ -166,14 +166,14 @@ def _check_files(settings: RegistrySettings) -> None:
 
 
 def _test_notifications(settings: RegistrySettings) -> None:
-    from rollbook_registry.app import notifications  # noqa: PLC0415  # optional feature
+    from rollbook_registry.notifications import sender  # noqa: PLC0415  # optional feature
 
     try:
         receiver = settings.read_notification_receiver()
     except Problem as problem:
         raise click.UsageError(problem.detail) from None
     click.echo(f"Format: {receiver.format}")
-    attempt = asyncio.run(notifications.send_test_notification(receiver))
+    attempt = asyncio.run(sender.send_test_notification(receiver))
     if attempt.status:
         click.echo(f"Status: {attempt.status}\nBody:   {attempt.body}")
     if attempt.failure is not None:

@@ -52,9 +52,9 @@ from rollbook_registry.transport.tls import ServerCertificateFiles
 
 if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.app.notifications import Notifier
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.backups.monitor import BackupMonitor
+    from rollbook_registry.notifications.sender import Notifier
 
 
 class RegistryComponents:

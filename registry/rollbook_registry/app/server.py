@@ -168,7 +168,7 @@ class RegistryServer(RegistryComponents):
         """Start the sender before everything else, so that it stops after the last request has finished."""
         if self.settings.notify_url_file is None:
             return None
-        from rollbook_registry.app.notifications import Notifier  # noqa: PLC0415  # optional feature
+        from rollbook_registry.notifications.sender import Notifier  # noqa: PLC0415  # optional feature
 
         notifier = self.notifier = Notifier(
             self.settings, self.metrics, replicas=len(self.settings.peer_addresses) or 1
@@ -516,7 +516,7 @@ class RegistryServer(RegistryComponents):
         return replication is not None and bool(replication.serving_replicas() - {replication.ordinal})
 
     def _start_rebalancing(self, replication: Replication, stack: contextlib.AsyncExitStack) -> None:
-        from rollbook_registry.app.rebalancing import Rebalancer  # noqa: PLC0415  # only replicas need it
+        from rollbook_registry.api.rebalancing import Rebalancer  # noqa: PLC0415  # only replicas need it
 
         rebalancer = Rebalancer(self, replication, lambda: self.nacos_grpc)
         self._start_task(rebalancer.keep_clients_balanced(), "rebalancing", stack)

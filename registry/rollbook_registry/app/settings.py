@@ -14,11 +14,11 @@ from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list
 from rollbook_registry.api.settings import ApiSettings
-from rollbook_registry.app.notification_settings import NotificationSettings
 from rollbook_registry.backups.settings import BackupSettings
 from rollbook_registry.console.services.dashboard_links import parse_dashboard_links
 from rollbook_registry.discovery.settings import DiscoverySettings
 from rollbook_registry.discovery.subscriptions.udp_push import UdpPushLimits
+from rollbook_registry.notifications.settings import NotificationSettings
 from rollbook_registry.replication.core.intervals_and_limits import DistroConfig
 from rollbook_registry.storage.settings import StorageSettings
 

@@ -24,6 +24,7 @@ from rollbook_common.settings.password_input import read_password
 from rollbook_registry.auth.core.password_rules import check_new_password
 from rollbook_registry.auth.core.user_records import check_username
 from rollbook_registry.backups.files import is_backup_name
+from rollbook_registry.backups.rotation import create_backup
 from rollbook_registry.backups.settings import BackupSettings
 from rollbook_registry.storage.core.encryption import KEYS_FLAG
 from rollbook_registry.storage.encrypted_store import find_leftover_files, read_keys_file
@@ -33,7 +34,6 @@ from rollbook_registry.storage.settings import StorageSettings
 from rollbook_registry.storage.sqlite.store import MOVED_SUFFIX, RECORDS_FILE
 from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.accept_store import accept_store
-from rollbook_registry.tools.records.backup import create_backup
 from rollbook_registry.tools.records.exporter import Exporter
 from rollbook_registry.tools.records.file_owner import keep_service_owner
 from rollbook_registry.tools.records.importer import Importer, open_input

@@ -24,6 +24,12 @@ from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.program.progress import Progress
 from rollbook_common.program.wording import format_count
 from rollbook_registry.backups.files import GZIP_ERRORS, open_backup
+from rollbook_registry.backups.inventory import (
+    MAX_LISTED,
+    Inventory,
+    find_prefix_extension,
+    format_list,
+)
 from rollbook_registry.storage.core.encryption import NO_KEYS
 from rollbook_registry.storage.core.record_kind import UnreadableReason
 from rollbook_registry.storage.encrypted_store import read_keys_file
@@ -33,12 +39,6 @@ from rollbook_registry.storage.generated_records import IDENTITY_KEY
 from rollbook_registry.storage.store_identity import Evidence, StoreIdentity, decode_identity
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.export_format import ExportEncoder, ExportReader
-from rollbook_registry.tools.records.inventory import (
-    MAX_LISTED,
-    Inventory,
-    find_prefix_extension,
-    format_list,
-)
 from rollbook_registry.tools.records.places import (
     ETCD_PLACE,
     check_identity,
@@ -94,7 +94,7 @@ class Exporter:
         self._keys = read_keys_file(self.settings.encryption_keys_file)
         # While encryption is being disabled, the first key is `none`, so the export is plaintext too.
         self._encoder = ExportEncoder(NO_KEYS if self.plaintext else self._keys)
-        self._inventory = Inventory()
+        self.inventory = Inventory()
         self._checksum = _Checksum()
         self._identity = StoreIdentity()
 
@@ -156,20 +156,6 @@ class Exporter:
             is_export, inventory.installation = True, reader.installation
         return inventory if is_export else None
 
-    def has_shrunk_since(self, earlier: Inventory) -> bool:
-        return self._inventory.lasting_count < earlier.lasting_count
-
-    def count_lost_since(self, path: Path) -> int:
-        """Count the records that have disappeared since an earlier export.
-
-        Return 0 if their absence does not suggest data loss.
-        """
-        try:
-            earlier = self.read_earlier_export(path)
-        except OSError:
-            return 0
-        return 0 if earlier is None else len(self._inventory.find_suspicious_loss(earlier))
-
     async def _write_records(self, write: Callable[[bytes], object], *, shows_progress: bool) -> None:
         check_place_exists(self.place, self.settings)
         async with (
@@ -188,7 +174,7 @@ class Exporter:
             await self._check_etcd_has_the_records()
         self._check_identity(find_directory_evidence(self.place, self.settings))
         self._check_usable()
-        unreadable = self._inventory.unreadable
+        unreadable = self.inventory.unreadable
         for record in unreadable[:MAX_LISTED]:
             self.report(f"{record.key} was exported, but this version cannot parse it: {record.detail}")
         if unreadable:
@@ -203,7 +189,7 @@ class Exporter:
                 self._encoder.installation = self._identity.own_id
             if key in {ORIGIN_KEY, PROBE_KEY, IDENTITY_KEY} or value is None:
                 continue
-            self._inventory.add_record(key, value)
+            self.inventory.add_record(key, value)
             if not is_import_marker(key):
                 self._checksum.add_record(key, value)
                 lines.append(self._encoder.encode_record(key, value))
@@ -213,7 +199,7 @@ class Exporter:
 
     async def _check_etcd_has_the_records(self) -> None:
         """Reject an etcd that appears to be empty, unless a registry confirms that it has no records."""
-        inventory, prefix = self._inventory, self.settings.etcd_prefix
+        inventory, prefix = self.inventory, self.settings.etcd_prefix
         extensions = (find_prefix_extension(record.key) for record in inventory.unreadable)
         if not inventory.has_readable and (extension := next(filter(None, extensions), "")):
             cause = f"it has records under {prefix}{extension}, so set --etcd-prefix to that"
@@ -243,12 +229,12 @@ class Exporter:
 
     def _check_usable(self) -> None:
         faults = []
-        if self._inventory.has_unfinished_import:
+        if self.inventory.has_unfinished_import:
             faults.append(
                 "an import is running or was interrupted, so the store mixes old and new records; wait for "
                 "the import or repeat it"
             )
-        if damaged := self._inventory.describe_damaged_configs():
+        if damaged := self.inventory.describe_damaged_configs():
             faults.append(
                 f"the store contains {format_count(len(damaged), 'damaged configuration')}; republish, "
                 "delete, "
@@ -262,7 +248,7 @@ class Exporter:
 
     def _check_nothing_corrupted(self) -> None:
         """Keep corrupted records from replacing good copies. Records from a newer version are accepted."""
-        corrupted = [r.key for r in self._inventory.unreadable if r.reason is UnreadableReason.BAD_VALUE]
+        corrupted = [r.key for r in self.inventory.unreadable if r.reason is UnreadableReason.BAD_VALUE]
         if corrupted and not self.accepts_damage:
             raise Problem(
                 "conflict",
@@ -276,7 +262,7 @@ class Exporter:
         evidence = None if earlier.is_unused else Evidence(earlier.installation, name)
         if self._identity.own_id:
             self._check_identity(evidence)  # Never advise restoring the backup of another installation.
-        if lost := self._inventory.find_suspicious_loss(earlier):
+        if lost := self.inventory.find_suspicious_loss(earlier):
             raise Problem(
                 "conflict",
                 f"the store appears to have lost its data: it is missing {len(lost)} of the "
@@ -289,7 +275,7 @@ class Exporter:
 
     def _check_identity(self, evidence: Evidence | None) -> None:
         if not self.accepts_loss:
-            has_user_data = not self._inventory.is_unused
+            has_user_data = not self.inventory.is_unused
             check_identity(self.place, self.settings, self._identity, evidence, has_user_data=has_user_data)
 
     def _read_back(self, file: AtomicFile) -> None:

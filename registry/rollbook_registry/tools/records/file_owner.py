@@ -7,9 +7,9 @@ import os
 import stat
 from typing import TYPE_CHECKING, Final
 
+from rollbook_registry.backups.rotation import LOCK_FILE as BACKUP_LOCK_FILE
 from rollbook_registry.storage.directory_lock import LOCK_FILE_NAME
 from rollbook_registry.storage.store_identity import EVIDENCE_FILE
-from rollbook_registry.tools.records.backup import LOCK_FILE as BACKUP_LOCK_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -18,12 +18,12 @@ import zlib
 from typing import IO, TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook_registry.backups.inventory import Inventory
 from rollbook_registry.storage.disk_space import advise_on_space, format_mib, measure_room
 from rollbook_registry.storage.move_state import digest_value
 from rollbook_registry.storage.unfinished_imports import is_import_marker
 from rollbook_registry.tools.records.digests import make_changed_problem
 from rollbook_registry.tools.records.export_format import ExportReader
-from rollbook_registry.tools.records.inventory import Inventory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

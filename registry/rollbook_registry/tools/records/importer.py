@@ -22,6 +22,7 @@ from rollbook.errors import Problem
 from rollbook_common.program.wording import format_count
 from rollbook_registry.auth.core.user_records import USERS
 from rollbook_registry.backups.files import find_newest_good, inspect_backup, list_backups
+from rollbook_registry.backups.inventory import find_prefix_extension, format_list
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.storage.core.interface import KeyChange, StoreOpenError, StoreOutcome
 from rollbook_registry.storage.encrypted_store import read_keys_file
@@ -40,7 +41,6 @@ from rollbook_registry.storage.wrong_store_guard import find_other_place
 from rollbook_registry.tools.records.digests import find_equivalent_keys, list_differing_keys
 from rollbook_registry.tools.records.import_input import ImportInput
 from rollbook_registry.tools.records.import_plan import plan_import
-from rollbook_registry.tools.records.inventory import find_prefix_extension, format_list
 from rollbook_registry.tools.records.live_configs import drop_rollout_releases, find_kept_configs
 from rollbook_registry.tools.records.places import (
     CHECK_SETTINGS,

@@ -24,7 +24,8 @@ LIBRARIES_LOADED_ON_DEMAND = (
 
 # The packages of each optional feature, and the small modules in them that every registry needs.
 OPTIONAL_PACKAGES = {
-    "app.notifications": (),
+    "api.rebalancing": (),
+    "notifications": ("settings",),
     "app.replication_setup": (),
     "auth.api_server_client": (),
     "auth.oidc": ("settings",),

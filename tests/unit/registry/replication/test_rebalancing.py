@@ -18,9 +18,9 @@ from tests.support.storage.fake_etcd import ScriptedEtcd
 
 from rollbook import protocol
 from rollbook.client import Client
+from rollbook_registry.api import rebalancing
 from rollbook_registry.api.nacos.grpc import server as grpc_server
 from rollbook_registry.api.sessions import connections
-from rollbook_registry.app import rebalancing
 from rollbook_registry.naming.model.events import ServiceChanged
 from rollbook_registry.replication.core import client_balance
 

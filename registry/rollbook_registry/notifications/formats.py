@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlencode, urlsplit
 
 if TYPE_CHECKING:
-    from rollbook_registry.app.notification_settings import Receiver
+    from rollbook_registry.notifications.settings import Receiver
 
 MAX_CHAT_TEXT_BYTES: Final = 2048
 """WeCom's limit, which is the lowest among the chat services."""

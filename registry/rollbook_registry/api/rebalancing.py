@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
@@ -24,11 +24,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
     from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer, NacosStream
-    from rollbook_registry.api.sessions.connections import SessionConnection
-    from rollbook_registry.app.components import RegistryComponents
+    from rollbook_registry.api.sessions.connections import SessionConnection, SessionServer
+    from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener import ConfigListener
+    from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.discovery.subscriptions.version_barriers import BarrierHold
     from rollbook_registry.replication.replicator import Replication
+    from rollbook_registry.runtime.availability import Availability
+    from rollbook_registry.storage.core.interface import RecordStore
 
 log = structlog.get_logger("rollbook.cluster")
 
@@ -44,10 +47,18 @@ MAX_SUBSCRIPTIONS: Final = 1000
 """A client with more subscriptions would need too long to restore them."""
 
 
+class ReplicaParts(Protocol):
+    availability: Availability
+    configs: ConfigCenter
+    record_store: RecordStore
+    registry: Registry
+    sessions: SessionServer
+
+
 class Rebalancer:
     def __init__(
         self,
-        parts: RegistryComponents,
+        parts: ReplicaParts,
         replication: Replication,
         get_grpc_server: Callable[[], NacosGrpcServer | None],
     ) -> None:

@@ -19,8 +19,9 @@ from tests.support.network.ports import free_port
 from tests.support.registry.servers import starter, until
 
 from rollbook.errors import Problem
-from rollbook_registry.app import cli, notification_formats, notifications
-from rollbook_registry.app.notification_settings import NotificationSettings, Receiver
+from rollbook_registry.app import cli
+from rollbook_registry.notifications import formats, sender
+from rollbook_registry.notifications.settings import NotificationSettings, Receiver
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 SECRET = "SEC-hunter2-not+base64"
@@ -95,9 +96,9 @@ class ChatService:
 @pytest.fixture
 async def chat(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setattr(notifications, "ATTEMPT_DELAYS", (0.0,) * len(notifications.ATTEMPT_DELAYS))
-    monkeypatch.setattr(notifications, "BURST_DELAY", 0)
-    monkeypatch.setattr(notifications, "CHAT_MESSAGES_PER_MINUTE", 60_000)
+    monkeypatch.setattr(sender, "ATTEMPT_DELAYS", (0.0,) * len(sender.ATTEMPT_DELAYS))
+    monkeypatch.setattr(sender, "BURST_DELAY", 0)
+    monkeypatch.setattr(sender, "CHAT_MESSAGES_PER_MINUTE", 60_000)
     service = ChatService(tmp_path)
     async with RawTestServer(service.handle, host="127.0.0.1") as server:
         service.origin = f"http://127.0.0.1:{server.port}"
@@ -164,7 +165,7 @@ async def test_a_rejection_with_status_200_is_a_failure(chat, start, name, forma
 )
 def test_other_bodies_of_a_generic_receiver_are_not_rejections(body):
     receiver = Receiver("", b"", "generic")
-    assert notification_formats.find_failure(receiver, status=200, body=body, retry_after=0) is None
+    assert formats.find_failure(receiver, status=200, body=body, retry_after=0) is None
 
 
 @pytest.mark.parametrize("name", ["dingtalk", "wecom", "feishu"])
@@ -188,7 +189,7 @@ async def test_long_names_and_mentions_stay_text(chat, start, name):
     ],
 )
 async def test_a_rate_limit_pauses_the_queue_up_to_the_cap(chat, start, monkeypatch, name, response):
-    monkeypatch.setattr(notification_formats, "MAX_PAUSE", 0.1)
+    monkeypatch.setattr(formats, "MAX_PAUSE", 0.1)
     chat.responses.append(response)
     assert await publish(await start(**chat.configure(name)), times=6) == (6, 0)
     assert len(chat.times) == len(chat.texts) + 1
@@ -198,21 +199,19 @@ async def test_a_rate_limit_pauses_the_queue_up_to_the_cap(chat, start, monkeypa
 
 @pytest.mark.slow
 async def test_a_requested_pause_does_not_use_up_the_retries(chat, start, monkeypatch):
-    monkeypatch.setattr(notification_formats, "MAX_PAUSE", 0.01)
+    monkeypatch.setattr(formats, "MAX_PAUSE", 0.01)
     chat.responses += [respond({}, 429, {"Retry-After": "30"})] * 6
     assert await publish(await start(**chat.configure("generic"))) == (1, 0)
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>Log in</html>", b"{}"])
 def test_a_chat_service_must_confirm_the_message(body):
-    failure = notification_formats.find_failure(
-        Receiver("", b"", "dingtalk"), status=200, body=body, retry_after=0
-    )
+    failure = formats.find_failure(Receiver("", b"", "dingtalk"), status=200, body=body, retry_after=0)
     assert "not in the dingtalk format" in failure.reason
 
 
 async def test_the_pause_after_a_last_attempt_applies_to_the_next_notification(chat, start, monkeypatch):
-    monkeypatch.setattr(notifications, "MAX_EXTRA_ATTEMPTS", 0)
+    monkeypatch.setattr(sender, "MAX_EXTRA_ATTEMPTS", 0)
     chat.responses += [respond({}, 500)] * 3 + [respond({}, 429, {"Retry-After": "1"})]
     assert await publish(await start(**chat.configure("generic")), times=2) == (1, 1)
     assert chat.times[4] - chat.times[3] > 0.99
@@ -230,7 +229,7 @@ async def test_the_pause_after_a_last_attempt_applies_to_the_next_notification(c
     ],
 )
 def test_retry_after_is_a_number_of_seconds_or_a_date(value, seconds):
-    assert notification_formats.parse_retry_after(value, now=784111700) == seconds
+    assert formats.parse_retry_after(value, now=784111700) == seconds
 
 
 @pytest.mark.parametrize(
@@ -311,7 +310,7 @@ def make_event(name, action="config.publish", identity="ann"):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["dingtalk", "wecom", "feishu"])
 async def test_a_burst_is_one_message_that_does_not_hide_a_deletion(chat, name):
-    notifier = notifications.Notifier(NotificationSettings(**chat.configure(name)), MetricsRegistry())
+    notifier = sender.Notifier(NotificationSettings(**chat.configure(name)), MetricsRegistry())
     async with notifier.keep_sending():
         for number in range(5000):
             notifier.queue_event(make_event(str(number)), True)
@@ -324,10 +323,10 @@ async def test_a_burst_is_one_message_that_does_not_hide_a_deletion(chat, name):
 
 @pytest.mark.slow
 async def test_messages_and_retries_stay_within_a_replicas_share_of_the_rate(chat, monkeypatch):
-    monkeypatch.setattr(notifications, "CHAT_MESSAGES_PER_MINUTE", 1800)
+    monkeypatch.setattr(sender, "CHAT_MESSAGES_PER_MINUTE", 1800)
     chat.responses.append(respond({}, 500))
     settings = NotificationSettings(**chat.configure("wecom"))
-    notifier = notifications.Notifier(settings, MetricsRegistry(), replicas=3)
+    notifier = sender.Notifier(settings, MetricsRegistry(), replicas=3)
     async with notifier.keep_sending():
         for number in range(150):
             notifier.queue_event(make_event("app", identity=f"user-{number}"), True)
@@ -343,8 +342,8 @@ async def test_a_generic_webhook_receives_every_event_of_a_burst(chat, start):
 
 
 async def test_a_shutdown_sends_the_chat_message_that_is_waiting(chat, tmp_path, monkeypatch):
-    monkeypatch.setattr(notifications, "BURST_DELAY", 600)
-    monkeypatch.setattr(notifications, "FLUSH_TIMEOUT", 60)
+    monkeypatch.setattr(sender, "BURST_DELAY", 600)
+    monkeypatch.setattr(sender, "FLUSH_TIMEOUT", 60)
     async with starter(tmp_path) as start:
         await (await start(**chat.configure("wecom"))).exchange("PUT", "/configs/app", data="a")
     assert len(chat.texts) == 1

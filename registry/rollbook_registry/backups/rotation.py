@@ -1,4 +1,8 @@
-"""Adds a backup to a directory of scheduled backups, and deletes the oldest ones."""
+"""Adds a backup to a directory of scheduled backups, and decides which older backups it replaces.
+
+A backup is rejected if `Inventory.find_suspicious_loss` finds that the store has lost data since the last
+good backup, so a lost store cannot push the good backups out of the directory.
+"""
 
 from __future__ import annotations
 
@@ -6,26 +10,38 @@ import contextlib
 import fcntl
 import os
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from rollbook.errors import Problem
 from rollbook_common.files.durable_files import sync_directory
 from rollbook_common.program.wording import format_count
 from rollbook_registry.backups.files import find_reference_backup, list_backups, name_backup
-from rollbook_registry.tools.records.inventory import Inventory
+from rollbook_registry.backups.inventory import Inventory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
-
-    from rollbook_registry.tools.records.exporter import Exporter
 
 LOCK_FILE: Final = ".lock"
 UNNAMED_FILE: Final = ".next-backup"
 """The next backup replaces this file if a killed backup has left it behind."""
 
 
-async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None) -> str:
+class BackupWriter(Protocol):
+    """The exporter of ``rollbook-records``. Its inventory describes the file that it has written."""
+
+    accepts_loss: bool
+    inventory: Inventory
+
+    @property
+    def key_id(self) -> str: ...
+
+    def read_earlier_export(self, path: Path) -> Inventory | None: ...
+
+    async def write_file(self, path: Path, *, earlier: Inventory | None, earlier_name: str) -> int: ...
+
+
+async def create_backup(exporter: BackupWriter, directory: Path, *, keep: int | None) -> str:
     """Create a backup and return a summary. Nothing is deleted unless the new backup is valid."""
     with _lock_directory(directory):
         backups = list_backups(directory)
@@ -42,7 +58,7 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
         # The final name contains the ID of the key, which is known only once the store is open.
         created_at, unnamed = time.time(), directory / UNNAMED_FILE
         count = await exporter.write_file(unnamed, earlier=earlier, earlier_name=earlier_name)
-        is_shrinking = earlier is not None and exporter.has_shrunk_since(earlier)
+        is_shrinking = earlier is not None and exporter.inventory.lasting_count < earlier.lasting_count
         del earlier  # Free its memory before another backup is read.
         number = all_backups[-1].number + 1 if all_backups else 1
         path = unnamed.rename(directory / name_backup(number, created_at=created_at, key_id=exporter.key_id))
@@ -52,7 +68,7 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
         # Records can disappear so gradually that each backup resembles the previous one. The oldest backup is
         # then the best copy of the lost records, so the second oldest is deleted instead.
         excess = 0 if keep is None else max(0, len(backups) + 1 - keep)
-        if excess and not exporter.accepts_loss and (lost := exporter.count_lost_since(backups[0].path)):
+        if excess and not exporter.accepts_loss and (lost := _count_lost_since(exporter, backups[0].path)):
             oldest = backups.pop(0)
             summary += (
                 f"; {oldest.path.name} is kept until you delete it, because the store no longer has "
@@ -65,6 +81,15 @@ async def create_backup(exporter: Exporter, directory: Path, *, keep: int | None
         for backup in expired:
             backup.path.unlink(missing_ok=True)
     return f"{summary}; {format_count(len(expired), 'older backup')} deleted" if expired else summary
+
+
+def _count_lost_since(exporter: BackupWriter, path: Path) -> int:
+    """Count the records that have disappeared since a backup, if their absence suggests data loss."""
+    try:
+        earlier = exporter.read_earlier_export(path)
+    except OSError:
+        return 0
+    return 0 if earlier is None else len(exporter.inventory.find_suspicious_loss(earlier))
 
 
 @contextlib.contextmanager

@@ -23,8 +23,8 @@ from tests.support.registry.replicas import replicas
 from tests.support.registry.servers import starter, until
 
 from rollbook.errors import Problem
-from rollbook_registry.app import notification_queue, notifications
-from rollbook_registry.app.notification_settings import KNOWN_ACTIONS, NotificationSettings
+from rollbook_registry.notifications import event_queue, sender
+from rollbook_registry.notifications.settings import KNOWN_ACTIONS, NotificationSettings
 
 LOOPS = ("asyncio", "uvloop")
 
@@ -68,7 +68,7 @@ def write_files(directory, url, secret=SIGNING_SECRET):
 @pytest.fixture
 async def receiver(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setattr(notifications, "ATTEMPT_DELAYS", (0.0,) * len(notifications.ATTEMPT_DELAYS))
+    monkeypatch.setattr(sender, "ATTEMPT_DELAYS", (0.0,) * len(sender.ATTEMPT_DELAYS))
     receiver = Receiver()
     async with RawTestServer(receiver.handle, host="127.0.0.1") as server:
         receiver.origin = f"http://127.0.0.1:{server.port}"
@@ -245,7 +245,7 @@ async def test_attempts_and_dry_runs_are_sent_only_on_request(receiver, start):
 )
 def test_names_cannot_add_markup_to_the_text(name):
     event = {"action": "login", "identity": name, "object": name, "address": "", "result": "success"}
-    text = notification_queue.summarize_event(event)
+    text = event_queue.summarize_event(event)
     assert re.fullmatch(r"login `[^`<>@&*\[\]]+` by `[^`<>@&*\[\]]+`", text)
     assert text.isprintable()
     assert "://" not in text
@@ -288,7 +288,7 @@ async def test_sending_resumes_when_the_files_name_a_working_receiver(receiver, 
 
 
 async def test_a_request_that_hangs_times_out(receiver, start, logged, monkeypatch):
-    monkeypatch.setattr(notifications, "REQUEST_TIMEOUT", 0.05)
+    monkeypatch.setattr(sender, "REQUEST_TIMEOUT", 0.05)
     receiver.is_open.clear()
     registry = await start(**receiver.settings)
     await write(registry)
@@ -298,8 +298,8 @@ async def test_a_request_that_hangs_times_out(receiver, start, logged, monkeypat
 async def test_a_stuck_receiver_delays_no_write_and_the_queue_is_bounded(
     receiver, start, logged, monkeypatch
 ):
-    monkeypatch.setattr(notification_queue, "MAX_QUEUED_BYTES", 2000)
-    monkeypatch.setattr(notifications, "REQUEST_TIMEOUT", 600)
+    monkeypatch.setattr(event_queue, "MAX_QUEUED_BYTES", 2000)
+    monkeypatch.setattr(sender, "REQUEST_TIMEOUT", 600)
     receiver.is_open.clear()
     registry = await start(**receiver.settings)
     for number in range(20):
@@ -315,8 +315,8 @@ async def test_a_stuck_receiver_delays_no_write_and_the_queue_is_bounded(
 
 @pytest.mark.parametrize("recovers", [True, False])
 async def test_shutdown_flushes_the_queue_without_hanging(receiver, tmp_path, monkeypatch, recovers):
-    monkeypatch.setattr(notifications, "FLUSH_TIMEOUT", 30 if recovers else 0.05)
-    monkeypatch.setattr(notifications, "REQUEST_TIMEOUT", 600)
+    monkeypatch.setattr(sender, "FLUSH_TIMEOUT", 30 if recovers else 0.05)
+    monkeypatch.setattr(sender, "REQUEST_TIMEOUT", 600)
     receiver.is_open.clear()
     async with starter(tmp_path) as start:
         registry = await start(**receiver.settings)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from rollbook_registry.app.notification_formats import CHAT_PREFIX, MAX_CHAT_TEXT_BYTES
 from rollbook_registry.auth.audit import clean_text
+from rollbook_registry.notifications.formats import CHAT_PREFIX, MAX_CHAT_TEXT_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Mapping

@@ -1,4 +1,4 @@
-"""Posts selected audit events to a URL. `notification_formats` builds the requests."""
+"""Posts selected audit events to a URL. `formats` builds the requests."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ import aiohttp
 import structlog
 from yarl import URL
 
+from rollbook.net.tls_context import get_system_context
 from rollbook_common.net.tls import FileReloader
 from rollbook_common.program.log_throttle import LogThrottle
-from rollbook_registry.app import notification_formats as formats
-from rollbook_registry.app.notification_queue import NotificationQueue, encode_message
 from rollbook_registry.auth.audit import clean_text
+from rollbook_registry.notifications import formats
+from rollbook_registry.notifications.event_queue import NotificationQueue, encode_message
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
 
-    from rollbook_registry.app.notification_settings import NotificationSettings, Receiver
+    from rollbook_registry.notifications.settings import NotificationSettings, Receiver
     from rollbook_registry.runtime.metrics import MetricsRegistry
 
 log = structlog.get_logger("rollbook.notifications")
@@ -186,6 +187,7 @@ def _stamp_event(event: Mapping[str, Any]) -> dict[str, Any]:
 
 def _make_http_client() -> aiohttp.ClientSession:
     return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(ssl=get_system_context()),
         timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT),
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,

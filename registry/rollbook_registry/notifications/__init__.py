@@ -1,0 +1,1 @@
+"""Sends selected audit events to a webhook or a chat service."""
