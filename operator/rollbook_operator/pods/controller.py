@@ -650,17 +650,25 @@ def _read_starting_time(pod: Mapping[str, Any]) -> float:
     return 0.0 if has_started else read_timestamp(pod, "creationTimestamp")
 
 
+def _has_completed(pod: Mapping[str, Any]) -> bool:
+    status = pod.get("status") or {}
+    # Even a successful exit can trigger a RestartAllContainers rule, in which case the pod runs again.
+    conditions = {each["type"]: each["status"] for each in status.get("conditions") or ()}
+    if conditions.get("AllContainersRestarting") == "True" or status.get("phase") == "Pending":
+        return False
+    states = [each.get("state") or {} for each in status.get("containerStatuses") or ()]
+    exit_codes = {(state.get("terminated") or {}).get("exitCode") for state in states}
+    return exit_codes == {0} and pod["spec"].get("restartPolicy", "Always") != "Always"
+
+
 def _read_health(pod: Mapping[str, Any]) -> PodHealth:
     metadata = pod["metadata"]
-    # A Job's pod becomes unready when it completes, which is not a failure.
-    states = [each.get("state") or {} for each in (pod.get("status") or {}).get("containerStatuses") or ()]
-    exit_codes = {(state.get("terminated") or {}).get("exitCode") for state in states}
-    has_completed = exit_codes == {0} and pod["spec"].get("restartPolicy", "Always") != "Always"
     return PodHealth(
         uid=metadata["uid"],
         ready=is_pod_ready(pod),
         restarts=count_restarts(pod),
-        terminating=has_completed or bool(metadata.get("deletionTimestamp")),
+        # A Job's pod becomes unready when it completes, which is not a failure.
+        terminating=_has_completed(pod) or bool(metadata.get("deletionTimestamp")),
     )
 
 

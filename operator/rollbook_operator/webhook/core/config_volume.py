@@ -16,6 +16,7 @@ from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_operator.core import pod_annotations
 from rollbook_operator.core.quantities import parse_quantity
 from rollbook_operator.webhook.core import nested_mounts
+from rollbook_operator.webhook.core.drain_hooks import HOOKS_PORT
 from rollbook_operator.webhook.core.sidecar_resources import (
     DEFAULT_MEMORY_LIMIT_MIB,
     FILES_WITHIN_MEMORY_LIMIT,
@@ -58,11 +59,19 @@ _PROBE_TIMEOUT: Final = 10
 # This is an exec probe because the kubelet includes its output in the pod's Events, which tells users what
 # the sidecar is waiting for. The body of an HTTP probe's response would not be shown.
 # The second path is used by older sidecar images, which the chart allows users to pin.
+# The file survives a restart of all containers, so the probe also checks that the new sidecar is listening.
+# Otherwise, the application could start before the lookup API and the Nacos relay.
 _PROBE_PROGRAM: Final = f"""\
-import os, sys
+import os, socket, sys
 paths = filter(os.path.exists, ["{STATE_DIR}/..waiting", "{CONFIG_DIR}/..waiting"])
 state = next((open(path).read() for path in paths), "the sidecar is starting")
-sys.exit(state or None)
+if state:
+    sys.exit(state)
+host = "::1" if ":" in os.environ["ROLLBOOK_IP"] else "127.0.0.1"
+try:
+    socket.create_connection((host, {HOOKS_PORT})).close()
+except OSError:
+    sys.exit("the sidecar is starting")
 """
 
 

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import socket
 import subprocess
 import sys
 
@@ -129,22 +130,30 @@ def test_host_network_pod_is_annotated_with_the_reason_for_missing_files(pod):
 
 
 @pytest.mark.parametrize(
-    ("state", "status", "output"),
+    ("state", "listens", "status", "output"),
     [
-        ("", 0, ""),
-        ("waiting for configurations: app.yaml", 1, "waiting for configurations: app.yaml\n"),
-        (None, 1, "the sidecar is starting\n"),
+        ("", True, 0, ""),
+        ("", False, 1, "the sidecar is starting\n"),  # the file is left over from before a restart
+        ("waiting for configurations: app.yaml", True, 1, "waiting for configurations: app.yaml\n"),
+        (None, True, 1, "the sidecar is starting\n"),
     ],
 )
 @pytest.mark.parametrize("directory", ["configs", "configs.state"])
-def test_startup_probe_prints_the_reason_for_waiting(pod, tmp_path, directory, state, status, output):
+def test_startup_probe_prints_the_reason_for_waiting(
+    pod, tmp_path, directory, state, listens, status, output
+):
     """The kubelet includes the output of a failed probe in an Event."""
     _, *flags, program = sidecar_of(inject(with_configs(pod))[0])["startupProbe"]["exec"]["command"]
     if state is not None:
         (tmp_path / directory).mkdir()
         (tmp_path / directory / "..waiting").write_text(state)
-    program = program.replace("/etc/rollbook", str(tmp_path))
-    done = subprocess.run([sys.executable, *flags, program], capture_output=True, text=True, check=False)
+    with socket.socket() as hooks:
+        hooks.bind(("127.0.0.1", 0))
+        if listens:
+            hooks.listen()
+        program = program.replace("8850", str(hooks.getsockname()[1])).replace("/etc/rollbook", str(tmp_path))
+        command, environment = [sys.executable, *flags, program], {"ROLLBOOK_IP": "127.0.0.1"}
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (status, output)
 
 
