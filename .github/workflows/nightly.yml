@@ -1,5 +1,5 @@
-# The suites that are too slow to run on every change. A release waits for them too. The slow suites that need
-# Docker or extra privileges run every night in platforms.yml.
+# The suites that are too slow to run on every change, and a vulnerability scan of the images. A release waits for
+# them too. The slow suites that need Docker or extra privileges run every night in platforms.yml.
 name: Nightly
 
 on:
@@ -20,3 +20,25 @@ jobs:
     uses: ./.github/workflows/container.yml # zizmor: ignore[self-repository]
     with:
       target: ${{ matrix.target }}
+
+  scan:
+    strategy:
+      fail-fast: false
+      matrix:
+        component: [registry, sidecar, operator]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: docker build --pull --target "$COMPONENT" --tag "rollbook/$COMPONENT:scan" .
+        env:
+          COMPONENT: ${{ matrix.component }}
+      - uses: anchore/scan-action@e1165082ffb1fe366ebaf02d8526e7c4989ea9d2 # v7.4.0
+        with:
+          image: docker:rollbook/${{ matrix.component }}:scan
+          config: .github/grype.yaml
+          severity-cutoff: high
+          only-fixed: true # Debian never fixes some findings, and they would block every release.
+          output-format: table

@@ -53,10 +53,24 @@ jobs:
       privileged: true
 
   kind:
+    name: kind (${{ matrix.kubernetes }})
+    strategy:
+      fail-fast: false
+      matrix:
+        # These are the oldest and the newest supported versions of Kubernetes. A node image is built for one
+        # release of kind, whose release notes list its digest.
+        include:
+          - kubernetes: v1.30.13
+            kind: v0.29.0
+            digest: sha256:397209b3d947d154f6641f2d0ce8d473732bd91c87d9575ade99049aa33cd648
+          - kubernetes: v1.37.0
+            kind: v0.33.0
+            digest: sha256:a1ed56cfb0e7b93589bdf97c8cd566405a265939e3620fc4f5de89adff580ae5
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     env:
       ROLLBOOK_CLUSTER: kind
+      ROLLBOOK_KIND_IMAGE: kindest/node:${{ matrix.kubernetes }}@${{ matrix.digest }}
       ROLLBOOK_KEEP_CLUSTER: 1 # Reuse the cluster that is started below, because the routes point to its node.
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
@@ -79,7 +93,8 @@ jobs:
           version: v4.2.0
       - uses: helm/kind-action@ef37e7f390d99f746eb8b610417061a60e82a6cc # v1.14.0
         with:
-          version: v0.31.0
+          version: ${{ matrix.kind }}
+          kubectl_version: ${{ matrix.kubernetes }}
           install_only: true
       - name: Update the package lists, because a test downloads the docker-registry package
         run: sudo apt-get update
@@ -92,5 +107,50 @@ jobs:
       - if: failure()
         uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: cluster-logs
+          name: cluster-logs-${{ matrix.kubernetes }}
+          path: build/cluster-logs
+
+  testbed:
+    if: github.event_name == 'schedule' || inputs.thorough
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # The upgrade test builds the previous release.
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
+        with:
+          go-version: "1.26"
+          cache: false
+      - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
+        with:
+          node-version: "20.20.2"
+          package-manager-cache: false
+      - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4 # v4.3.1
+        with:
+          version: v4.2.0
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - name: Replace Docker with containerd 1, which the testbed is written for
+        run: |
+          sudo apt-get update
+          sudo apt-get remove --yes docker-ce containerd.io
+          sudo apt-get install --yes 'containerd=1.*' runc
+          sudo systemctl stop containerd
+      - name: Allow traffic between pods, which Docker's firewall policy drops
+        run: sudo iptables --policy FORWARD ACCEPT
+      # sudo drops ROLLBOOK_ALLOW_SKIPS, so a skipped test fails this job.
+      - run: sudo env "PATH=$PATH" CI=true ROLLBOOK_CLUSTER=testbed make test-cluster-all
+      - if: failure()
+        run: sudo chown -R "$USER" build/cluster-logs
+      - if: failure()
+        uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        with:
+          name: cluster-logs-testbed
           path: build/cluster-logs

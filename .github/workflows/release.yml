@@ -1,5 +1,5 @@
 # Tests and publishes the commit that `make release` pushes to the release branch. The tag is created after the
-# images and the chart have been published, so a failed attempt can be repeated with the same version.
+# images and the chart have been published and signed, so a failed attempt can be repeated with the same version.
 name: Release
 
 on:
@@ -31,6 +31,8 @@ jobs:
     permissions:
       contents: write # Creates the GitHub release.
       packages: write # Pushes the images and the chart.
+      id-token: write # Obtains the signing certificate.
+      attestations: write # Stores the signed provenance and SBOMs.
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
@@ -43,6 +45,11 @@ jobs:
           subject=$(git log -1 --format=%s)
           [[ $subject == Release\ * ]] || { echo "this is not a release commit; use make release" >&2; exit 2; }
           git tag "v${subject#Release }"
+      - name: Set the version and the image registry
+        run: |
+          tag=$(git describe --tags --exact-match)
+          echo "RELEASE=${tag#v}" >>"$GITHUB_ENV"
+          echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_ENV"
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.11"
@@ -59,11 +66,29 @@ jobs:
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-      - run: make publish REGISTRY="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
+      - run: make publish REGISTRY="$REGISTRY"
+      - name: Unpack the chart and the wheel for their SBOMs, and add the wheel's pinned dependencies
+        run: |
+          mkdir -p build/chart
+          tar -xzf dist/*.tgz -C build/chart
+          unzip -q dist/*.whl -d build/wheel
+          cat requirements/{registry,sidecar,operator}.txt >build/wheel/requirements.txt
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: registry, repository: rollbook/registry}
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: sidecar, repository: rollbook/sidecar}
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: operator, repository: rollbook/operator}
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: chart, repository: charts/rollbook, contents: build/chart}
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: chart, file: dist/*.tgz, contents: build/chart}
+      - uses: ./.github/actions/attest # zizmor: ignore[self-repository]
+        with: {name: wheel, file: dist/*.whl, contents: build/wheel}
       - name: Create the GitHub release and its tag
         run: |
           gh release create "$(git describe --tags --exact-match)" --target "$GITHUB_SHA" \
-            --notes-file dist/notes.md dist/*.whl dist/*.tgz
+            --notes-file dist/notes.md dist/*.whl dist/*.tgz dist/*.spdx.json
 
   manual:
     needs: publish

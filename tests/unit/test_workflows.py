@@ -5,8 +5,12 @@ from __future__ import annotations
 import re
 import tomllib
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
 import yaml
+
+from clusters import kind
 
 ROOT = Path(__file__).parents[2]
 JOBS = {
@@ -14,6 +18,12 @@ JOBS = {
 }
 TARGETS = JOBS["ci"]["check"]["strategy"]["matrix"]["target"]
 MAKEFILE = (ROOT / "Makefile").read_text()
+DOCKERFILE = (ROOT / "Dockerfile").read_text()
+COMPONENTS = re.findall(r"^FROM base AS (\w+)$", DOCKERFILE, re.MULTILINE)
+
+
+def get_inputs(job, action):
+    return [step["with"] for step in job["steps"] if step.get("uses", "").startswith(action)]
 
 
 def get_recipe(target):
@@ -31,7 +41,7 @@ def test_every_runner_has_a_fixed_version():
 def test_a_release_waits_for_ci_and_the_nightly_suites_on_debian_12():
     release = JOBS["release"]
     assert [Path(release[job]["uses"]).stem for job in release["publish"]["needs"]] == ["ci", "nightly"]
-    used = {job["uses"] for job in (*JOBS["ci"].values(), *JOBS["nightly"].values())}
+    used = {job["uses"] for job in (*JOBS["ci"].values(), JOBS["nightly"]["check"])}
     assert used == {"./.github/workflows/container.yml"}
     assert JOBS["container"]["make"]["container"]["image"].endswith("-bookworm")
 
@@ -60,3 +70,57 @@ def test_ci_covers_every_supported_python_version():
     supported = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
     assert re.findall(r"PYTHONS=(\S+)", "\n".join(TARGETS)) == supported
     assert f"\nPYTHONS ?= {supported[0]} {supported[-1]}\n" in MAKEFILE
+
+
+def test_dependabot_can_find_the_base_image():
+    updates = yaml.safe_load((ROOT / ".github/dependabot.yml").read_text())["updates"]
+    assert [update["directory"] for update in updates if update["package-ecosystem"] == "docker"] == ["/"]
+    # Dependabot reads only FROM lines, and it does not expand their arguments.
+    assert re.search(r"^FROM python:\d[^\s$]+ AS ", DOCKERFILE, re.MULTILINE)
+
+
+def test_every_image_is_scanned_for_vulnerabilities_that_have_a_fix():
+    job = JOBS["nightly"]["scan"]
+    (scan,) = get_inputs(job, "anchore/scan-action")
+    assert job["strategy"]["matrix"]["component"] == COMPONENTS
+    assert scan["only-fixed"]
+    for accepted in yaml.safe_load((ROOT / scan["config"]).read_text())["ignore"]:
+        assert {"vulnerability", "reason"} <= accepted.keys()
+
+
+def test_every_artifact_is_attested_before_the_release_is_created():
+    job = JOBS["release"]["publish"]
+    attested = get_inputs(job, "./.github/actions/attest")
+    subjects = {inputs.get("repository") or inputs["file"] for inputs in attested}
+    images = {f"rollbook/{component}" for component in COMPONENTS}
+    assert subjects == {*images, "charts/rollbook", "dist/*.tgz", "dist/*.whl"}
+    assert job["permissions"]["id-token"] == job["permissions"]["attestations"] == "write"
+    assert re.match(r"gh release create .* dist/\*\.spdx\.json", job["steps"][-1]["run"], re.DOTALL)
+
+
+def test_all_cluster_tests_run_on_the_testbed_every_night():
+    job = JOBS["platforms"]["testbed"]
+    assert "github.event_name == 'schedule'" in job["if"]
+    command = "CI=true ROLLBOOK_CLUSTER=testbed make test-cluster-all"
+    assert any(step.get("run", "").endswith(command) for step in job["steps"])
+
+
+def test_kind_covers_the_oldest_kubernetes_that_the_chart_accepts_and_a_newer_version():
+    job = JOBS["platforms"]["kind"]
+    oldest, newest = (
+        int(entry["kubernetes"].split(".")[1]) for entry in job["strategy"]["matrix"]["include"]
+    )
+    chart = yaml.safe_load((ROOT / "charts/rollbook/Chart.yaml").read_text())
+    assert chart["kubeVersion"] == f">=1.{oldest}.0-0"
+    assert newest > oldest
+    assert "matrix.kubernetes" in job["env"]["ROLLBOOK_KIND_IMAGE"]
+
+
+@pytest.mark.parametrize("image", ["", "kindest/node:v1.30.13"])
+def test_kind_uses_the_node_image_that_the_workflow_selects(image, monkeypatch, tmp_path):
+    run = Mock(return_value=Mock(stdout=""))
+    monkeypatch.setattr(kind, "run", run)
+    monkeypatch.setattr(kind, "link_tools", Mock())
+    monkeypatch.setenv("ROLLBOOK_KIND_IMAGE", image)
+    kind.Kind(tmp_path).up("node")
+    assert (f"--image {image}" in " ".join(run.call_args.args[0])) == bool(image)

@@ -1,10 +1,12 @@
 """kind: Kubernetes in a Docker container.
 
 The cluster has its own name and kubeconfig. The user's clusters and contexts are not touched.
+`ROLLBOOK_KIND_IMAGE` selects the node image of a new cluster, and therefore its version of Kubernetes.
 """
 
 from __future__ import annotations
 
+import os
 import signal
 from typing import TYPE_CHECKING
 
@@ -45,7 +47,9 @@ class Kind:
             if not (self._exists() and self._try_restart()):
                 self._delete()
                 report_progress(f"creating the kind cluster {NAME} (this may download the node image)")
-                self._kind("create", "cluster", "--wait", "180s", timeout=900)
+                image = os.environ.get("ROLLBOOK_KIND_IMAGE")
+                options = ["--image", image] if image else []
+                self._kind("create", "cluster", "--wait", "180s", *options, timeout=900)
             if kwok:
                 start_kwok(self)
 
