@@ -88,7 +88,7 @@ jobs:
       - name: Create the GitHub release and its tag
         run: |
           gh release create "$(git describe --tags --exact-match)" --target "$GITHUB_SHA" \
-            --notes-file dist/notes.md dist/*.whl dist/*.tgz dist/*.spdx.json
+            --notes-file dist/notes.md dist/*.spdx.json dist/*.whl dist/*.tgz
 
   manual:
     needs: publish
