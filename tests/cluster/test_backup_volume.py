@@ -50,19 +50,19 @@ class ClaimRelease:
     def webhook(self, client_config):
         """Register the chart's webhook entry for the claim, and wait until the API server calls it."""
         only = "--show-only=templates/webhook-mutatingwebhookconfiguration.yaml"
-        rendered = self.helm("template", CHART, self.enabled, "--set=registry.persistence.enabled=true", only)
+        rendered = self.helm("template", CHART, only)
         configuration = yaml.safe_load(rendered)
         configuration["webhooks"] = [configuration["webhooks"][-1] | {"clientConfig": client_config}]
         self.kubectl.apply(configuration)
         try:
-            until(lambda: self.resize("1Gi", check=False), 30, "the webhook admits a smaller size")
+            until(lambda: self.resize("1Gi", "--dry-run=server", check=False), 30, "the webhook is called")
             yield
         finally:
             self.kubectl("delete", configuration["kind"], configuration["metadata"]["name"])
 
-    def resize(self, size, *, check=True):
+    def resize(self, size, *options, check=True):
         patch = {"spec": {"resources": {"requests": {"storage": size}}}}
-        return self.kubectl("patch", CLAIM, "-p", json.dumps(patch), check=check)
+        return self.kubectl("patch", CLAIM, "-p", json.dumps(patch), *options, check=check)
 
     def check_claim(self, size):
         claim = self.kubectl.json("get", CLAIM)
@@ -114,6 +114,9 @@ async def test_an_expanded_claim_allows_rollbacks_and_a_larger_value(release, cl
     def scenario():
         release.install()
         with release.webhook(client_config):
+            release.resize("12Gi")
+            release.helm("rollback", 1)
+            release.check_claim("12Gi")
             release.resize("32Gi")
             # The volume has not grown, so Kubernetes lets us retry with a lower request.
             release.resize("16Gi")

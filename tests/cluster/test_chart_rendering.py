@@ -404,7 +404,7 @@ def test_the_chart_contains_neither_certificates_nor_secrets(render):
 @pytest.mark.parametrize("policy", ["Fail", None], ids=["default", "values of an older release"])
 def test_strict_webhook_entry_comes_last_and_has_the_same_scope(objects, policy):
     values = {"webhook": {"configsFailurePolicy": policy, "objectSelector": {"matchLabels": {"app": "x"}}}}
-    lenient, strict = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
+    lenient, strict, _ = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
     assert (lenient["failurePolicy"], strict["failurePolicy"]) == ("Ignore", "Fail")
     different = {key for key in lenient | strict if lenient.get(key) != strict.get(key)}
     assert different == {"name", "failurePolicy", "matchConditions"}
@@ -413,7 +413,7 @@ def test_strict_webhook_entry_comes_last_and_has_the_same_scope(objects, policy)
 def test_an_unavailable_webhook_blocks_no_pod_with_the_lenient_policy(objects):
     values = {"webhook": {"configsFailurePolicy": "Ignore"}}
     configuration = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]
-    (webhook,) = configuration["webhooks"]
+    webhook, _ = configuration["webhooks"]
     assert webhook["failurePolicy"] == "Ignore"
     assert webhook["timeoutSeconds"] == 3
     assert webhook["reinvocationPolicy"] == "IfNeeded"
@@ -434,7 +434,7 @@ def test_an_unavailable_webhook_blocks_no_pod_with_the_lenient_policy(objects):
 )
 def test_the_webhook_ignores_its_own_namespace_unless_that_is_default(objects, namespace, excluded):
     found = objects(namespace=namespace)
-    webhook, _ = found[f"MutatingWebhookConfiguration/rollbook-webhook.{namespace}"]["webhooks"]
+    webhook, *_ = found[f"MutatingWebhookConfiguration/rollbook-webhook.{namespace}"]["webhooks"]
     assert webhook["namespaceSelector"]["matchExpressions"] == [
         {"key": "rollbook.io/inject", "operator": "NotIn", "values": ["false"]},
         {"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": excluded},
@@ -444,7 +444,7 @@ def test_the_webhook_ignores_its_own_namespace_unless_that_is_default(objects, n
 def test_the_webhooks_namespaces_can_be_restricted(objects):
     only = {"matchLabels": {"team": "a"}, "matchExpressions": [{"key": "tier", "operator": "Exists"}]}
     values = {"webhook": {"namespaceSelector": only, "objectSelector": {"matchLabels": {"app": "x"}}}}
-    webhook, _ = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
+    webhook, *_ = objects(values)["MutatingWebhookConfiguration/rollbook-webhook"]["webhooks"]
     assert webhook["namespaceSelector"]["matchLabels"] == {"team": "a"}
     expressions = webhook["namespaceSelector"]["matchExpressions"]
     assert [each["key"] for each in expressions] == [

@@ -50,8 +50,8 @@ webhooks:
         expression: >-
           object.metadata.?labels[?'app.kubernetes.io/part-of'].orValue('') != 'rollbook'
   {{- end }}
-  {{- with include (print .Template.BasePath "/backups-persistentvolumeclaim.yaml") . | fromYaml }}
   # A rollback reapplies the backup claim's earlier size, which Kubernetes would reject after an expansion.
+  # The entry exists even while backups are disabled, because Helm applies claims before webhook configurations.
   - name: backup-claim.rollbook.io
     {{- include "rollbook.webhookCall" $ }}
     failurePolicy: Ignore
@@ -70,8 +70,7 @@ webhooks:
     # The claim has no instance label, so its name identifies the release.
     matchConditions:
       - name: this-release
-        expression: object.metadata.name == '{{ .metadata.name }}'
-  {{- end }}
+        expression: object.metadata.name == '{{ include "rollbook.fullname" . }}-backups'
 {{- end }}
 
 {{- /* The fields that all entries share. */}}
