@@ -7,10 +7,14 @@
 #
 # pip's cache stays in the build stages, so it does not need to be disabled.
 # hadolint global ignore=DL3042
-ARG BASE=python:3.11-slim
+ARG BASE
+
+# Only this line names the versions of Python and Debian. It is a stage because Dependabot does not update the
+# default of an ARG. To build on another image, pass `--build-arg BASE=IMAGE`.
+FROM python:3.13-slim-trixie AS default-base
 
 # This stage provides the build tools. Neither they nor pip's cache end up in the final images.
-FROM ${BASE} AS tools
+FROM ${BASE:-default-base} AS tools
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore PYTHONDONTWRITEBYTECODE=1
 WORKDIR /build
 # Install the build backend named in pyproject.toml, pinned by hash like the other dependencies.
@@ -26,9 +30,9 @@ RUN printf '%s\n' \
  && python -m venv --without-pip /opt/rollbook
 
 # The final images start from this stage. It removes pip so that packages cannot be installed at runtime.
-FROM ${BASE} AS base
-RUN rm -rf /usr/local/bin/pip* /usr/local/bin/wheel /usr/local/lib/python3.11/ensurepip \
-      /usr/local/lib/python3.11/site-packages/*
+FROM ${BASE:-default-base} AS base
+RUN rm -rf /usr/local/bin/pip* /usr/local/bin/wheel /usr/local/lib/python3*/ensurepip \
+      /usr/local/lib/python3*/site-packages/*
 # `make images` sets these arguments.
 ARG VERSION=unknown
 ARG REVISION=unknown
@@ -59,7 +63,7 @@ RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
  && find /opt/rollbook/bin ! -type d ! -name 'python*' ! -name rollbook ! -name rollbook-registry \
       ! -name rollbook-records ! -name rollbook-etcd ! -name rollbook-bridge -delete \
- && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3.11/site-packages/rollbook*
+ && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3*/site-packages/rollbook*
 
 FROM base AS registry
 LABEL org.opencontainers.image.title="rollbook-registry" \
@@ -95,7 +99,7 @@ COPY sidecar ./sidecar
 RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
  && find /opt/rollbook/bin ! -type d ! -name 'python*' ! -name rollbook ! -name rollbook-sidecar -delete \
- && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3.11/site-packages/rollbook*
+ && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3*/site-packages/rollbook*
 
 FROM base AS sidecar
 LABEL org.opencontainers.image.title="rollbook-sidecar" \
@@ -126,7 +130,7 @@ COPY operator ./operator
 RUN pip wheel --no-deps --no-build-isolation -w dist . \
  && pip --python /opt/rollbook/bin/python install --no-compile --no-deps dist/*.whl \
  && find /opt/rollbook/bin ! -type d ! -name 'python*' ! -name rollbook ! -name rollbook-operator ! -name rollbook-webhook -delete \
- && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3.11/site-packages/rollbook*
+ && python -m compileall -q --invalidation-mode unchecked-hash /opt/rollbook/lib/python3*/site-packages/rollbook*
 
 FROM base AS operator
 LABEL org.opencontainers.image.title="rollbook-operator" \

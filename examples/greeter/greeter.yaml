@@ -16,7 +16,7 @@ spec:
     spec:
       containers:
         - name: server
-          image: python:3.11-slim
+          image: python:3-slim
           ports:
             - {name: grpc, containerPort: 9090}
           readinessProbe:
@@ -43,7 +43,7 @@ metadata:
 spec:
   containers:
     - name: client
-      image: python:3.11-slim
+      image: python:3-slim
       command: [sh, -c, 'pip install -q grpcio && exec python -c "$0"']
       args:
         - |

@@ -25,7 +25,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: caller
-          image: python:3.11-slim
+          image: python:3-slim
           command: ["python", "/app/caller.py"]
           ports:
             - name: http

@@ -26,7 +26,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: orders
-          image: python:3.11-slim
+          image: python:3-slim
           command: ["python", "/app/orders.py"]
           ports:
             - name: http

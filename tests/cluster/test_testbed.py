@@ -29,9 +29,9 @@ pytestmark = pytest.mark.thorough
 
 IMAGE = "rollbook-testbed/probe:dev"
 DOCKERFILE = """
-FROM python:3.11-slim AS tools
+FROM python:3-slim AS tools
 RUN python -m venv /opt/probe
-FROM python:3.11-slim AS probe
+FROM python:3-slim AS probe
 COPY --from=tools /opt/probe /opt/probe
 COPY serve.py /
 USER 65532:65532
@@ -442,10 +442,10 @@ def test_files_mounted_into_a_build_are_not_in_the_image(testbed, tmp_path, monk
     monkeypatch.setenv("PIP_FIND_LINKS", str(links))
     monkeypatch.setenv("PIP_INDEX_URL", "https://name:secret@index.invalid/simple")
     (context / "Dockerfile").write_text(
-        "FROM python:3.11-slim AS seen\n"
+        "FROM python:3-slim AS seen\n"
         "RUN pip config list | grep -q index.invalid && pip config list | grep -q find-links"
         " && test -d /var/cache/testbed/pip && test -s /etc/ssl/certs/ca-certificates.crt\n"
-        "FROM python:3.11-slim AS probe\n"
+        "FROM python:3-slim AS probe\n"
         "COPY --from=seen /etc/pip.conf /seen/pip.conf\n"
         "COPY --from=seen /var/cache/testbed /seen/cache\n"
         'RUN test ! -s /seen/pip.conf && test -z "$(ls /seen/cache)" && ! env | grep -i ^pip_\n'

@@ -15,6 +15,7 @@ import hashlib
 import json
 import os
 import platform
+import re
 import shutil
 import subprocess
 import time
@@ -39,7 +40,12 @@ TRAEFIK = "3.7.1"
 GATEWAY_API = "1.5.1"
 KUBE_ROUTER = "2.1.0"
 PAUSE_IMAGE = "registry.k8s.io/pause:3.10"
-BASE_IMAGE = "docker.io/library/python:3.11-slim"
+((BASE_PYTHON, BASE_DEBIAN),) = re.findall(
+    r"^FROM python:(\S+)-slim-(\w+)", (SOURCES.parents[2] / "Dockerfile").read_text(), re.MULTILINE
+)
+BASE_IMAGE = f"docker.io/library/python:{BASE_PYTHON}-slim-{BASE_DEBIAN}"
+EXAMPLE_IMAGE = "docker.io/library/python:3-slim"
+"""The image of the sample applications. In the testbed, it is another name for the base image."""
 
 CONDA_ENVIRONMENTS = {
     (
@@ -272,7 +278,7 @@ class Recipe:
             steps += [
                 Step("the sandbox image", "seconds", self.pause_archive.exists, self._make_pause_image),
                 Step(
-                    "a stand-in for the image python:3.11-slim (debootstrap)",
+                    f"a stand-in for {BASE_IMAGE} (debootstrap)",
                     "1 to 2 minutes",
                     lambda: self.buildah.has(BASE_IMAGE),
                     self._make_base_image,
@@ -374,15 +380,18 @@ class Recipe:
             str(self.sources / "image/base.sh"),
             str(context / "base.tar"),
             str(self._temporary / "work"),
+            BASE_DEBIAN,
+            BASE_PYTHON,
         ]
         mirror = _debian_mirror()
         self._run(
-            "python:3.11-slim",
+            "the base image",
             ["unshare", "--mount", *script, *([mirror] if mirror else [])],
             env=dict(os.environ),
         )
         shutil.copy(self.sources / "image/Containerfile.base", context / "Containerfile")
-        self._run("python:3.11-slim", self.buildah.build_command(context, BASE_IMAGE), env=self.buildah.env)
+        command = self.buildah.build_command(context, BASE_IMAGE, "--tag", EXAMPLE_IMAGE)
+        self._run("the base image", command, env=self.buildah.env)
 
     # Running
 

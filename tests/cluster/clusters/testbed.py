@@ -26,7 +26,7 @@ from clusters import logs, machine, pidfd
 from clusters.api import ClusterError, Level, UnsupportedError
 from clusters.daemons import Record, Supervisor, boot_id, fingerprint
 from clusters.images import canonical
-from clusters.recipe import BASE_IMAGE, KUBERNETES, PAUSE_IMAGE, SOURCES, Recipe, cni_directory
+from clusters.recipe import EXAMPLE_IMAGE, KUBERNETES, PAUSE_IMAGE, SOURCES, Recipe, cni_directory
 from clusters.tools import (
     CommandError,
     Kubectl,
@@ -223,7 +223,7 @@ class Testbed:
         started = self._bring_up(self._containerd())
         if PAUSE_IMAGE not in self._ctr("images", "list", "--quiet").split():
             self._ctr("images", "import", str(self.recipe.pause_archive), timeout=60)
-        self._load_image(BASE_IMAGE)  # The sample application runs on it, and the node cannot pull images.
+        self._load_image(EXAMPLE_IMAGE)  # The node cannot pull images.
         manifest = (self._conf / "node.yaml").read_text()
         applied = self._conf / "node.applied"
         if not applied.exists() or applied.read_text() != manifest:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import shutil
-from pathlib import Path
+import sys
+from importlib.metadata import version
 
 from clusters import UnsupportedError
+from clusters.recipe import BASE_PYTHON
+from clusters.tools import run
 from scenes.stage import IMAGE, POD_SECURITY
 from sdks.grpc_clients import PYTHON_SOURCES
 
@@ -20,8 +22,10 @@ def grpc_files(cluster, tmp_path):
     if cluster.name != "testbed":
         raise UnsupportedError("only the testbed's pods can mount this machine's gRPC libraries")
     files = shutil.copytree(PYTHON_SOURCES, tmp_path / "files")
-    shutil.copytree(Path(importlib.util.find_spec("grpc").origin).parent, files / "grpc")
-    shutil.copy(importlib.util.find_spec("typing_extensions").origin, files)
+    # grpcio is compiled, and the images may run another version of Python than the tests do.
+    packages = [f"{name}=={version(name)}" for name in ("grpcio", "typing_extensions")]
+    options = [f"--python-version={BASE_PYTHON}", "--only-binary=:all:", "--no-compile", f"--target={files}"]
+    run([sys.executable, "-m", "pip", "install", *options, *packages], timeout=300)
     yield files
     shutil.rmtree(files)
 

@@ -6,6 +6,7 @@ import json
 import re
 
 from clusters.api import ClusterError
+from clusters.recipe import BASE_IMAGE
 from clusters.session import build_project_images
 from clusters.tools import CommandError, run
 from scenes.config_center import yaml_of_size
@@ -34,8 +35,16 @@ def build_revision(cluster, revision, directory):
     except CommandError as error:
         raise ClusterError(f"{error}\nIn a shallow clone, run `git fetch --unshallow` first.") from None
     run(["tar", "--extract", f"--file={archive}"], cwd=directory)
+    if cluster.name == "testbed":
+        _use_current_base(directory / "Dockerfile")
     build_project_images(cluster, directory, revision)
     return directory / "charts/rollbook"
+
+
+def _use_current_base(dockerfile):
+    """Adapt an earlier Dockerfile to the only base image that the testbed has."""
+    text = re.sub(r"python:3\S+", BASE_IMAGE, dockerfile.read_text())
+    dockerfile.write_text(re.sub(r"/python3\.\d+/", "/python3*/", text))
 
 
 def store_data(registry):

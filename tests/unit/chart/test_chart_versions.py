@@ -42,3 +42,8 @@ def test_image_dependencies_are_pinned_by_hash():
     assert [
         line for line in installs if "--require-hashes" not in line and "--no-deps dist/" not in line
     ] == []
+
+
+def test_only_the_base_image_names_the_version_of_python():
+    (line,) = re.findall(r"^.*python:?3\.\d+.*$", DOCKERFILE, re.MULTILINE)
+    assert int(re.match(r"FROM python:3\.(\d+)-slim-[a-z]+", line)[1]) >= 13
