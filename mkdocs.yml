@@ -59,6 +59,7 @@ nav:
   - Getting started:
       - getting-started/local.md
       - getting-started/kubernetes.md
+      - getting-started/spring-cloud.md
   - Concepts:
       - concepts/overview.md
       - concepts/services.md

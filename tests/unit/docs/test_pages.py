@@ -19,6 +19,7 @@ from tests.support.programs.doc_examples import (
     DEVELOPER_PAGES,
     PAGES,
     ROOT,
+    Command,
     Reader,
     blocks,
     commands,
@@ -67,6 +68,7 @@ NOT_RUN = {
     "docker": "needs a container engine and an image registry",
     "make": "takes minutes, and some targets run these tests",
     "git": "needs the repository's URL",
+    "gh": "needs a published release",
     "cd": "follows git clone",
     "python3 -m venv": "the tests already run in a virtual environment",
     "source": "activates that environment",
@@ -76,7 +78,7 @@ NOT_RUN = {
     "java": "needs an application",
     "rollbook config import sql/ry_config_*.sql": "needs RuoYi-Cloud; see tests/interop",
     "rollbook config rollout": "needs connected clients; see tests/unit/cli/configs/test_rollout.py",
-    "rollbook config wait": "needs an operator; see tests/cluster/test_rollouts.py",
+    "rollbook roles set shop-pods": "needs a registry that authenticates pods",
     "rollbook user logout": "needs an identity provider; see tests/console/test_single_sign_on.py",
 }
 """Commands that the reader skips, with the reason. Their commands are still validated."""
@@ -125,7 +127,8 @@ def runnable_steps(page):
             yield from ((block, command) for command in commands(block) if is_run(command))
 
 
-RUNNABLE_PAGES = [page for page in PAGES if any(runnable_steps(page))]
+SPRING_TUTORIAL = "docs/getting-started/spring-cloud.md"
+RUNNABLE_PAGES = [page for page in PAGES if any(runnable_steps(page)) and page != SPRING_TUTORIAL]
 
 
 @pytest.mark.slow
@@ -140,6 +143,26 @@ async def test_examples_work_as_documented(page, tmp_path):
             except (AssertionError, TimeoutError) as error:
                 error.add_note(f"in the example at {block.where}")
                 raise
+
+
+@pytest.mark.slow
+async def test_the_spring_tutorial_works_with_a_registry_that_requires_logins(tmp_path, monkeypatch):
+    monkeypatch.setenv("ROLLBOOKCONFIG", str(tmp_path / "contexts.json"))
+    (tmp_path / "password").write_text("a-long-password")
+    (tmp_path / "nacos.sql").write_text(
+        "INSERT INTO config_info (data_id, group_id, tenant_id, content)"
+        " VALUES ('orders.yaml', 'DEFAULT_GROUP', 'dev', 'currency: EUR');"
+    )
+    start = "rollbook-registry --auth users --service-roles true --nacos-admin-password-file password"
+    async with Reader(tmp_path) as reader:
+        await reader.follow(Command(start, ""))
+        await reader.follow(Command("export ROLLBOOK_AT=", ""))
+        for _, command in runnable_steps(SPRING_TUTORIAL):
+            # These options stand in for the answers to the two prompts.
+            text = command.text.replace("-u nacos", "-u nacos --password-file password")
+            text = text.replace("config import", "config import --yes")
+            await reader.follow(Command(text, command.output))
+        await reader.follow(Command("rollbook config get orders.yaml -n dev", "currency: EUR"))
 
 
 def test_user_pages_are_run_and_developer_pages_are_not():

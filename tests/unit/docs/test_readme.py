@@ -71,6 +71,7 @@ def test_the_first_screen_has_the_push_latency_the_commands_and_the_platforms(re
     screen = "\n".join(readme.splitlines()[:FIRST_SCREEN_LINES])
     assert f" {read_rounded('Registration to all 1,000 subscribers'):.0f} ms" in screen
     assert "$ make demo\n$ make test\n" in screen
+    assert "](docs/getting-started/spring-cloud.md)" in screen
     pythons = re.findall(r'Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text())
     assert re.search(rf"Python {pythons[0]} \w+ {pythons[-1]}", screen)
     chart = (ROOT / "charts/rollbook/Chart.yaml").read_text()
