@@ -58,19 +58,17 @@ jobs:
       fail-fast: false
       matrix:
         # These are the oldest and the newest supported versions of Kubernetes. A node image is built for one
-        # release of kind, whose release notes list its digest.
+        # release of kind.
         include:
           - kubernetes: v1.30.13
             kind: v0.29.0
-            digest: sha256:397209b3d947d154f6641f2d0ce8d473732bd91c87d9575ade99049aa33cd648
           - kubernetes: v1.37.0
             kind: v0.33.0
-            digest: sha256:a1ed56cfb0e7b93589bdf97c8cd566405a265939e3620fc4f5de89adff580ae5
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     env:
       ROLLBOOK_CLUSTER: kind
-      ROLLBOOK_KIND_IMAGE: kindest/node:${{ matrix.kubernetes }}@${{ matrix.digest }}
+      ROLLBOOK_KIND_IMAGE: kindest/node:${{ matrix.kubernetes }}
       ROLLBOOK_KEEP_CLUSTER: 1 # Reuse the cluster that is started below, because the routes point to its node.
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
