@@ -141,6 +141,8 @@ RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_operator') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith('__main__') \
 and not m.name.startswith(('rollbook_common.grpc', 'rollbook_common.nacos'))]"
+# The root filesystem is read-only, and the CLI needs a temporary file to import from a pipe.
+ENV TMPDIR=/dev/shm
 USER 65532:65532
 EXPOSE 8080 8081 9443
 ENTRYPOINT ["rollbook-operator"]

@@ -379,3 +379,13 @@ def test_pods_behind_a_mesh_proxy_start_and_drain(registry, stage, kubectl):
         kubectl("delete", "pod", name, "--timeout=120s", namespace=stage.namespace)
     assert [line["outcome"] for line in logs[name] if line.get("event") == "drained"] == ["acknowledged"]
     assert failed_requests(stage, callers) == []
+
+
+def test_the_operator_pod_imports_sql_from_a_pipe(registry, kubectl):
+    script = (
+        "INSERT INTO config_info (data_id, group_id, tenant_id, content) "
+        "VALUES ('piped.yaml', 'DEFAULT_GROUP', '', 'pool: 10');"
+    )
+    cli = ("exec", "-i", "deployment/rollbook-operator", "-n", RELEASE_NAMESPACE, "--", "rollbook", "config")
+    kubectl(*cli, "import", "/dev/stdin", "--yes", input=script)
+    assert kubectl(*cli, "get", "piped.yaml", input="") == "pool: 10"
