@@ -266,7 +266,7 @@ BUILDS = {
         _go("go-old", "go", "old-sdk"),
         _java("java", "2.5.1"),
         _java("java1", "1.4.8"),
-        _java("java3", "3.1.1"),
+        _java("java3", "3.2.1"),
         Build(
             name="maintainer",
             sources="maintainer",

@@ -1,5 +1,5 @@
 // Driver for nacos-client (Java): reads commands as JSON lines from stdin, and writes responses and events to
-// stdout. tests/conformance/README.md describes the protocol. It compiles against 1.4.8, 2.5.1 and 3.1.1 alike.
+// stdout. tests/conformance/README.md describes the protocol. It compiles against 1.4.8, 2.5.1 and 3.2.1 alike.
 
 import com.alibaba.nacos.api.NacosFactory;
 import com.alibaba.nacos.api.config.ConfigService;
