@@ -35,6 +35,8 @@ def simulate() -> None:
     for module, pattern in LINUX_NAMES.items():
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
+    if hasattr(os, "process_cpu_count"):
+        os.process_cpu_count = os.cpu_count  # The Linux version calls sched_getaffinity.
     os.stat, os.readlink = _with_path_check(os.stat), _with_path_check(os.readlink)
     sys.addaudithook(_check_operation)
     if "SIMULATED_MACOS_STARTED" not in os.environ:  # Subprocesses inherit these settings.
