@@ -316,8 +316,7 @@ class SidecarSettings(SidecarTuning):
         self._check_listen_addresses()
         self._check_registration_options()
         self._check_config_options()
-        if self.dns_port:
-            self._check_dns_options()
+        self._check_dns_options()
         check_strategy(self.strategy, "--strategy")
         identifiers.check_namespace(self.home_namespace, "--home-namespace")
         if len(set(self.subscribed_services)) > self.max_services:
@@ -437,7 +436,7 @@ class SidecarSettings(SidecarTuning):
         identifiers.check_ip(self.dns_host, "--dns-host")
         if not re.fullmatch(rf"(?=.{{1,100}}$){identifiers.HOSTNAME_REGEX}", self.dns_domain):
             raise bad_value("--dns-domain", self.dns_domain, "a domain name of at most 100 characters")
-        if self.dns_port in {self.lookup_port, self.hooks_port, self.xds_port}:
+        if self.dns_port and self.dns_port in {self.lookup_port, self.hooks_port, self.xds_port}:
             raise bad_value("--dns-port", self.dns_port, "a different port from the sidecar's other ports")
         if importlib.util.find_spec("dns") is None:
             raise Problem("bad_value", f"--dns-port requires dnspython.\n{format_install_hint('sidecar')}")

@@ -194,7 +194,7 @@ def test_wheel_from_the_source_distribution_is_complete_and_works_in_an_empty_en
     programs = tmp_path / "venv/bin"
     run([sys.executable, "-m", "venv", "--without-pip", str(programs.parent)])
     pip = [sys.executable, "-m", "pip", f"--python={programs}/python", "install", "--no-compile"]
-    run([*pip, "-r", str(ROOT / "requirements/registry.txt")], timeout=300)
+    run([*pip, "-r", "requirements/registry.txt", "-r", "requirements/sidecar.txt"], cwd=ROOT, timeout=300)
     run([*pip, "--no-index", f"{wheel}[registry,sidecar,bridge]"])
     for name in ("rollbook", "rollbook-registry", "rollbook-sidecar", "rollbook-bridge"):
         assert __version__ in run([str(programs / name), "--version"], env={}, cwd=tmp_path).stdout

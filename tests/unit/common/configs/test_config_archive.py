@@ -30,6 +30,7 @@ CONFIGS = st.builds(
     tags=st.lists(NAMES, max_size=3).map(tuple),
     app=NAMES | st.just(""),
     is_type_inferred=st.just(value=False),
+    namespace=st.just(""),  # Only SQL files name namespaces.
 )
 ARCHIVES = st.dictionaries(CONFIGS, st.binary(max_size=50), max_size=6).map(
     lambda contents: {config[:2]: (config, content) for config, content in contents.items()}

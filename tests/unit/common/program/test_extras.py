@@ -112,8 +112,8 @@ def test_every_dependency_of_an_extra_is_checked(extra):
         for name in distributions[module.partition(".")[0]]
     }
     declared = {re.match(r"[a-z0-9-]+", line)[0] for line in PROJECT["optional-dependencies"][extra]}
-    optional = {"sidecar": {"uvloop"}, "registry": {"jinja2"}}.get(extra, set())
-    assert declared - checked - optional <= {"aiohttp"}  # the SDK depends on aiohttp
+    optional = {"sidecar": {"uvloop", "dnspython"}, "registry": {"jinja2"}, "operator": {"rollbook"}}
+    assert declared - checked - optional.get(extra, set()) <= {"aiohttp"}  # the SDK depends on it
 
 
 @pytest.mark.parametrize("name", ["dev", "docs", "lint"])

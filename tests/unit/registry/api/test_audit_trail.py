@@ -341,7 +341,7 @@ async def test_every_grpc_write_is_audited(registry, trail):
 async def test_denied_session_messages_are_audited(start, trail):
     others = {kind.__name__ for kind in protocol.ClientFrame.__args__ if kind not in MESSAGE_ACTIONS}
     assert others == {
-        *("Beat", "Ping", "Barrier", "Subscribe", "Unsubscribe", "Follow", "Unfollow", "Ack"),
+        *("Beat", "Ping", "Barrier", "Subscribe", "Unsubscribe", "Follow", "Unfollow", "Find", "Ack"),
         *("SubscribeConfig", "UnsubscribeConfig", "AckConfig", "ConfigStatus"),
     }
     key = Key("k1")
