@@ -40,6 +40,7 @@ from rollbook_cli.subcommand_base import (
     handle_interrupts,
     run_with_api_client,
 )
+from rollbook_common.api.rejections import PROBE_HEADER
 from rollbook_common.files.text_encoding import decode_text
 from rollbook_common.program.tables import format_table, make_visible
 
@@ -140,6 +141,7 @@ async def _authenticate(saved: SavedContext, password_file: Path | None) -> None
     """Verify the address and credentials of a context. If it needs a user, obtain a token for that user."""
     settings = _make_saved_settings(saved)
     async with open_http(settings["tls"]) as http:
+        http.headers[PROBE_HEADER] = "1"  # Otherwise, `doctor` would report the probe as a rejected client.
         api = ApiClient(saved.url, http, settings["token"])
         needs_user = password_file is not None
         try:

@@ -80,6 +80,10 @@ async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, A
         if found.total
         else f"No clients are watching {data_id}."
     )
+    if found.total and delivered == found.total and not any(client.md5 for client in found.clients):
+        # This is expected after a deletion, but it more often means that clients use the wrong namespace.
+        waiting = format_count(found.total, "client")
+        verdict = f"{data_id} does not exist in this namespace and group, and {waiting} {verb} watching it."
     for warning in describe_kept_clients(found, make_key(api, data_id)):
         verdict += f"\nThe {warning}."
     result = select_fields(found, "total", "current", "silent_replicas") | {

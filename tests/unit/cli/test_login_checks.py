@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.kubernetes.fake_token_api import ApiServer
 
-from rollbook_cli.connection.context_file import get_contexts_path
+from rollbook_cli.connection.context_file import get_contexts_path, read_contexts
 from rollbook_registry.auth.api_server_client import ApiServerClient
 
 pytestmark = pytest.mark.slow
@@ -41,3 +41,18 @@ async def test_a_user_can_log_in_to_a_registry_in_kubernetes_mode(cli, log_in):
 async def test_login_fails_if_the_native_api_does_not_accept_users(log_in, auth, nacos_auth, advice):
     assert advice in (await log_in(1, auth=auth, nacos_auth=nacos_auth)).stderr
     assert not get_contexts_path().exists()
+
+
+async def test_a_login_is_not_reported_as_a_rejected_client(cli, start, tmp_path):
+    password = tmp_path / "password"
+    password.write_text(PASSWORD)
+    async with ApiServer().server as server:
+        api = ApiServerClient(str(server.make_url("")).rstrip("/"), ssl_context=None, token="own")
+        settings = {"nacos_auth": True, "nacos_admin_password_file": password, "service_roles": True}
+        registry = await start(api, auth="kubernetes", **settings)
+        await cli("login", registry.url, "-u", "nacos", "--password-file", str(password))
+        (saved,) = read_contexts().contexts.values()
+        headers = {"Authorization": f"Bearer {saved.token}"}
+        assert (await registry.request("GET", "/rejections", headers=headers))[1]["rejections"] == []
+        await registry.request("GET", "/services")
+        assert (await registry.request("GET", "/rejections", headers=headers))[1]["rejections"] != []

@@ -257,6 +257,15 @@ def test_invisible_differences_are_visible_on_terminals(monkeypatch):
     assert sanitize(diff).endswith("-a\n+<FEFF>a<0D>\n")
 
 
+async def test_clients_command_says_when_the_watched_configuration_does_not_exist(registry, run):
+    speaker = await registry.open_raw_session()
+    await speaker.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
+    await speaker.say(protocol.AckConfig(data_id="app.yaml", md5=""))
+    await speaker.ask(protocol.Ping(), protocol.Pong)
+    _, output, _ = await run("clients", "app.yaml")
+    assert output.endswith(b"does not exist in this namespace and group, and 1 client is watching it.\n")
+
+
 async def test_clients_command_shows_which_clients_are_up_to_date(registry, run):
     await publish(registry, b"a: 1")
     assert (await run("clients", "app.yaml"))[:2] == (0, b"No clients are watching app.yaml.\n")
