@@ -68,7 +68,8 @@ test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser 
 	@$(BIN)/pytest tests/console
 
 test-cluster: $(VENV)/.dev ## Test the chart on a real Kubernetes cluster (ROLLBOOK_CLUSTER=auto|kind|testbed|kubeconfig)
-	@$(BIN)/pytest tests/cluster -m "not thorough"
+	@$(BIN)/pytest tests/cluster -m "not thorough" --ignore-glob='*/test_chart_*.py'
+	@$(BIN)/pytest tests/cluster/test_chart_*.py -n $(QUICK_WORKERS) --dist worksteal -m "not thorough"
 
 test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version under load, and roll them back
 	@$(BIN)/pytest tests/cluster/test_rolling_upgrade.py

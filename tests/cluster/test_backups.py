@@ -41,7 +41,7 @@ def follow(cluster, tmp_path):
     return follow
 
 
-@pytest.fixture(params=["single", pytest.param("replicated", marks=pytest.mark.thorough)])
+@pytest.fixture(params=["single", "replicated"])
 def options(request, cluster, images, kubectl):
     """Provide the Secrets and volumes of an encrypted release, and return its Helm options."""
     options = [*VALUES, "--set=store.encryption.existingSecret=rollbook-keys,networkPolicy.enabled=true"]
@@ -63,6 +63,7 @@ def options(request, cluster, images, kubectl):
         yield options
 
 
+@pytest.mark.thorough
 def test_the_newest_scheduled_backup_restores_a_lost_release(options, follow, kubectl, helm, tmp_path):
     kubectl = kubectl.within(RELEASE_NAMESPACE)
     (values,) = (block.text for block in blocks(GUIDE) if block.language == "yaml")

@@ -164,6 +164,7 @@ def read_status(release):
     return release("get", "--raw", f"/api/v1/namespaces/{RELEASE_NAMESPACE}/pods/{name}:8080/proxy/status")
 
 
+@pytest.mark.thorough
 def test_bridge_exports_pods_and_imports_services_and_configurations(install, stage, remote, release):
     install(CONFIGS)
     start_applications(stage, remote)

@@ -133,6 +133,7 @@ def authorities(tmp_path):
     return [Authority(tmp_path, name) for name in ("first", "second", "third")]
 
 
+@pytest.mark.thorough
 def test_running_pods_follow_a_change_of_ca(shop, authorities):
     first, second, third = authorities
     shop.put_secret("rollbook-tls", first.secret_data(HOST))

@@ -16,6 +16,7 @@ ADMIN = "services.rollbook.io/orders-admin"
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.thorough
 def test_no_requests_fail_while_a_service_is_renamed(stage, kubectl):
     def start_caller(name, service, way):
         stage.caller(name, service, way=way)

@@ -75,6 +75,7 @@ def test_a_jobs_sidecar_is_ready_first_and_does_not_keep_the_job_running(stage, 
     assert {i["ip"] for i in answer["instances"]} == stage.ips("orders")
 
 
+@pytest.mark.thorough
 def test_an_annotation_disables_and_enables_a_running_pod(stage, kubectl):
     stage.orders("orders", replicas=2)
     stage.caller("caller", "orders")
@@ -379,6 +380,7 @@ def _staleness(stage, since):
     return [s.stale for s in stage.seen("caller") if s.t >= since]
 
 
+@pytest.mark.thorough
 def test_a_pod_created_during_a_webhook_outage_is_registered_without_a_sidecar(stage, kubectl):
     stage.caller("caller", "orders")
     kubectl("-n", RELEASE_NAMESPACE, "scale", "deployment/rollbook-webhook", "--replicas=0")

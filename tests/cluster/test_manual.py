@@ -61,6 +61,7 @@ def tutorial(shell, cluster, kubectl):
             shell("\n".join(step.text for step in steps[end:]))
 
 
+@pytest.mark.thorough
 def test_the_tutorial_ends_with_a_rolling_update_without_failed_requests(tutorial, shell):
     for step, output in tutorial:
         assert set(re.findall(r'"\w+":', step.output)) <= set(re.findall(r'"\w+":', output)), step.text

@@ -144,6 +144,7 @@ def test_a_failed_release_does_not_use_up_its_version(shell, checkout, attempted
             shell(command)
 
 
+@pytest.mark.thorough
 def test_published_chart_installs_the_images_of_its_release(shell, oci_registry, cluster, helm, kubectl):
     publish = (
         f"make publish -o wheel REGISTRY={oci_registry} CONTAINER_TOOL='echo docker' "

@@ -183,6 +183,7 @@ async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reache
     assert (code, result["evidence"], result["steps"][-1]["seen"]["may_be_unread"]) == (0, "health", 3)
 
 
+@pytest.mark.thorough
 def test_the_operator_stops_a_harmful_config_map_and_finishes_a_good_one_after_a_restart(
     fleet, stage, kubectl
 ):

@@ -145,6 +145,7 @@ def java(rollbook, kubectl, tmp_path):
     return Sdk("java", f"{pod['status']['podIP']}:8848", tmp_path / "java")
 
 
+@pytest.mark.thorough
 async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl):
     callers = Callers(stage)
 

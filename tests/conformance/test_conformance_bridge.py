@@ -14,8 +14,7 @@ from sdks import RestartableRegistry
 from sdks.frameworks import APPLICATION_LEVEL, INTERFACE, Applications, wait_for_providers
 from sdks.registry_process import until
 
-thorough = pytest.mark.thorough
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -58,8 +57,8 @@ async def wait_for_mapping(sides, *applications):
     [
         ("local", "remote", 1, "dubbo"),
         ("remote", "local", 1, "dubbo"),
-        pytest.param("local", "remote", 2, "tri", marks=thorough),
-        pytest.param("remote", "local", 2, "tri", marks=thorough),
+        ("local", "remote", 2, "tri"),
+        ("remote", "local", 2, "tri"),
     ],
 )
 async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bridge(
@@ -100,7 +99,6 @@ async def test_no_call_fails_during_rolling_updates_of_the_providers_and_the_bri
     await wait_for_responses(*providers)
 
 
-@thorough
 async def test_consumers_find_an_interface_that_different_applications_provide_on_each_side(sides):
     await sides.local.provider()
     await sides.remote.start("dubbo", "legacy-greeter", role="provider", properties={})

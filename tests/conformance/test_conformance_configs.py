@@ -173,6 +173,7 @@ async def test_clients_are_quiet_while_nothing_changes(start_registry, start_pro
     assert listens <= sum(LISTENS_PER_MINUTE.values()) * seconds / 60 + len(LISTENS_PER_MINUTE)
 
 
+@pytest.mark.thorough
 async def test_clients_converge_on_the_last_of_back_to_back_publishes(start_registry):
     registry, client_pool = await start_registry()
     clients = await asyncio.gather(*(client_pool.start_client(kind) for kind in KINDS))

@@ -38,6 +38,7 @@ async def test_a_dubbo_consumer_follows_a_provider_replacement_without_failed_ca
         await wait_for_providers(consumer, "successor")
 
 
+@pytest.mark.thorough
 async def test_a_gateway_loads_its_routes_and_applies_changes(start_registry, tmp_path):
     registry, clients = await start_registry()
     clients.require("gateway", "spring", "go")

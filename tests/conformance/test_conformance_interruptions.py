@@ -10,6 +10,7 @@ import pytest
 from sdks import GRPC, KINDS, entry
 
 
+@pytest.mark.thorough
 async def test_instances_of_a_suspended_client_expire_and_return_on_resume(start_registry, service):
     registry, client_pool = await start_registry(
         "--unhealthy-after", "6s", "--remove-after", "12s", "--beat-interval", "2s"
@@ -97,6 +98,7 @@ async def test_a_client_receives_changes_that_it_missed_while_traffic_was_blocke
     await publisher.deregister(service, entry(2))
 
 
+@pytest.mark.thorough
 async def test_clients_recover_after_a_long_network_outage(start_registry, start_proxy, service):
     registry, client_pool = await start_registry(
         "--beat-interval", "1s", "--unhealthy-after", "4s", "--remove-after", "8s",

@@ -102,6 +102,7 @@ async def test_users_receive_only_configurations_that_their_role_allows(secured_
             await reader.get_config("closed")
 
 
+@pytest.mark.thorough
 async def test_clients_with_the_right_password_are_never_locked_out(start_registry, tmp_path, service):
     """The steps share one set of clients, because starting the clients takes most of the time."""
     secret = tmp_path / "password"

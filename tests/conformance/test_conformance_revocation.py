@@ -94,6 +94,7 @@ def get_ports(instances):
     return {instance["port"] for instance in instances or ()}
 
 
+@pytest.mark.thorough
 async def test_idle_clients_keep_their_instances_and_pushes_after_their_tokens_expire(
     start_registry, login_flags, service
 ):
@@ -120,6 +121,7 @@ async def test_idle_clients_keep_their_instances_and_pushes_after_their_tokens_e
     await asyncio.gather(*(client.sees_text("app.yaml", "a: 1") for client in clients))
 
 
+@pytest.mark.thorough
 async def test_clients_on_every_replica_survive_a_store_outage_but_not_a_password_change(
     etcd, replicas, login_flags, service
 ):

@@ -90,6 +90,7 @@ async def test_the_instance_of_a_killed_http_client_becomes_unhealthy_and_is_rem
             assert 5 <= gone.at - killed <= 6 + REMOVAL_MARGIN
 
 
+@pytest.mark.thorough
 async def test_the_default_timeouts_are_15_and_30_seconds(registry, client_pool, own_clients, service):
     listener = await client_pool.client("java")
     await listener.subscribe(service)

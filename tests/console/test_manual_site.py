@@ -37,7 +37,7 @@ KEYWORDS = {
     "backup": "guides/backup-and-restore",
     "SSO": "guides/single-sign-on",
     "RBAC": "guides/users-and-roles",
-    "LDAP": "reference/limits",
+    "LDAP": "guides/single-sign-on",
     "upgrade": "guides/upgrading",
     "migration": "guides/migrate-from-nacos",
     "CLI": "guides/cli",

@@ -300,6 +300,7 @@ async def test_application_that_exits_before_it_reconnects_is_removed(scene, sid
 
 @pytest.mark.parametrize("protocol", ["grpc", "http"])
 @pytest.mark.parametrize("has_operator", [True, False])
+@pytest.mark.thorough
 async def test_instance_follows_its_port_while_the_sidecar_is_down(scene, protocol, has_operator):
     await scene.start(heartbeat_interval=1, unhealthy_after=4, remove_after=5, nacos_reconnection=0)
     scene.operator.session.heartbeat_interval = 1

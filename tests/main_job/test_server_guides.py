@@ -92,6 +92,7 @@ async def server():
 
 
 @pytest.mark.parametrize("remedy", ["restore", "restore before the start", "accept"])
+@pytest.mark.thorough
 async def test_a_corrupted_database_is_repaired_while_clients_keep_their_configurations(server, remedy):
     async def request(method, path="/configs/app.yaml", data=None):
         url = f"http://127.0.0.1:{server.ports['http']}{path}"

@@ -41,6 +41,7 @@ async def complete(line, at):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
+@pytest.mark.thorough
 async def test_bash_completes_commands_services_and_instances(registry):
     client = await registry.client()
     pod = an_entry(service="orders", owner="u1", instance_id="orders:8080:orders-7c9d")

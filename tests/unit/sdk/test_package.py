@@ -111,6 +111,7 @@ def test_importing_the_sdk_loads_only_what_it_needs():
         "rollbook_bridge",
     ],
 )
+@pytest.mark.thorough
 def test_every_module_can_be_imported_by_itself(package):
     command = [sys.executable, str(HERE / "import_each_module.py"), package]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -104,6 +104,7 @@ def find_error(path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("original", COMPLETE, ids=lambda each: each["kind"])
+@pytest.mark.thorough
 def test_any_value_in_any_field_is_read_or_rejected_with_its_position(tmp_path, original):
     (tmp_path / "content.txt").write_text("content")
     assert find_error(write_mutation(tmp_path, original)) == ""

@@ -685,6 +685,7 @@ async def test_many_problems_are_counted_but_cause_few_events(registry, publishi
     ],
     ids=["large values", "binary data", "annotation", "many keys", "many invalid keys"],
 )
+@pytest.mark.thorough
 async def test_config_maps_that_cannot_be_published_take_little_memory(registry, publishing, fields):
     async def reject(*_, **__):
         raise Problem("limit_reached", "the registry is full")
