@@ -9,8 +9,8 @@
 # hadolint global ignore=DL3042
 ARG BASE
 
-# Only this line names the versions of Python and Debian. It is a stage because Dependabot does not update the
-# default of an ARG. To build on another image, pass `--build-arg BASE=IMAGE`.
+# The Python and Debian versions are set only here. The base image has its own stage because Dependabot does not
+# update ARG defaults. To build on another image, pass `--build-arg BASE=IMAGE`.
 FROM python:3.13-slim-trixie AS default-base
 
 # This stage provides the build tools. Neither they nor pip's cache end up in the final images.

@@ -1,5 +1,5 @@
 name: Attest
-description: Writes an artifact's software bill of materials (SBOM) to dist, and signs it and the artifact's provenance.
+description: Writes an artifact's software bill of materials (SBOM) to dist, and signs the SBOM and the provenance.
 
 inputs:
   name:
