@@ -65,6 +65,7 @@ MEASUREMENTS: Final = (
     Measurement("Latency added by the proxy", "proxy", "time added"),
     Measurement("Latency added by the Nacos relay, configuration read", "nacos_relay", "read: added at p50"),
     Measurement("Latency added by the Nacos relay, instance push", "nacos_relay", "push: added at p50"),
+    Measurement("DNS queries to the sidecar, 10 instances", "dns_queries", "A queries"),
     Measurement("Longest pause, 190,000 instances", "pauses", "all phases"),
     Measurement("Registry CPU, 10,000 idle sessions", "sessions", "10,000 sessions: share of a core"),
     Measurement("Registry memory, idle", "memory", "registry, idle"),
