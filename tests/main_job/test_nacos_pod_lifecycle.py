@@ -225,6 +225,9 @@ async def test_drained_instance_receives_no_calls_at_the_protection_threshold(sc
     await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
     assert await scene.call_hook("wait") == "acknowledged"
     assert await scene.offered() == find_eligible_ports() == [OTHER_PORT]
+    # The pod has two instances, whose changes can arrive in separate pushes. The drain waits for both.
+    while ports(await caller.pushed()) == [OTHER_PORT]:
+        pass
     # The application is never stopped, so it returns to service after the grace period.
     await servers.until(lambda: find_eligible_ports() == [OTHER_PORT, application.port], 60)
 
@@ -295,6 +298,9 @@ async def test_linger_that_exceeds_the_grace_period_keeps_the_instance_out_of_se
     await caller.subscribe()
     drain = asyncio.create_task(scene.call_hook("wait"))
     assert ports(await caller.pushed()) == [OTHER_PORT]
+    # The pod has two instances, whose changes can arrive in separate pushes. The drain waits for both.
+    while ports(await caller.pushed()) == [OTHER_PORT]:
+        pass
     # The application is never stopped, so it returns to service, but only after the drain has ended.
     await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
     assert drain.result() == "acknowledged"
