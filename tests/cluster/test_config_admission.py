@@ -86,6 +86,7 @@ def wait_for_gauge(release, expected):
     wait_until(matches, what=f"the gauge is {expected}", seconds=90, every=1)
 
 
+@pytest.mark.thorough
 def test_only_pods_that_need_files_wait_for_the_webhook(release, stage, kubectl, namespace):
     stage.apply(make_pod(CONFIGS, "existing", schedulingGates=[{"name": "example.com/test"}]))
     template = {

@@ -349,6 +349,7 @@ async def test_a_sidecar_outside_the_cluster_can_use_only_the_services_in_its_ro
     assert [each["ip"] for each in json.loads(registry.call("GET", "/services/orders"))["instances"]] == [ip]
 
 
+@pytest.mark.thorough
 def test_pods_behind_a_mesh_proxy_start_and_drain(registry, stage, kubectl):
     """The only route to the registry is a native sidecar that is listed after a reader of the files."""
     registry.call("PUT", f"/configs/{stage.namespace}.yaml", "v: 1\n")

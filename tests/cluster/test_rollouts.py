@@ -155,6 +155,7 @@ def test_pods_that_connect_from_one_address_are_selected_and_judged_separately(f
     assert len(wait_until(fleet.list_restarted, what="the application crashes", seconds=60)) == 1
 
 
+@pytest.mark.thorough
 async def test_pods_without_instances_are_judged_by_kubernetes_and_ctrl_c_reaches_the_command(fleet, cluster):
     fleet.publish("pool: 1")
     fleet.deploy(3, registers=False)
