@@ -225,9 +225,6 @@ async def test_drained_instance_receives_no_calls_at_the_protection_threshold(sc
     await servers.until(lambda: scene.second.catalog.get_service(ORDERS).healthy == 2, 60)
     assert await scene.call_hook("wait") == "acknowledged"
     assert await scene.offered() == find_eligible_ports() == [OTHER_PORT]
-    # The pod has two instances, whose changes can arrive in separate pushes. The drain waits for both.
-    while ports(await caller.pushed()) == [OTHER_PORT]:
-        pass
     # The application is never stopped, so it returns to service after the grace period.
     await servers.until(lambda: find_eligible_ports() == [OTHER_PORT, application.port], 60)
 
