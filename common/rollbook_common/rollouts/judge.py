@@ -115,6 +115,7 @@ class RolloutJudge:
         self._draining: set[str] = set()
         """The targets whose remaining clients may belong to a terminating pod."""
         self._checked_at: float | None = None
+        self._requested_at = -math.inf
         self._replicas: tuple[float, list[int]] | None = None
         self._moving_until = -math.inf
         self._is_fix = False
@@ -202,6 +203,7 @@ class RolloutJudge:
 
         ``delay`` is the time that the caller has deliberately waited since the previous list.
         """
+        self._requested_at = now if self._checked_at is None else self._checked_at + delay
         elapsed, is_complete = self._note_coverage(found, now, MAX_GAP + delay)
         groups = group_by_target(found.clients)
         self._draining.intersection_update(groups)
@@ -317,7 +319,7 @@ class RolloutJudge:
             watched.well_since = None
         # The first failure is never cleared, so a client that recovers still stops the rollout.
         if watched.failure is None:
-            reason = watched.find_failure(clients, now)
+            reason = watched.find_failure(clients, self._requested_at, now)
             if not reason:
                 return
             watched.failure = now, reason

@@ -24,6 +24,7 @@ NOT_RECOVERED: Final = "it has not become healthy with the new content"
 UNREPORTED: Final = "its health is no longer reported; check that the operator is running"
 
 _FAILED_STATES: Final = (WRITE_FAILED, RELOAD_FAILED)
+_CLOCK_TOLERANCE: Final = 0.005
 
 
 def is_down(client: ListeningClient) -> bool:
@@ -55,6 +56,10 @@ def _count_restarts(clients: list[ListeningClient]) -> int | None:
     return max((client.restarts for client in clients if client.restarts is not None), default=None)
 
 
+def _find_failure_age(clients: list[ListeningClient]) -> float:
+    return min((c.failed_ago for c in clients if c.failed_ago is not None), default=math.inf)
+
+
 @dataclasses.dataclass
 class WatchedClient:
     """What worked at the time ``since``, and what has been seen since then.
@@ -67,6 +72,7 @@ class WatchedClient:
         check_time: The seconds that the client's health check needs to detect a failure.
         troubled: The names of the clients that were already failing.
         was_unhealthy: Whether something was already unhealthy, so that further failures prove nothing.
+        earlier_failure: The latest time at which the last failure before ``since`` can have happened.
         must_recover: Whether the step waits for the client even if it is not healthy yet.
         is_optional: Whether the step can pass without waiting for the client.
         was_moved: Whether a registry replica has stopped or started, which may have disconnected the client.
@@ -89,6 +95,7 @@ class WatchedClient:
     check_time: float = 0.0
     troubled: Counter[str] = dataclasses.field(default_factory=Counter)
     was_unhealthy: bool = False
+    earlier_failure: float = -math.inf
     must_recover: bool = False
     is_optional: bool = False
     was_moved: bool = False
@@ -102,7 +109,7 @@ class WatchedClient:
 
     def expect(self, clients: list[ListeningClient], now: float) -> None:
         """Require from now on that everything that currently works keeps working."""
-        self.since = now
+        self.since, self.earlier_failure = now, now - _find_failure_age(clients)
         self.clients = sum(map(is_working, clients))
         self.instances = _count_instances(clients)
         self.troubled = Counter(c.name for c in clients if is_failing(c))
@@ -129,8 +136,11 @@ class WatchedClient:
             self.restarts = restarts  # The operator may report the pod only after it was selected.
         return restarts is not None and self.restarts is not None and restarts > self.restarts
 
-    def find_failure(self, clients: list[ListeningClient], now: float) -> str:
-        """Return the reason why the client has failed, or an empty string."""
+    def find_failure(self, clients: list[ListeningClient], requested_at: float, now: float) -> str:
+        """Return the reason why the client has failed, or an empty string.
+
+        The registry has compiled the list at an unknown time between ``requested_at`` and ``now``.
+        """
         # One disconnect per connection only restarts the pause. Further disconnects suggest a crash loop,
         # which is not blamed on the content if the client was already down.
         was_down = self.was_unhealthy and not self.clients
@@ -143,14 +153,14 @@ class WatchedClient:
         for client in failing:
             if client.name in newly_failing:
                 return f"{describe_state(client.state, client.md5)}: {client.reason}".removesuffix(": ")
-        if not self._has_turned_unhealthy(clients, now):
+        if not self._has_turned_unhealthy(clients, requested_at, now):
             return ""
         if not self.instances and _count_restarts(clients) is not None:
             return "its pod became unready"
         is_own = self.evidence == HEALTH_EVIDENCE
         return f"{'its instance' if is_own else 'an instance at its address'} turned unhealthy"
 
-    def _has_turned_unhealthy(self, clients: list[ListeningClient], now: float) -> bool:
+    def _has_turned_unhealthy(self, clients: list[ListeningClient], requested_at: float, now: float) -> bool:
         if self.was_unhealthy:
             # The health status was already bad, so only the loss of a healthy instance is evidence. A missing
             # client lowers that count too, so the comparison waits until all clients are connected.
@@ -159,8 +169,9 @@ class WatchedClient:
         if any(client.health == UNHEALTHY for client in clients):
             return True
         # A client can fail and recover between two lists, so also check the time of its last failure.
-        failed_ago = min((c.failed_ago for c in clients if c.failed_ago is not None), default=math.inf)
-        return now - failed_ago > self.since
+        # A slow response makes a failure appear more recent, so it must also differ from the earlier one.
+        age = _find_failure_age(clients)
+        return now - age > self.since and requested_at - age > self.earlier_failure + _CLOCK_TOLERANCE
 
     def find_delay(self, clients: list[ListeningClient], md5: str) -> str:
         """Return the reason why the step must still wait for this client, or an empty string."""

@@ -196,6 +196,16 @@ def test_a_disconnect_restarts_the_pause():
     assert ended >= 10 + PAUSE
 
 
+@pytest.mark.parametrize("fails_again", [False, True])
+def test_a_slow_response_does_not_turn_an_earlier_failure_into_a_new_one(fails_again):
+    app = App("instance", 0, "ip", crashes=((-0.2, 0.1),) + ((0.1, 0.1),) * fails_again, selected_at=0)
+    judge, found = RolloutJudge("new", RolloutOptions(pause=PAUSE, timeout=TIMEOUT)), make_list([app], 0)
+    judge.check(found, 0)
+    judge.begin_step(found, [app.id], 100, 0)
+    judge.check(make_list([app], 0.5), 2, delay=0.5)
+    assert (judge.watched[app.id].failure is not None) == fails_again
+
+
 def test_healthy_stretches_are_not_added_up():
     with pytest.raises(RolloutError, match="disconnected 2 times"):
         roll_out_steadily([App("nacos", 0, "ip", crashes=tuple((11 * n + 10, 1) for n in range(6)))])
