@@ -30,7 +30,7 @@ from rollbook_operator.configs.config_map_sync import ConfigPublisher
 from rollbook_operator.configs.delivery_events import DeliveryEvents
 from rollbook_operator.configs.map_rollout import PodKnowledge
 from rollbook_operator.configs.watch import ConfigMapWatch, fetch_config_map
-from rollbook_operator.core.resource_kinds import ResourceKind
+from rollbook_operator.core.resource_kinds import ResourceKind, ResourceName
 from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.custom_resources.controller import ResourceController
 from rollbook_operator.custom_resources.tracker import ResourceTracker
@@ -260,6 +260,7 @@ class OperatorApp:
             interval=interval,
             pods_counted=lambda: reconciler.complete,
             namespace_rules=rules,
+            splits_map=ResourceName(namespace, chosen.saved_splits_map) if chosen.saved_splits_map else None,
         )
         trackers = {
             kind: ResourceTracker(kind, kube, resource_controller, metrics, interval=interval)

@@ -48,6 +48,11 @@ class OperatorSettings:
         "CA certificates used to verify the registry at rollbooks:// addresses, given as a PEM file or as "
         "inline PEM. A file is reloaded when it changes. Defaults to the system's trusted CAs.",
     )
+    saved_splits_map: str = setting(
+        "",
+        "Name of an existing ConfigMap in the operator's namespace, in which it saves the traffic splits of "
+        "ServicePolicies for the registry's --saved-splits-file.",
+    )
     ca_secret: str = setting(
         "",
         "Name of the registry's TLS Secret in the operator's namespace. If set, the operator delivers the "
@@ -174,6 +179,8 @@ class OperatorSettings:
                 raise bad_value("--endpoint-slices-networks", network, accepted) from None
 
     def _check_ca_delivery(self) -> None:
+        if self.saved_splits_map:
+            check_object_name("--saved-splits-map", self.saved_splits_map)
         if not self.ca_secret_key:
             raise missing_value("--ca-secret-key", "a key of the Secret, such as ca.crt")
         if self.ca_secret:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 
 import pytest
@@ -96,3 +97,36 @@ async def test_a_split_that_nobody_applies_again_expires_with_the_initial_sync(l
     await register(registry, CANARY, "v2")
     await registry.wait_for_log_event("settled")
     await caller.wait_for_picks(CANARY, ADDED)
+
+
+async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_operator(launcher, tmp_path):
+    kube, mounted = launcher.kube, tmp_path / "splits.json"
+    path = "/api/v1/namespaces/rollbook/configmaps/splits"
+
+    async def read_map():
+        return kube.objects[path].get("data", {}).get("splits.json", "")
+
+    kube.objects[path] = {"metadata": {"name": "splits"}}
+    kube.failures["PATCH", path] = [500]
+    kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
+    put_policy(launcher, 0)
+    old = await launcher.registry()
+    operator = await launcher.operator(old, "--saved-splits-map=splits")
+    await until(read_map, lambda seen: "version=v2" in seen, "the saved split")
+    await operator.end()
+
+    mounted.write_text(await read_map())
+    new = await launcher.replace_registry(old, f"--saved-splits-file={mounted}")
+    await register(new, STABLE, "v1")
+    await register(new, CANARY, "v2")
+    _, listed = await new.get("/nacos/v1/ns/instance/list?serviceName=orders")
+    assert [host["port"] for host in json.loads(listed)["hosts"]] == [STABLE]
+    caller = PickingCaller(launcher, await launcher.sidecar(new))
+    await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
+    assert await caller.pick_ports() == {STABLE}
+
+    kube.custom.delete(POLICIES, "orders")
+    await launcher.operator(new, "--saved-splits-map=splits")
+    await until(read_map, lambda seen: seen == "[]", "the removal of the split")
+    mounted.write_text(await read_map())
+    await caller.wait_for_picks(STABLE, CANARY)

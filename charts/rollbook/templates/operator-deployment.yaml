@@ -61,10 +61,12 @@ spec:
             {{- include "rollbook.commandLineEnv" . | nindent 12 }}
             - name: ROLLBOOK_TOKEN_FILE
               value: /var/run/secrets/rollbook/token
+            # The following settings are variables because an older operator image would reject unknown flags.
+            - name: ROLLBOOK_SAVED_SPLITS_MAP
+              value: {{ include "rollbook.fullname" . }}-saved-splits
             {{- if include "rollbook.tlsAuthority" . }}
             - name: ROLLBOOK_REGISTRY_CA
               value: /etc/rollbook/tls/ca.crt
-            # These are variables because an older operator image would reject unknown flags.
             - name: ROLLBOOK_CA_SECRET
               value: {{ include "rollbook.tlsSecret" . | quote }}
             - name: ROLLBOOK_CA_SECRET_KEY

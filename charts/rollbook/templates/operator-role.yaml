@@ -16,6 +16,10 @@ rules:
     resources: ["leases"]
     resourceNames: ["{{ include "rollbook.fullname" . }}-operator"]
     verbs: ["get", "update"]
+  - apiGroups: [""]
+    resources: ["configmaps"]
+    resourceNames: ["{{ include "rollbook.fullname" . }}-saved-splits"]
+    verbs: ["patch"]
   {{- if include "rollbook.tlsAuthority" . }}
   # The operator watches the registry's CAs, and stores the ones that clients should trust.
   - apiGroups: [""]

@@ -148,6 +148,8 @@ spec:
           env:
             - name: ROLLBOOK_DATA_DIR
               value: /var/lib/rollbook
+            - name: ROLLBOOK_SAVED_SPLITS_FILE
+              value: /etc/rollbook/saved-splits/splits.json
             {{- if .Values.store.etcd.moved }}
             - name: ROLLBOOK_STORE_MOVED
               value: "true"
@@ -285,11 +287,17 @@ spec:
             {{- if eq $backups "registry" }}
             {{- include "rollbook.backupMount" . | nindent 12 }}
             {{- end }}
+            - name: saved-splits
+              mountPath: /etc/rollbook/saved-splits
+              readOnly: true
             {{- with .Values.registry.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or (not .Values.registry.persistence.enabled) (include "rollbook.tlsSecret" .) .Values.registry.nacos.adminPassword.existingSecret $oidc.issuer $notifications.existingSecret $keys $replicated $backups .Values.registry.extraVolumes }}
       volumes:
+        - name: saved-splits
+          configMap:
+            name: {{ include "rollbook.fullname" . }}-saved-splits
+            optional: true
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
           emptyDir:
@@ -340,7 +348,6 @@ spec:
         {{- with .Values.registry.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- end }}
   {{- if .Values.registry.persistence.enabled }}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: {{ .Values.registry.persistence.whenDeleted }}

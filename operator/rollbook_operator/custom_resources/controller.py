@@ -20,8 +20,9 @@ import structlog
 
 from rollbook import events
 from rollbook.model.identifiers import format_url_host
-from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, MERGE_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.saved_splits import SPLITS_KEY, encode_splits
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
@@ -103,6 +104,7 @@ class ResourceController:
     Args:
         interval: seconds between full reconciliations, which run even if nothing has changed.
         pods_counted: returns whether every pod has been evaluated at least once.
+        splits_map: the ConfigMap in which to save the traffic splits.
     """
 
     def __init__(
@@ -118,7 +120,10 @@ class ResourceController:
         interval: float,
         pods_counted: Callable[[], bool],
         namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
+        splits_map: ResourceName | None = None,
     ) -> None:
+        self._splits_map = splits_map
+        self._saved_splits = ""
         self._kube = kube
         self._client = client
         self._event_recorder = event_recorder
@@ -284,6 +289,7 @@ class ResourceController:
                 compared_at = time.monotonic()
                 self._record_reconciler.mark_stale()
                 self._written_statuses.clear()
+                self._saved_splits = ""
             try:
                 await self._recheck_pods()
                 is_done = await self._reconcile_once()
@@ -338,6 +344,7 @@ class ResourceController:
             reconciler.defer_writes(resources, self._outage.reason)
         if reconciler.last_error is not None and reconciler.last_error.code == EPOCH_SUPERSEDED:
             return False  # Another operator has taken over and now writes the statuses.
+        are_splits_saved = reconciler.last_error is None and await self._save_splits()
         external = reconciler.external.claims
         self._update_subscriptions(
             {external.desired[ref].entry.service_key for ref in external.keys_by_resource.values()}
@@ -350,7 +357,28 @@ class ResourceController:
         ]
         self._update_resource_metrics(updates)
         await self._write_changed_statuses(updates)
-        return pods_counted and reconciler.last_error is None
+        return pods_counted and are_splits_saved
+
+    async def _save_splits(self) -> bool:
+        """Save the splits that the registry has accepted. Return ``False`` if this needs to be retried."""
+        if self._splits_map is None or ResourceKind.POLICY not in self._complete_kinds:
+            return True
+        splits = encode_splits(self._record_reconciler.policies.records)
+        if splits != self._saved_splits:
+            path = f"/api/v1/namespaces/{self._splits_map.namespace}/configmaps/{self._splits_map.name}"
+            self._saved_splits = ""  # A request that times out may still be applied.
+            try:
+                await self._kube.request(
+                    "PATCH", path, body={"data": {SPLITS_KEY: splits}}, content_type=MERGE_PATCH
+                )
+            except retry.API_ERRORS as error:
+                log.warning(
+                    "splits_not_saved", config_map=str(self._splits_map), error=str(error) or repr(error)
+                )
+                self._metrics.retries.labels("resources").inc()
+                return False
+            self._saved_splits = splits
+        return True
 
     # --- statuses --------------------------------------------------------------------------------------
 

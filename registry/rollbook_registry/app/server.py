@@ -27,6 +27,7 @@ from rollbook_registry.auth.audit import forward_audit_events
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
 from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
+from rollbook_registry.discovery.saved_splits import use_saved_splits
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
 from rollbook_registry.discovery.subscriptions.subscriptions import UdpSource
 from rollbook_registry.discovery.udp_socket import UdpPushSocket
@@ -267,6 +268,7 @@ class RegistryServer(RegistryComponents):
         await self._follow_encryption_keys()
         self.record_sync.start()
         self._stack.push_async_callback(self.record_sync.close)
+        await self._stack.enter_async_context(use_saved_splits(self.registry))
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self.record_store))
         await self._stack.enter_async_context(serve_summary_socket(self.record_store, settings.data_dir))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from pathlib import Path
 
 from rollbook_common.settings.declarations import setting
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
@@ -55,6 +56,11 @@ class DiscoverySettings(SettingsGroup):
         formula="Allow for the longest expected operator outage, such as an upgrade, a node failure, or a "
         "slow image pull.",
         danger="If the operator is down for longer, all pods without a sidecar are removed at the same time.",
+    )
+    saved_splits_file: Path | None = setting(
+        None,
+        "File from the operator's --saved-splits-map. A registry that starts without its records applies the "
+        "traffic splits in this file until the operator has restored them.",
     )
     nacos_reconnection: float = setting(
         ExpiryTimings.reconnection_grace,

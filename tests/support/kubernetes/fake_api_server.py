@@ -283,6 +283,8 @@ class FakeKube:
             if body["metadata"].get("resourceVersion") != old["metadata"]["resourceVersion"]:
                 return self._status(409, "Conflict", path)
             return self._store(path, body, 200)
+        if request.method == "PATCH" and "/configmaps/" in path:
+            return self._store(path, old | {"data": old.get("data", {}) | body["data"]}, 200)
         if request.method == "PATCH":
             assert request.content_type == "application/strategic-merge-patch+json"
             new = copy.deepcopy(old)

@@ -68,9 +68,17 @@ class RecordCommands:
 
     def confirm_missing_settings(self, key: ServiceKey, now: float) -> None:
         """Tell subscribers to drop the settings that they have retained for a service that has none."""
-        was_unknown = self._durable_records.subscriber_settings(key).is_unknown
+        before = self._durable_records.subscriber_settings(key)
         self._durable_records.remember_deleted_settings(key)
-        if was_unknown:
+        if self._durable_records.subscriber_settings(key) != before:
+            self._instance_lists.publish_settings(key, now)
+
+    def replace_saved_splits(self, splits: dict[ServiceKey, ServiceSettings], now: float) -> None:
+        records = self._durable_records
+        for key in records.saved_splits.keys() - splits.keys():
+            self.confirm_missing_settings(key, now)
+        for key in splits.keys() - records.saved_splits.keys() - records.service_settings.keys():
+            records.saved_splits[key] = splits[key]
             self._instance_lists.publish_settings(key, now)
 
     def _apply_override(self, ref: EntryRef, override: Override | None) -> None:
@@ -132,6 +140,7 @@ class RecordCommands:
         )
         if settings is not None:
             self._durable_records.service_settings[key] = settings
+            self._durable_records.saved_splits.pop(key, None)
             # A service that has settings exists even if it has no instances.
             self._instance_lists.ensure_service(key, now)
         else:

@@ -56,10 +56,13 @@ class DurableRecords:
         """Total size of the metadata of all overrides, in bytes."""
         self.may_have_lost_settings = False
         """True during the initial sync of a registry that started without its records."""
+        self.saved_splits: dict[ServiceKey, ServiceSettings] = {}
+        """The operator's copy of settings that the registry has lost. Only callers see them."""
         self._deleted_settings: set[ServiceKey] = set()
 
     def remember_deleted_settings(self, service: ServiceKey) -> None:
         """Record that a service's settings are missing because they were deleted, rather than lost."""
+        self.saved_splits.pop(service, None)
         if self.may_have_lost_settings:
             self._deleted_settings.add(service)
 
@@ -103,7 +106,7 @@ class DurableRecords:
         return self.subscriber_settings(service).protect_threshold
 
     def subscriber_settings(self, service: ServiceKey) -> SubscriberSettings:
-        settings = self.service_settings.get(service)
+        settings = self.service_settings.get(service) or self.saved_splits.get(service)
         if settings is None:
             if self.may_have_lost_settings and service not in self._deleted_settings:
                 return _UNKNOWN_SUBSCRIBER_SETTINGS

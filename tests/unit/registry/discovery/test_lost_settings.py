@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
@@ -88,3 +90,43 @@ async def test_settings_stay_unknown_if_an_empty_registry_restarts_with_its_inst
         await registry.request("POST", "/services/orders/instances", json={"ip": "127.0.0.1", "port": 80})
     async with starter(tmp_path) as start:
         assert await is_unknown(await start())
+
+
+@pytest.fixture
+def saved_splits(tmp_path):
+    path = tmp_path / "splits.json"
+    settings = {"balancing": {"split": [{"selector": "version=v2", "percent": 0}]}}
+    path.write_text(json.dumps([[["public", "DEFAULT_GROUP", "orders"], settings]]))
+    return path
+
+
+async def has_split(registry):
+    _, snapshot = await subscribe(registry)
+    return bool(snapshot.balancing.split)
+
+
+@pytest.mark.parametrize(("method", "body"), [("PUT", {}), ("DELETE", None)])
+async def test_a_saved_split_outlasts_the_initial_sync_but_not_a_write(tmp_path, saved_splits, method, body):
+    async with starter(tmp_path) as start:
+        registry = await start(saved_splits_file=saved_splits)
+        await register(registry)
+        registry.core.complete_initial_sync()
+        assert await has_split(registry)
+        await registry.request(method, SETTINGS, json=body)
+        assert not await has_split(registry)
+
+
+async def test_a_registry_that_kept_its_data_ignores_saved_splits(tmp_path, saved_splits):
+    async with starter(tmp_path) as start:
+        await (await start()).request("PUT", "/services/stock/settings", json={"protect_threshold": 0.5})
+    async with starter(tmp_path) as start:
+        assert not await has_split(await start(saved_splits_file=saved_splits))
+
+
+@pytest.mark.parametrize("content", [None, b"{", b'[[["\xff"]]]', b"[1]"])
+async def test_missing_or_damaged_saved_splits_do_not_stop_the_registry(tmp_path, content):
+    path = tmp_path / "splits.json"
+    if content:
+        path.write_bytes(content)
+    async with starter(tmp_path) as start:
+        assert await is_unknown(await start(saved_splits_file=path))

@@ -1,0 +1,30 @@
+"""The format in which the operator saves the ServicePolicies that declare a traffic split.
+
+The registry mounts the ConfigMap that holds them, so it knows the splits even if it starts without its
+records. Otherwise, a canary would receive a full share until the operator had applied its policy again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from rollbook.model.identifiers import ServiceKey
+from rollbook.model.records import RESOURCE_METADATA_KEY, ServiceSettings
+
+SPLITS_KEY: Final = "splits.json"
+
+
+def encode_splits(records: dict[ServiceKey, ServiceSettings]) -> str:
+    """Encode the settings that callers need, for each service whose policy declares a split."""
+    splits = [
+        (key, ServiceSettings(protect_threshold=s.protect_threshold, balancing=s.balancing, proxy=s.proxy))
+        for key, s in sorted(records.items())
+        if RESOURCE_METADATA_KEY in s.metadata and s.balancing and s.balancing.split
+    ]
+    return msgspec.json.encode(splits).decode()
+
+
+def decode_splits(data: bytes) -> dict[ServiceKey, ServiceSettings]:
+    return dict(msgspec.json.decode(data, type=list[tuple[ServiceKey, ServiceSettings]]))
