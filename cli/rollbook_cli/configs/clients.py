@@ -44,12 +44,15 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
 
     Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
     mounts the configuration is up to date once it has written the file and reloaded the application. Exits
-    with 1 if any client is not up to date, or if a replica did not report its clients.
+    with 1 if any client is not up to date, if a replica did not report its clients, or if clients are
+    watching a configuration that does not exist. A deletion that has reached all clients is a success.
     """
     result, text = await fetch_client_report(api, data_id)
     print_result(output, result, lambda: text)
     if result["delivered"] < result["total"] or result["silent_replicas"]:
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
+    if result["missing"]:
+        raise click.exceptions.Exit(exit_codes.NOT_FOUND)
 
 
 async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, Any], str]:
@@ -80,14 +83,21 @@ async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, A
         if found.total
         else f"No clients are watching {data_id}."
     )
-    if found.total and delivered == found.total and not any(client.md5 for client in found.clients):
-        # This is expected after a deletion, but it more often means that clients use the wrong namespace.
+    has_content = found.md5 or any(version.total for version in found.versions if version.gray != FORMAL)
+    # A deletion has a version number, which distinguishes it from a configuration that was never published.
+    is_missing = found.total > 0 and not has_content and not found.version
+    if is_missing:
+        verb = "is" if found.total == 1 else "are"
         waiting = format_count(found.total, "client")
         verdict = f"{data_id} does not exist in this namespace and group, and {waiting} {verb} watching it."
+    elif found.total and not has_content:
+        reached = f"{delivered:,} of {format_count(found.total, 'client')}"
+        verdict = f"{data_id} was deleted, and the deletion has reached {reached}."
     for warning in describe_kept_clients(found, make_key(api, data_id)):
         verdict += f"\nThe {warning}."
     result = select_fields(found, "total", "current", "silent_replicas") | {
         "delivered": delivered,
+        "missing": is_missing,
         "clients": [select_fields(c, *_PRINTED_FIELDS) for c in found.clients],
     }
     table = format_table(rows, width=0 if has_reasons else None)  # never cut off a reason

@@ -37,7 +37,7 @@ from rollbook_cli.connection.api_client import (
     parse_at_option,
     read_token_expiry,
 )
-from rollbook_cli.connection.connection_errors import explain_session_errors
+from rollbook_cli.connection.connection_errors import LOG_IN, explain_session_errors
 from rollbook_cli.connection.server_choice import LOCAL_REGISTRY, LOCAL_SIDECAR
 from rollbook_cli.diagnose.diff_and_drift import open_kubernetes_client
 from rollbook_cli.diagnose.doctor_backups import check_backup_keys, check_backups, check_records
@@ -58,7 +58,7 @@ from rollbook_cli.output.formats import JSON, TABLE, print_result
 from rollbook_cli.subcommand_base import CommandWithGlobalOptions
 from rollbook_common.api.bridge_report import BridgeReport
 from rollbook_common.api.cluster_view import ClusterView, MemberView
-from rollbook_common.api.config_delivery import describe_state, group_problems
+from rollbook_common.api.config_delivery import ConfigMismatches, describe_state, group_problems
 from rollbook_common.api.encryption import EncryptionStatus
 from rollbook_common.api.installation import InstallationReport
 from rollbook_common.api.nacos_clients import NacosClientReport
@@ -341,6 +341,7 @@ class _Server:
             self._check_outages,
             self._check_nacos_clients,
             self._check_deliveries,
+            self._check_mismatches,
             self._check_rollouts,
         ):
             async for finding in check():
@@ -482,10 +483,13 @@ class _Server:
                 f"Check {found.setting} (chart value {found.chart_value}). {found.advice}",
             )
         if report.missing_replicas:
-            missing = ", ".join(map(str, report.missing_replicas))
-            yield Finding("warning", subject, f"could not be checked on these replicas: {missing}")
+            yield _describe_silent_replicas(subject, report.missing_replicas)
         elif not report.rejections:
-            yield Finding("ok", subject, "no setting has caused a rejection recently")
+            detail = "no setting has caused a rejection recently"
+            if self._is_encrypted:
+                # These clients close the connection without sending a TLS alert.
+                detail += "; this check cannot detect Python clients that distrust the certificate"
+            yield Finding("ok", subject, detail)
 
     async def _check_outages(self) -> AsyncIterator[Finding]:
         """Report outages as warnings, because the exit status says whether the registry itself is usable."""
@@ -541,8 +545,35 @@ class _Server:
             )
         if (more := len(undelivered) - MAX_LISTED) > 0:
             yield Finding("warning", subject, f"{more} more not applied")
+        if report.silent_replicas:
+            yield _describe_silent_replicas(subject, report.silent_replicas)
         elif report.delivered and not undelivered:
             yield Finding("ok", subject, f"up to date in {format_count(len(report.delivered), 'pod')}")
+
+    async def _check_mismatches(self) -> AsyncIterator[Finding]:
+        subject = "watched configurations"
+        try:
+            report = await self._api.fetch_json("/config-mismatches", ConfigMismatches, scoped=False)
+        except click.ClickException as error:
+            # The route requires an administrator and configurations, and older registries do not have it.
+            expected = {"unauthenticated", "forbidden", "not_supported", "not_found"}
+            if not (isinstance(error, RefusedError) and error.code in expected):
+                yield Finding("warning", subject, f"could not be checked: {error.message}")
+            return
+        for found in report.mismatches[:MAX_LISTED]:
+            namespace, group, data_id = found.missing.split("/", 2)
+            config = shlex.join([data_id, "--namespace", namespace, "--group", group])
+            yield Finding(
+                "warning",
+                f"configuration {found.missing}",
+                f"clients are watching it, but it does not exist; {found.unwatched} exists and is unwatched",
+                "If the clients need that content, correct their namespace and group, or publish it where "
+                f"they expect it. Run `rollbook config clients {config}` to list them.",
+            )
+        if (more := len(report.mismatches) - MAX_LISTED) > 0:
+            yield Finding("warning", subject, f"{more} more may be in the wrong namespace or group")
+        if report.silent_replicas:
+            yield _describe_silent_replicas(subject, report.silent_replicas)
 
     async def _check_rollouts(self) -> AsyncIterator[Finding]:
         try:
@@ -579,13 +610,15 @@ class _Server:
         )
         if self._is_stored and not await _is_listening(self._host, self._session_port):
             return Finding("error", subject, "the port does not accept connections", advice)
-        causes = ["the connection timed out"]
-        with explain_session_errors(self._url, lambda cause, _: causes.append(cause)):
+        causes = [("the connection timed out", "")]
+        with explain_session_errors(self._url, lambda cause, step: causes.append((cause, step))):
             try:
                 async with self._make_client() as client, asyncio.timeout(CONNECT_TIMEOUT):
                     await client.wait_connected()
             except TimeoutError:
-                return Finding("error", subject, causes[-1], advice)
+                cause, step = causes[-1]
+                # A request for credentials shows that the port is correct.
+                return Finding("error", subject, cause, f"{LOG_IN}." if step == LOG_IN else advice)
         return Finding("ok", subject, "connected successfully")
 
     async def _check_udp(self) -> Finding:
@@ -676,6 +709,11 @@ def compare_versions(versions: dict[str, str]) -> Finding:
 
 def _parse_version(text: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", text)))
+
+
+def _describe_silent_replicas(subject: str, ordinals: list[int]) -> Finding:
+    replicas = ", ".join(map(str, ordinals))
+    return Finding("warning", subject, f"could not be checked on these replicas: {replicas}")
 
 
 def _describe_sidecar(url: str, health: _SidecarHealth) -> Finding:

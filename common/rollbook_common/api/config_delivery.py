@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
 from rollbook.model.configs import ConfigKey
 from rollbook.phrases import gettext_noop
 
@@ -35,6 +37,23 @@ class UndeliveredConfig(NamedTuple):
     reason: str
 
 
+class ConfigMismatch(msgspec.Struct, frozen=True, kw_only=True):
+    """A configuration that clients watch but that does not exist, and an unwatched one with its data ID.
+
+    Both have the form `NAMESPACE/GROUP/DATA_ID`.
+    """
+
+    missing: str
+    unwatched: str
+
+
+class ConfigMismatches(msgspec.Struct, frozen=True, kw_only=True):
+    """Up to 100 mismatches. `silent_replicas` did not respond, or are too old to report their clients."""
+
+    mismatches: list[ConfigMismatch] = []
+    silent_replicas: list[int] = []
+
+
 def group_problems(report: PodDeliveries) -> list[UndeliveredConfig]:
     """Group problems by configuration and state, starting with those that affect the most clients."""
     problems = report.other_problems + report.problems
@@ -50,4 +69,6 @@ def describe_state(state: str, md5: str) -> str:
     """Return the label that the console and the CLI show for a client that has confirmed ``md5``."""
     if state == OUTDATED:
         return gettext_noop("out of date") if md5 else gettext_noop("not received")
-    return gettext_noop("up to date") if state == DELIVERED else state.replace("_", " ")
+    if state == DELIVERED:
+        return gettext_noop("up to date") if md5 else gettext_noop("no configuration")
+    return state.replace("_", " ")

@@ -49,7 +49,7 @@ def make_replication(
         describe_listeners=parts.configs.describe_clients,
         describe_subscribers=registry.subscriptions.describe_subscribers,
         describe_client=parts.describe_client,
-        describe_deliveries=parts.configs.deliveries.describe_pods,
+        describe_deliveries=parts.configs.describe_deliveries,
         describe_pod_health=parts.configs.pod_health.describe_pods,
         describe_nacos_clients=parts.describe_nacos_clients,
         get_notification_failure=parts.get_notification_failure,

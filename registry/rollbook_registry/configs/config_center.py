@@ -8,7 +8,10 @@ because stale content could revert an application's settings.
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from rollbook.errors import Problem
 from rollbook_common.program.heap import trim_heap
@@ -16,7 +19,7 @@ from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
-from rollbook_registry.configs.core.delivery_status import Deliveries
+from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, Deliveries
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT
 from rollbook_registry.configs.core.listener_reports import describe_listeners, list_client_configs
 from rollbook_registry.configs.core.pod_health import PodHealthTable
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
+    from rollbook.model.config_responses import PodDeliveries
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
@@ -267,6 +271,11 @@ class ConfigCenter:
         clients = [*self.subscriptions.find_clients(key), *self.deliveries.find_rejected_clients(key)]
         disconnects = self.subscriptions.disconnects
         return describe_listeners(self.catalog, clients, key, limit=limit, disconnects=disconnects)
+
+    def describe_deliveries(self) -> PodDeliveries:
+        """Report on this replica's pods, and on the missing configurations that its clients watch."""
+        missing = [str(key) for key in islice(self.subscriptions.iter_missing_configs(), MAX_LISTED_PROBLEMS)]
+        return msgspec.structs.replace(self.deliveries.describe_pods(), missing_configs=missing)
 
     def list_client_configs(self, ip: str, limit: int) -> list[ListenedConfig]:
         """Return up to ``limit`` configurations that clients at ``ip`` watch through this replica."""

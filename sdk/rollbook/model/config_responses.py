@@ -270,7 +270,8 @@ class PodDeliveries(msgspec.Struct, frozen=True, kw_only=True):
 
     `problems` lists up to 1,000 pods per replica that have a failed or late delivery. `pending` lists the
     remaining pods that are not up to date. `silent_replicas` lists the replicas that did not respond.
-    `other_problems` is like `problems`, but for sidecars that are not identified as a pod.
+    `other_problems` is like `problems`, but for sidecars that are not identified as a pod. Only replicas
+    exchange `missing_configs`, which lists configurations that clients watch but that do not exist.
     """
 
     delivered: list[str] = []
@@ -278,3 +279,4 @@ class PodDeliveries(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[DeliveryProblem] = []
     other_problems: list[DeliveryProblem] = []
     silent_replicas: list[int] = []
+    missing_configs: list[str] | msgspec.UnsetType = msgspec.UNSET

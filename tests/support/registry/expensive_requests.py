@@ -165,7 +165,7 @@ http(["GET /{persistent-instances,definitions,overrides,settings,roles}", "GET /
 http("GET /openapi.json")
 http(["GET /installation"])
 http(["GET /outages", "DELETE /outages/{service}"])
-http("GET /config-deliveries")
+http(["GET /config-deliveries", "GET /config-mismatches"])
 http("GET /events", query={"limit": 200})
 http("GET /services", query={"size": 500, "page": 50})
 http(

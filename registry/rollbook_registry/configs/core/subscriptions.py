@@ -13,7 +13,7 @@ from rollbook_registry.configs.core.returning_long_polls import AnsweredPolls
 from rollbook_registry.configs.core.rollout_time import Rollouts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
@@ -214,6 +214,14 @@ class ConfigSubscriptions:
 
     def listeners_of(self, key: ConfigKey) -> list[ConfigListener]:
         return [listener for listener in self._listeners.get(key, ()) if listener.is_application]
+
+    def iter_missing_configs(self) -> Iterator[ConfigKey]:
+        """Yield the configurations that applications watch but that do not exist, newest watch first."""
+        for key, listeners in reversed(self._listeners.items()):
+            if self._catalog.exists(key) or key in self._catalog.unreadable:
+                continue
+            if any(listener.is_application for listener in listeners):
+                yield key
 
     def all_listeners(self) -> list[ConfigListener]:
         return list(dict.fromkeys(listener for key in self._listeners for listener in self.listeners_of(key)))

@@ -49,7 +49,12 @@ class ClientView(NamedTuple):
 
     @property
     def current_configs(self) -> int:
-        return sum(row.is_current for row in self.configs)
+        return sum(row.is_current for row in self.configs if row.client.md5)
+
+    @property
+    def expected_configs(self) -> int:
+        """The number of configurations to deliver. Spring also watches several that do not exist."""
+        return self.current_configs + sum(not row.is_current for row in self.configs)
 
 
 def build_client_view(

@@ -21,6 +21,7 @@ from rollbook.model.configs import compute_md5, make_config_key
 from rollbook_cli.commands import main
 from rollbook_cli.configs.diff import format_text_diff
 from rollbook_common.program.terminal_output import sanitize
+from rollbook_registry.configs.core.listener import ConfigListener
 from rollbook_registry.configs.core.records import GrayRule
 from rollbook_registry.configs.core.write_request import Author
 from rollbook_sidecar.app import Sidecar
@@ -262,8 +263,19 @@ async def test_clients_command_says_when_the_watched_configuration_does_not_exis
     await speaker.ask(protocol.SubscribeConfig(id=1, data_id="app.yaml"), protocol.Config)
     await speaker.say(protocol.AckConfig(data_id="app.yaml", md5=""))
     await speaker.ask(protocol.Ping(), protocol.Pong)
-    _, output, _ = await run("clients", "app.yaml")
+    status, output, _ = await run("clients", "app.yaml")
+    assert (status, b"no configuration" in output, b"up to date" in output) == (1, True, False)
     assert output.endswith(b"does not exist in this namespace and group, and 1 client is watching it.\n")
+
+
+async def test_clients_command_succeeds_once_a_deletion_has_reached_the_clients(registry, run):
+    await publish(registry, b"a: 1")
+    await run("delete", "app.yaml")
+    listener, key = ConfigListener(), make_config_key("app.yaml")
+    for md5, expected, reached in ((compute_md5(b"a: 1"), 1, 0), ("", 0, 1)):
+        registry.server.configs.subscriptions.subscribe(listener, key, md5)
+        status, output, _ = await run("clients", "app.yaml")
+        assert (status, f"deletion has reached {reached} of 1 client." in output.decode()) == (expected, True)
 
 
 async def test_clients_command_shows_which_clients_are_up_to_date(registry, run):

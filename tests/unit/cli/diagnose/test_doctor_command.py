@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import logging
 import time
+from unittest.mock import Mock
 
 import jwt
 import msgspec
@@ -17,10 +19,11 @@ from tests.support.network.certificates import Authority
 from tests.support.network.ports import free_port
 
 from rollbook import __version__
+from rollbook.net.websocket import WebSocketError
 from rollbook_bridge.settings import BridgeSettings
 from rollbook_bridge.status import BridgeStatus
 from rollbook_cli.commands import main
-from rollbook_cli.diagnose.doctor import _check_clock, compare_versions
+from rollbook_cli.diagnose.doctor import _check_clock, _Server, compare_versions
 from rollbook_sidecar.app import Sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
@@ -77,6 +80,20 @@ async def test_closed_ports_are_reported_with_advice(registry, caplog):
     assert "Check that the server is running" in next(iter(found.values()))["advice"]
 
 
+async def test_a_session_that_needs_credentials_is_not_blamed_on_the_port(monkeypatch, caplog):
+    def fail_to_connect():
+        try:
+            Mock(side_effect=WebSocketError("answered 401 Unauthorized", status=401))()
+        except WebSocketError as error:
+            logging.getLogger("rollbook.client").warning("cannot connect", extra={"is_connect_failure": True})
+            raise TimeoutError from error
+
+    caplog.set_level("WARNING", "rollbook.client")
+    server = _Server("127.0.0.1", Mock(), "", tls=True, session_port=None, grpc_port=None)
+    monkeypatch.setattr(server, "_make_client", fail_to_connect)
+    assert (await server._check_sessions()).advice.startswith("Provide credentials")
+
+
 async def test_certificates_and_tokens_are_checked(start, tmp_path):
     authority = Authority(tmp_path)
     registry = await start(**authority.settings())
@@ -93,6 +110,7 @@ async def test_certificates_and_tokens_are_checked(start, tmp_path):
     assert (status, "--registry-ca" in next(iter(found.values()))["advice"]) == (1, True)
     status, found = await doctor(*at, *ca_option)
     assert (status, found["sessions"]["level"]) == (0, "ok")
+    assert "cannot detect Python clients" in found["rejected clients"]["detail"]
     assert (found["certificate"]["level"], "expires in 10 days" in found["certificate"]["detail"]) == (
         "warning",
         True,

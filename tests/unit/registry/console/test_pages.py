@@ -136,7 +136,7 @@ async def test_client_page_shows_subscriptions_and_service_page_shows_callers(tm
         await speaker.ask(protocol.SubscribeConfig(id=2, data_id="app.yaml"), protocol.Config)
         await until(lambda: first.ports("web"))
         _, text, _ = await fetch(first, "/console/clients/127.0.0.1")
-        assert "1 of 1 configuration is up to date." in text
+        assert "None of these configurations exist for this client." in text
         for service in ("orders", "web"):
             assert f"/console/services/public/DEFAULT_GROUP/{service}" in text
         _, text, _ = await fetch(first, "/console/services/public/DEFAULT_GROUP/orders")

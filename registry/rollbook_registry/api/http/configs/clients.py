@@ -5,8 +5,12 @@ A replica tracks only its own clients, so the handlers query all replicas and me
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from rollbook.model.config_responses import (
     UNHEALTHY,
@@ -15,8 +19,9 @@ from rollbook.model.config_responses import (
     PodDeliveries,
     VersionClients,
 )
-from rollbook.model.configs import BETA, MAX_GRAY_IPS
-from rollbook_common.api.config_delivery import DELIVERED
+from rollbook.model.configs import BETA, MAX_GRAY_IPS, ConfigKey
+from rollbook_common.api.config_delivery import DELIVERED, ConfigMismatch, ConfigMismatches
+from rollbook_common.program.pacing import paced, select_paced
 from rollbook_registry.api.http.configs.client_evidence import add_evidence
 from rollbook_registry.api.http.configs.parameters_and_etags import (
     KEY_PARAMETERS,
@@ -36,7 +41,6 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from rollbook.model.configs import ConfigKey
     from rollbook_registry.api.http.declarations.api_request import ApiRequest
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.configs.config_center import ConfigCenter
@@ -47,6 +51,11 @@ if TYPE_CHECKING:
 
 REPLICA_TIMEOUT: Final = 2.0
 """How long to wait for reports from the other replicas, in seconds."""
+
+MAX_MISMATCHES: Final = 100
+
+_DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
+"""The group of Dubbo's metadata. Its data ID is the application's name, which Spring watches too."""
 
 
 CLIENTS_LISTED: Final = parameters.make_integer_parameter(
@@ -106,7 +115,65 @@ class ConfigClientsApi:
                 responses=(ResponseSpec(200, "The pods across all replicas.", type=PodDeliveries),),
                 requires_read_access=True,
             ),
+            Route(
+                "GET",
+                "/config-mismatches",
+                operation_id="config_mismatches",
+                handler=self.get_mismatches,
+                responses=(ResponseSpec(200, "The mismatches across all replicas.", type=ConfigMismatches),),
+                extra_error_codes=("store_unavailable", "not_supported"),
+                requires_read_access=True,
+            ),
         ]
+
+    async def get_mismatches(self, request: ApiRequest, _: ParameterValues) -> web.Response:
+        """List the configurations that clients may be watching in the wrong namespace or group.
+
+        Only the operator and administrators can use this route.
+        """
+        center, viewer = self._center, await request.authenticate()
+        check_is_administrator(viewer, "list configuration deliveries")
+        center.check_enabled()
+        await center.confirm_current()
+        reports = await collect_reports(
+            self._replication,
+            lambda others: others.ask_deliveries(timeout=REPLICA_TIMEOUT),
+            center.describe_deliveries,
+        )
+        silent: set[int] = set()
+        missing: dict[str, set[str]] = {}
+        for ordinal, report in reports.items():
+            if report is None or report.missing_configs is msgspec.UNSET:
+                silent.add(ordinal)
+                continue
+            async for name in paced(report.missing_configs):
+                key = ConfigKey(*name.split("/", 2))
+                if not center.catalog.exists(key) and center.access.can_read(viewer, key):
+                    missing.setdefault(key.data_id, set()).add(name)
+        if silent or not missing:
+            return make_json_response(ConfigMismatches(silent_replicas=sorted(silent)))
+
+        # Spring routinely watches data IDs that do not exist, so a missing configuration is suspicious only
+        # if its data ID exists elsewhere and no replica has a client for it there.
+        def is_candidate(key: ConfigKey) -> bool:
+            return (
+                key.data_id in missing
+                and center.catalog.exists(key)
+                and not _DUBBO_REVISION.fullmatch(key.group)
+                and not center.subscriptions.find_clients(key)
+                and center.access.can_read(viewer, key)
+            )
+
+        candidates = await select_paced(center.catalog.list_keys(), is_candidate, sort_key=str)
+        del candidates[MAX_MISMATCHES:]
+        responses = await asyncio.gather(*(self._collect_clients(key, 0) for key in candidates))
+        found: list[ConfigMismatch] = []
+        for key, clients in zip(candidates, responses, strict=True):
+            silent.update(ordinal for ordinal in clients if clients[ordinal] is None)
+            if all(report is not None and not report.counts for report in clients.values()):
+                names = sorted(missing[key.data_id])[: MAX_MISMATCHES - len(found)]
+                found += [ConfigMismatch(missing=name, unwatched=str(key)) for name in names]
+        return make_json_response(ConfigMismatches(mismatches=found, silent_replicas=sorted(silent)))
 
     async def get_deliveries(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the pods that mount configurations, and whether their applications have received them.
@@ -121,11 +188,7 @@ class ConfigClientsApi:
         key, size = build_config_key(values), values[CLIENTS_LISTED]
         await authorize_config_request(self._center, request, key, READ)
         await self._center.confirm_current()
-        reports = await collect_reports(
-            self._replication,
-            lambda others: others.ask_config_clients(key, limit=size, timeout=REPLICA_TIMEOUT),
-            lambda: self._center.describe_clients(key, size),
-        )
+        reports = await self._collect_clients(key, size)
         found, clients = self._summarize_reports(key, reports, size)
         beta = self._center.catalog.find_record(VersionKey(key, BETA))
         targets = beta.rule.targets if beta is not None and beta.rule is not None and size else ()
@@ -145,6 +208,13 @@ class ConfigClientsApi:
         found.terminated_ago = await add_evidence(clients, targets, self._registry, collect_pod_health)
         found.clients = [client for client, _ in clients if _is_listed(client)]
         return make_json_response(found)
+
+    async def _collect_clients(self, key: ConfigKey, size: int) -> dict[int, ListeningReport | None]:
+        return await collect_reports(
+            self._replication,
+            lambda others: others.ask_config_clients(key, limit=size, timeout=REPLICA_TIMEOUT),
+            lambda: self._center.describe_clients(key, size),
+        )
 
     def _summarize_reports(
         self, key: ConfigKey, reports: dict[int, ListeningReport | None], size: int
