@@ -232,6 +232,7 @@ def test_helm_lint_passes(helm, any_values, tmp_path):
 
 def test_defaults_install_all_components_under_their_documented_names(objects):
     assert {key for key in objects() if not key.startswith(("Role", "ClusterRole", "ServiceAccount"))} == {
+        "ConfigMap/rollbook-saved-splits",
         "CustomResourceDefinition/externalinstances.rollbook.io",
         "CustomResourceDefinition/servicepolicies.rollbook.io",
         "CustomResourceDefinition/serviceregistrations.rollbook.io",
@@ -798,7 +799,7 @@ def test_the_operator_may_use_its_configured_lease(objects):
     (container,) = found["Deployment/prod-rollbook-operator"]["spec"]["template"]["spec"]["containers"]
     assert "--lease-name=prod-rollbook-operator" in container["args"]
     named = [rule["resourceNames"] for rule in found["Role/prod-rollbook-operator"]["rules"][1:]]
-    assert named == [["prod-rollbook-operator"]]
+    assert named == [["prod-rollbook-operator"], ["prod-rollbook-saved-splits"]]
 
 
 def test_the_operators_token_has_the_registrys_audience(objects):

@@ -294,10 +294,6 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
-        - name: saved-splits
-          configMap:
-            name: {{ include "rollbook.fullname" . }}-saved-splits
-            optional: true
         {{- if not .Values.registry.persistence.enabled }}
         - name: data
           emptyDir:
@@ -345,6 +341,10 @@ spec:
         {{- if eq $backups "registry" }}
         {{- include "rollbook.backupVolume" . | nindent 8 }}
         {{- end }}
+        - name: saved-splits
+          configMap:
+            name: {{ include "rollbook.fullname" . }}-saved-splits
+            optional: true
         {{- with .Values.registry.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
