@@ -32,7 +32,14 @@ REJECTION_RETRY_INTERVAL: Final = 30.0
 """Rejected copies are offered again, because limits and permissions can change."""
 
 _REASONS: Final = {"forbidden": "forbidden", "limit_reached": "limit"}
-_HIDDEN: Final = "the copy was accepted but is not listed; check whether its address was taken offline there"
+_HIDDEN: Final = (
+    "the copy was accepted but is not listed; if its address was taken offline there, take the original "
+    "offline too, because it still receives traffic on its own side"
+)
+_PERSISTENT_SERVICE: Final = (
+    "this instance still receives traffic in Rollbook, but is offline or missing in the remote side's "
+    "persistent service; stop its traffic with `rollbook offline`, or enable or register it there"
+)
 _NOT_CONVERGING: Final = (
     f"the bridge stopped after {MAX_REPAIRS} attempts to correct this copy; check whether something else "
     f"changes it there, or whether a native instance at its address has the metadata key {ORIGIN_KEY}"
@@ -152,7 +159,10 @@ class Publication:
     def list_problems(self) -> Iterator[tuple[InstanceKey, str, str]]:
         """Yield the key, the reason, and an explanation for each copy that is not listed as published."""
         for key, (_, problem) in self._rejected.items():
-            yield key, name_reason(problem), problem.detail
+            detail = problem.detail
+            if "is persistent service" in detail:  # Nacos has no error code for this
+                detail = f"{_PERSISTENT_SERVICE} ({detail})"
+            yield key, name_reason(problem), detail
         for key in self._hidden:
             yield key, "hidden", _HIDDEN
         stuck = {key for key in self._drifting if self._count_repairs(key) >= MAX_REPAIRS}

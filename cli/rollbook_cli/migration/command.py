@@ -90,11 +90,11 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
 @click.option(
     "--gray-tags",
     multiple=True,
-    callback=_split_commas,
+    callback=lambda context, option, values: _split_commas(context, option, values) if values else None,
     metavar="TAGS",
     help="Comma-separated tags of gray releases to look for in every listed configuration. Nacos cannot "
-    "list tag "
-    "releases, and only the history of Nacos 2.5 or later reveals recent ones.",
+    "list tag releases, and only the history of Nacos 2.5 or later reveals recent ones. Earlier versions "
+    "require this flag; pass an empty value if you use no tags.",
 )
 @click.option(
     "--manifests",
@@ -121,7 +121,7 @@ async def show_migration_status(
     remote_ai_disabled: bool,
     namespaces: list[str],
     ignore_users: list[str],
-    gray_tags: list[str],
+    gray_tags: list[str] | None,
     manifests: bool,
     output: str,
 ) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-from typing import TYPE_CHECKING, Any
+import shlex
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from rollbook.errors import Problem, bad_value
-from rollbook.model import Instance
+from rollbook.model import Instance, ServiceList
 from rollbook.model.identifiers import (
     DEFAULT_NAMESPACE,
     NO_PORT,
@@ -18,6 +19,7 @@ from rollbook.model.identifiers import (
     format_instance_key,
     format_url_host,
 )
+from rollbook.net.http_client import service_url_path
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import (
     CheckSpec,
@@ -36,7 +38,7 @@ from rollbook_cli.migration.configs import ConfigComparison, name_of
 from rollbook_cli.migration.report import UNCHECKED, Report
 from rollbook_cli.output.formats import select_fields
 from rollbook_common.nacos_client.accounts import read_accounts
-from rollbook_common.nacos_client.copy_marks import MARK_KEYS, find_bridge_origin
+from rollbook_common.nacos_client.copy_marks import MARK_KEYS, find_bridge_origin, is_native
 from rollbook_common.nacos_client.instance_catalog import (
     NacosCluster,
     find_service_namespaces,
@@ -58,6 +60,9 @@ if TYPE_CHECKING:
     from rollbook_common.nacos_client.listings import RemoteNamespace
     from rollbook_common.nacos_client.remote_settings import RemoteAddress
 
+_FIRST_VERSION_WITH_GRAY_HISTORY: Final = (2, 5)
+_REPEAT_AFTER_MOVE: Final = "repeat that after the move for a pod or a new address"
+
 
 @dataclasses.dataclass(frozen=True)
 class NacosSettings:
@@ -74,7 +79,7 @@ async def compare_with_nacos(
     *,
     ignored_users: Collection[str],
     login: str,
-    gray_tags: Collection[str],
+    gray_tags: Collection[str] | None,
     is_ai_disabled: bool,
 ) -> Report:
     """Return the findings. ``local_names`` maps Nacos namespaces to Rollbook namespaces with other IDs."""
@@ -104,7 +109,7 @@ class _Comparison:
         self,
         nodes: list[NacosNode],
         local_names: Mapping[str, str],
-        tags: Collection[str],
+        tags: Collection[str] | None,
         *,
         is_ai_disabled: bool,
     ) -> None:
@@ -114,6 +119,12 @@ class _Comparison:
             self._present |= {record_id(r.record): r.record for r in await fetch_records(self._api, kind)}
         await clients.read(NacosNode(self._nacos.api, nodes[0].url), nodes)
         versions = newer_features.check_versions(clients.versions, report)
+        if tags is None and any(version < _FIRST_VERSION_WITH_GRAY_HISTORY for version in versions):
+            detail = (
+                "Nacos does not reveal tag releases before version 2.5; name their tags with --gray-tags, "
+                "or pass --gray-tags='' if you use none"
+            )
+            report.add("", "gray-release", "", UNCHECKED, detail=detail)
         # Clients can use a namespace that has never been created.
         configs = await self._search_configs()
         used = {
@@ -137,7 +148,7 @@ class _Comparison:
                 services = {*await self._nacos.list_services(name, allow_partial=False), *registered}
                 await map_in_parallel(self._compare_service, [*services], label="Comparing services")
             with report.checking(name, "configs"):
-                comparison = ConfigComparison(self._api, self._nacos, clients, report, tags)
+                comparison = ConfigComparison(self._api, self._nacos, clients, report, tags or ())
                 await comparison.run(name, [key for key in configs if key.namespace == name], versions)
             await newer_features.check_tables(
                 self._nacos.api, name, versions, report, is_ai_disabled=is_ai_disabled
@@ -201,19 +212,86 @@ class _Comparison:
                         self._compare_offline_instance(key, place, instance)
             if addresses := [_format_address(*address) for address in native - persistent]:
                 report.add(key.namespace, "service", name, "instances", addresses=addresses)
+            ephemeral = [i for i in instances if i.ephemeral and i.port != NO_PORT]
+            self._compare_weights(key, place, [i for i in ephemeral if not _is_bridge_copy(i)])
             self._compare_settings(key, place, service)
+            await self._compare_copies(key, place, [i for i in ephemeral if _is_bridge_copy(i)])
 
     def _compare_offline_instance(
         self, key: ServiceKey, place: dict[str, Any], instance: NacosInstance
     ) -> None:
         """Require an override, because the application would register in Rollbook as enabled."""
-        instance_key = format_instance_key(ip=instance.ip, port=instance.port, cluster=instance.cluster_name)
         try:
-            record = InstanceOverride(**place, instance=instance_key, enabled=False)
+            record = InstanceOverride(**place, instance=_format_key(instance), enabled=False)
         except ValueError:
             return  # Rollbook would reject the registration too
         address = _format_address(instance.ip, instance.port)
-        self._compare_record(record, key.namespace, "offline-instance", _name(key), address)
+        command = _format_command(place, record.instance, "--disabled", "--absent")
+        advice = f"to keep it offline, apply --manifests or run {command}; {_REPEAT_AFTER_MOVE}"
+        self._compare_record(record, key.namespace, "offline-instance", _name(key), address, advice=advice)
+
+    def _compare_weights(self, key: ServiceKey, place: dict[str, Any], native: list[NacosInstance]) -> None:
+        """Report the weights that a move may reset.
+
+        Nacos does not reveal whether a weight was edited or registered. The manifests omit these overrides,
+        because they would prevent applications from changing their own weights.
+        """
+        by_weight: dict[float, list[str]] = {}
+        for instance in native:
+            override = self._find_override(place, _format_key(instance))
+            if instance.weight != 1 and (override is None or override.weight != instance.weight):
+                by_weight.setdefault(instance.weight, []).append(_format_key(instance))
+        add = functools.partial(self._report.add, key.namespace, "instance-weight", _name(key))
+        for weight, keys in by_weight.items():
+            command = _format_command(place, "INSTANCE", f"--weight={weight}", "--absent")
+            detail = f"unless the application sets this weight itself, run {command}; {_REPEAT_AFTER_MOVE}"
+            add("missing", addresses=keys, detail=detail)
+
+    async def _compare_copies(
+        self, key: ServiceKey, place: dict[str, Any], copies: list[NacosInstance]
+    ) -> None:
+        """Report edits that apply only in Nacos, including those that an instance had before it moved."""
+        if not copies:
+            return
+        scope = {"namespace": place["namespace"], "group": key.group}
+        weights: dict[str, set[float]] = {}
+        for each in (await self._api.get(service_url_path(key.name), ServiceList, scope)).instances:
+            if each.enabled and is_native(each):
+                instance_key = format_instance_key(ip=each.ip, port=each.port, cluster=each.cluster)
+                weights.setdefault(instance_key, set()).add(each.weight)
+        add = functools.partial(self._report.add, key.namespace, "exported-instance", _name(key))
+        for copy in copies:
+            instance_key = _format_key(copy)
+            if instance_key not in weights:
+                continue
+            if not copy.enabled:
+                detail = _explain_offline(place, instance_key)
+            elif copy.weight not in weights[instance_key]:
+                command = _format_command(place, instance_key, f"--weight={copy.weight}")
+                detail = f"its weight was edited only in Nacos; run {command}, or undo the edit"
+            else:
+                continue
+            add("different", addresses=[_format_address(copy.ip, copy.port)], detail=detail)
+
+    def _find_override(self, place: dict[str, Any], instance_key: str) -> InstanceOverride | None:
+        try:
+            found = self._present.get(record_id(InstanceOverride(**place, instance=instance_key)))
+        except ValueError:
+            return None  # Rollbook does not accept this key
+        return found if isinstance(found, InstanceOverride) else None
+
+    def _describe_instance_differences(self, record: ExternalInstance, present: ExternalInstance) -> str:
+        """Compare a persistent instance as its callers see it, with any override applied."""
+        place = select_fields(present, "namespace", "group", "service")
+        instance_key = format_instance_key(ip=present.ip, port=present.port, cluster=present.cluster)
+        if override := self._find_override(place, instance_key):
+            values = select_fields(override, "enabled", "weight")
+            present = msgspec.structs.replace(present, **{k: v for k, v in values.items() if v is not None})
+        fields = _find_instance_differences(record, present)
+        detail = f"differs in {', '.join(fields)}" if fields else ""
+        if present.enabled and not record.enabled:
+            detail += f"; {_explain_offline(place, instance_key)}"
+        return detail
 
     def _compare_settings(self, key: ServiceKey, place: dict[str, Any], service: NacosService) -> None:
         clusters, unsupported = {}, []
@@ -236,7 +314,9 @@ class _Comparison:
         if record != ServicePolicy(**place):
             self._compare_record(record, key.namespace, "service-settings", _name(key))
 
-    def _compare_record(self, record: Record, namespace: str, kind: str, name: str, *addresses: str) -> None:
+    def _compare_record(
+        self, record: Record, namespace: str, kind: str, name: str, *addresses: str, advice: str = ""
+    ) -> None:
         """Report a record that Rollbook lacks in whole or in part. Manifests never replace a value."""
         add = functools.partial(self._report.add, namespace, kind, name, addresses=addresses)
         present = self._present.get(record_id(record))
@@ -244,8 +324,8 @@ class _Comparison:
             add("unsupported", detail=newer_features.explain_feature("MCP server"))
             return
         if isinstance(record, ExternalInstance) and isinstance(present, ExternalInstance):
-            if fields := _find_instance_differences(record, present):
-                add("different", detail=f"differs in {', '.join(fields)}")
+            if detail := self._describe_instance_differences(record, present):
+                add("different", detail=detail)
             return
         if present is not None:
             wanted, known = make_spec(record), make_spec(present)
@@ -262,7 +342,21 @@ class _Comparison:
         except Problem as problem:
             add("unsupported", detail=problem.detail)
         else:
-            add("missing", is_in_manifests=True)
+            add("missing", detail=advice, is_in_manifests=True)
+
+
+def _format_key(instance: NacosInstance) -> InstanceKey:
+    return format_instance_key(ip=instance.ip, port=instance.port, cluster=instance.cluster_name)
+
+
+def _format_command(place: dict[str, Any], instance: str, *flags: str) -> str:
+    words = place["service"], instance, *flags, "-n", place["namespace"], "--group", place["group"]
+    return f"`rollbook override set {shlex.join(words)}`"
+
+
+def _explain_offline(place: dict[str, Any], instance_key: str) -> str:
+    command = _format_command(place, instance_key, "--disabled")
+    return f"it is offline only in Nacos, so Rollbook still sends it traffic; run {command}"
 
 
 def _is_bridge_copy(instance: NacosInstance) -> bool:

@@ -6,7 +6,9 @@ import functools
 from typing import TYPE_CHECKING, Final, cast
 
 from rollbook.errors import Problem
-from rollbook.model.configs import ConfigKey, compute_md5
+from rollbook.model.config_responses import ConfigHistory
+from rollbook.model.configs import BRIDGE_SOURCE_PREFIX, ConfigKey, compute_md5
+from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import fetch_formal_text
 from rollbook_cli.manifests.registry_requests import fetch_records, map_in_parallel
 from rollbook_cli.manifests.schema import GrayRelease
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 
 _DUBBO_MAPPING_GROUP: Final = "mapping"
 _BRIDGE_TAG_PREFIX: Final = "rollbook:"
+_DEFAULT_TYPES: Final = {"", "text", "unset"}
 _DECRYPTED: Final = (
     "the encrypted content is identical, but Nacos decrypts it for HTTP readers if it has the encryption "
     "plugin, and Rollbook does not; read it with a Nacos client that has the plugin"
@@ -90,11 +93,27 @@ class ConfigComparison:
         remote = await self._nacos.read_config_details(key)
         if not remote.get("content"):
             raise Problem("not_found", "Nacos lists this configuration, but did not return it")
-        if fields := await self._compare_content(key, remote, info) + _find_lost_attributes(remote, info):
+        fields = await self._compare_content(key, remote, info) + _find_lost_attributes(remote, info)
+        fields += await self._find_cleared_attributes(remote, info)
+        if fields:
             add("different", detail=f"differs in {', '.join(fields)}")
         unused = {"appName": info.app, "use": info.use, "effect": info.effect, "schema": info.schema}
         if fields := [name for name, value in unused.items() if remote[name] not in {"", value}]:
             self._report.note(*where, f"differs in {', '.join(fields)}, which clients do not receive")
+
+    async def _find_cleared_attributes(self, remote: dict[str, str], info: ConfigInfo) -> list[str]:
+        """Return the attributes that only Rollbook has, although a bridge has copied the configuration."""
+        fields = []
+        if remote["type"].lower() in _DEFAULT_TYPES and info.type not in _DEFAULT_TYPES:
+            fields.append("type")
+        if info.description and not remote["desc"]:
+            fields.append("description")
+        if not fields or any(tag.startswith(_BRIDGE_TAG_PREFIX) for tag in _split(remote["config_tags"])):
+            return fields
+        # A former original has no tag until the bridge exports a change to it.
+        scope = {"namespace": info.namespace, "group": info.group}
+        history = await self._api.get(f"{config_url_path(info.data_id)}/history", ConfigHistory, scope)
+        return fields if any(old.source.startswith(BRIDGE_SOURCE_PREFIX) for old in history.versions) else []
 
     async def _compare_content(self, key: ConfigKey, remote: dict[str, str], info: ConfigInfo) -> list[str]:
         """Return the fields that differ. Nacos reports the hash of the stored content, even if encrypted."""
@@ -166,7 +185,7 @@ def _find_lost_attributes(remote: dict[str, str], local: ConfigInfo) -> list[str
     """Return the attributes that Rollbook lacks. An exported copy has a shortened description and a tag."""
     tags = {tag for tag in _split(remote["config_tags"]) if not tag.startswith(_BRIDGE_TAG_PREFIX)}
     kept = {
-        "type": remote["type"].lower() in {"", "text", "unset", local.type.lower()},
+        "type": remote["type"].lower() in {*_DEFAULT_TYPES, local.type.lower()},
         "description": local.description.startswith(remote["desc"]),
         "tags": tags <= {tag.strip() for tag in local.tags},
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 
+import aiohttp
 import pytest
 from tests.support.nacos.bridged_registries import Sides
 from tests.support.nacos.fake_routes import ROUTES
@@ -12,8 +13,9 @@ from tests.support.nacos.fake_server import FakeNacos
 from tests.support.nacos.migration_cli import Cli
 from tests.support.network.ports import free_port
 
-from rollbook.model.configs import ConfigKey
+from rollbook.model.configs import SOURCE_HEADER, ConfigKey
 from rollbook.model.identifiers import ServiceKey
+from rollbook.net.http_client import config_url_path
 
 pytestmark = pytest.mark.slow
 
@@ -278,3 +280,36 @@ async def test_a_release_without_regular_content_is_found_if_rollbook_knows_its_
     fake.release_history.clear()
     missing = ("gray-release", f"{NAME}/tag_blue", "missing")
     assert await cli.findings(*fake.remote, "--gray-tags=blue") == (1, {missing})
+
+
+@pytest.mark.parametrize("was_imported", [False, True])
+async def test_attributes_that_were_cleared_in_nacos_are_reported(cli, fake, was_imported):
+    await cli.publish(KEY, "a", type="yaml", desc="Orders")
+    assert await cli.findings(*fake.remote) == (0, set())  # no bridge has copied it
+    if was_imported:
+        url, headers = (
+            f"{cli.registry.url}{config_url_path(KEY.data_id)}",
+            {SOURCE_HEADER: "remote registry west"},
+        )
+        async with aiohttp.request("PUT", url, params={"group": KEY.group}, data="a", headers=headers) as put:
+            assert put.ok
+    else:
+        fake.publish(KEY, "a", config_tags="rollbook:east")
+    assert await read_details(cli, fake) == ["differs in type, description"]
+
+
+@pytest.mark.parametrize("fake", [2], indirect=True)
+async def test_tags_must_be_named_if_nacos_does_not_record_them(cli, fake):
+    fake.release = "2.4.3"
+    assert await cli.findings(*fake.remote, "--gray-tags=") == (0, set())
+    fake.publish_release(KEY, "tag_blue", "b")
+    fake.release_history.clear()
+    assert await cli.findings(*fake.remote) == (2, {("gray-release", "", "unchecked")})
+    missing = ("gray-release", f"{NAME}/tag_blue", "missing")
+    assert await cli.findings(*fake.remote, "--gray-tags=blue") == (1, {missing})
+
+
+async def test_the_verdict_excludes_releases_that_nacos_cannot_list(cli, fake):
+    fake.publish_release(KEY._replace(data_id="unlisted"), "tag_blue", "b")
+    result = await cli.status(*fake.remote)
+    assert "Gray releases of configurations without regular" in result.stdout.partition("Not checked:")[2]

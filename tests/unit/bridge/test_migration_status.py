@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 
 import pytest
@@ -14,6 +15,7 @@ from tests.support.nacos.bridged_registries import run_to_completion
 from tests.support.nacos.driver import NacosDriver
 from tests.support.nacos.fake_routes import ROUTES
 from tests.support.nacos.fake_server import FakeNacos
+from tests.support.nacos.http_client import Nacos
 from tests.support.network.ports import free_port
 
 from rollbook.model.configs import ConfigKey
@@ -283,3 +285,57 @@ async def test_manifests_omit_the_services_of_mcp_servers(cli, nacos):
     printed = await cli.status(nacos.address, "--manifests")
     assert "weather" not in printed.stdout
     assert "Rollbook has no MCP server API" in printed.stderr
+
+
+async def follow_advice(cli, fake, kind):
+    """Run the command that a finding suggests."""
+    result = await cli.status(fake.address, "-o", "json")
+    assert result.exit_code == 1
+    (finding,) = (each for each in json.loads(result.stdout)["findings"] if each["kind"] == kind)
+    command = finding["detail"].split("`")[1].replace("INSTANCE", finding["addresses"][0])
+    applied = await cli.run(*shlex.split(command)[1:])
+    assert applied.exit_code == 0, applied.output
+
+
+@pytest.mark.parametrize(
+    ("kind", "edit"),
+    [
+        ("offline-instance", {"enabled": False}),
+        ("instance-weight", {"weight": 0}),
+        ("instance-weight", {"weight": 0.1234567}),
+    ],
+)
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_the_suggested_command_preserves_an_edited_instance(
+    cli, fake_nacos, monkeypatch, kind, edit, has_moved
+):
+    address = {"ip": "127.0.0.2", "port": 80}
+    fake_nacos.register(ORDERS, [GrpcInstance(**address, cluster_name="a")])
+    fake_nacos.edits[ORDERS, *address.values(), "a"] = edit
+    if not has_moved:
+        await follow_advice(cli, fake_nacos, kind)
+        assert kind not in (await cli.status(fake_nacos.address)).stdout
+
+    # Only the bridge's copy remains, and it inherits the edit.
+    monkeypatch.setitem(ROUTES, "GET /v2/ns/client/list", lambda *_: {"code": 0, "data": []})
+    fake_nacos.register(ORDERS, [GrpcInstance(**address, cluster_name="a", instance_id="1#copy-from:east")])
+    assert await cli.findings(fake_nacos.address) == (0, set())  # it could be another registry's instance
+    timeouts = {"preserved.heart.beat.timeout": "600000", "preserved.ip.delete.timeout": "600000"}
+    form = address | {"serviceName": "orders", "clusterName": "a", "metadata": json.dumps(timeouts)}
+    await Nacos(cli.registry).ok("POST", "/ns/instance", form=form)
+    if has_moved:
+        await follow_advice(cli, fake_nacos, "exported-instance")
+    assert await cli.findings(fake_nacos.address) == (0, set())
+
+
+async def test_a_persistent_instance_that_is_offline_only_in_nacos_is_reported(cli, fake_nacos):
+    port = free_port()
+    fake_nacos.register(ORDERS, [GrpcInstance(ip="127.0.0.1", port=port, ephemeral=False)])
+    await cli.apply_manifests(fake_nacos.address)
+    fake_nacos.offline.add(("127.0.0.1", port))
+    different = ("persistent-instance", "DEFAULT_GROUP@@orders", "different", f"127.0.0.1:{port}")
+    assert await cli.findings(fake_nacos.address) == (1, {different})
+    await follow_advice(cli, fake_nacos, "persistent-instance")
+    assert await cli.findings(fake_nacos.address) == (0, set())
+    fake_nacos.offline.clear()
+    assert await cli.findings(fake_nacos.address) == (1, {different})

@@ -12,6 +12,7 @@ never receive a source and are never overwritten or deleted.
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -256,29 +257,63 @@ def _plan_export(
     if local.md5 in {remote.md5, remote.plaintext_md5} and _lacks_metadata(remote, wanted, policy):
         return Step(EXPORT, "update", wanted)
     if local.md5 == remote.md5:
-        return _find_description_conflict(local, remote, history)
+        return _find_attribute_conflict(local, remote, history, policy)
     return _refuse_overwrite(local, remote, history, policy) or Step(EXPORT, "overwrite", wanted)
 
 
-def _find_description_conflict(local: Version, remote: Version, history: Sequence[ConfigInfo]) -> Step | None:
-    if local.description and _has_edited_description(local, remote, history):
-        detail = (
-            "the description was edited on the remote side, so Rollbook's description is not exported; "
-            "set the same description on both sides"
-        )
-        return Step(EXPORT, "skip", detail=detail, reason="conflict")
-    return None
+def _find_attribute_conflict(
+    local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy
+) -> Step | None:
+    names = " and ".join(
+        name
+        for name in ("type", "description")
+        if _get_attribute(local, name) and _is_edited(name, local, remote, history, policy)
+    )
+    if not names:
+        return None
+    detail = (
+        f"the {names} changed on the remote side, through an edit or a publish that omitted attributes; "
+        f"content is still exported, but you must set the same {names} on both sides"
+    )
+    return Step(EXPORT, "skip", detail=detail, reason="conflict")
 
 
-def _has_edited_description(local: Version, remote: Version, history: Sequence[ConfigInfo]) -> bool:
-    """Return whether the remote side has a description that could not be restored from Rollbook.
+def _get_attribute(version: Version | ConfigInfo, name: str) -> str:
+    """Return the type or the description as Nacos would store it, or an empty string if it is not set."""
+    if name == "type":
+        return "" if version.type in _DEFAULT_TYPES else version.type
+    return (version.description or "")[:MAX_NACOS_DESCRIPTION]
 
-    The version's author does not show who edited the description, because the bridge writes an edited
-    description back when it exports content.
+
+def _is_edited(
+    name: str, local: Version, remote: Version, history: Sequence[ConfigInfo], policy: Policy
+) -> bool:
+    """Return whether the remote type or description was changed there, as opposed to being outdated.
+
+    The version's author is not enough to decide, because the bridge writes an edited value back when it
+    exports content. A value is outdated only if Rollbook once had it together with the remote content.
     """
-    known = [local.description, *(old.description for old in history)]
-    shortened = [text[:MAX_NACOS_DESCRIPTION] for text in known if text]
-    return bool(remote.description) and remote.description not in {*known, *shortened}
+    value = _get_attribute(remote, name)
+    if not remote.md5 or getattr(remote, name) is None or value == _get_attribute(local, name):
+        return False
+    if not value and not _may_have_been_cleared(remote, history, policy):
+        return False
+    hashes = {remote.md5, remote.plaintext_md5 or remote.md5}
+    if not any(old.md5 in hashes for old in history):
+        # The exported version has been pruned from the history.
+        return bool(value) and all(_get_attribute(old, name) != value for old in history)
+    for newer, old in itertools.pairwise(history):
+        if old.md5 in hashes and _get_attribute(old, name) == value:
+            # Someone may have restored this value after Rollbook replaced it.
+            return remote.author != policy.tag and remote.changed_at > newer.changed_at + CLOCK_MARGIN
+    return True
+
+
+def _may_have_been_cleared(remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> bool:
+    """Return false for a configuration that predates Rollbook's and has never been copied."""
+    if _is_exported(remote, policy) or any(old.source == policy.source for old in history):
+        return True
+    return bool(history) and remote.changed_at > history[-1].changed_at
 
 
 def _refuse_overwrite(
@@ -342,13 +377,12 @@ def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo
     removed = {tag for old in history for tag in old.tags}.difference(local.tags or ())
     tags = (tag for tag in (*(remote.tags or ()), *(local.tags or ())) if tag not in {*removed, policy.tag})
     description = local.description
-    if _has_edited_description(local, remote, history):
+    if _is_edited("description", local, remote, history, policy):
         description = remote.description
     # A data key belongs to one ciphertext. Without its key, Nacos would encrypt that ciphertext again.
     data_key = local.encrypted_data_key or (remote.encrypted_data_key if local.md5 == remote.md5 else "")
-    is_untyped = local.type in _DEFAULT_TYPES and all(old.type != remote.type for old in history)
     return local._replace(
-        type=remote.type if is_untyped else local.type,
+        type=remote.type if _is_edited("type", local, remote, history, policy) else local.type,
         encrypted_data_key=data_key,
         description=(description or "")[:MAX_NACOS_DESCRIPTION],
         tags=(*dict.fromkeys(tags), policy.tag)[:MAX_TAGS],

@@ -365,3 +365,44 @@ def test_a_description_that_was_shortened_for_nacos_is_not_taken_for_an_edit(des
     [step] = plan_config(KEY, local, old._replace(description="x" * 128), [local, old], EXPORTING)
 
     assert (step.action, step.version.description) == ("update", description)
+
+
+@pytest.mark.parametrize(
+    "edit", [{"type": "json"}, {"type": "text"}, {"description": ""}, {"type": "text", "description": ""}]
+)
+@pytest.mark.parametrize(
+    ("tags", "source", "changed_at"), [((EXPORTING.tag,), "", 0), ((), COPY.source, 0), ((), "", 150)]
+)
+def test_remote_attribute_edits_are_reported_and_survive_new_content(edit, tags, source, changed_at):
+    first = make_version("1", tags=(), type="yaml", description="Orders", changed_at=100)
+    history = [first, make_version("0", tags=(), source=source, changed_at=50)]
+    remote = first._replace(tags=tags, changed_at=changed_at, **edit)
+    [conflict] = plan_config(KEY, first, remote, history, EXPORTING)
+    assert conflict.reason == "conflict"
+    assert f"the {' and '.join(edit)} changed" in conflict.detail
+
+    second = first._replace(content=b"2", md5=compute_md5(b"2"), changed_at=200)
+    history.insert(0, second)
+    [step] = plan_config(KEY, second, remote, history, EXPORTING)
+    assert (step.action, step.version) == ("overwrite", step.version._replace(**edit))
+    assert plan_config(KEY, second, step.version, history, EXPORTING) == [conflict]
+
+    accepted = second._replace(**edit)
+    assert plan_config(KEY, accepted, step.version, [accepted, *history], EXPORTING) == []
+    [later] = plan_config(KEY, second, step.version, [second, accepted, *history], EXPORTING)
+    assert (later.version.type, later.version.description) == ("yaml", "Orders")
+
+
+@pytest.mark.parametrize("change", [{"type": "yaml"}, {"description": "Orders"}])
+@pytest.mark.parametrize(
+    ("author", "changed_at", "action"),
+    [("", 70, "update"), (EXPORTING.tag, 150, "update"), ("", 150, "skip")],
+)
+def test_a_new_attribute_is_exported_unless_the_remote_side_has_undone_it(change, author, changed_at, action):
+    old = make_version("1", tags=(), description="", changed_at=50)
+    local = old._replace(changed_at=100, **change)
+    remote = old._replace(tags=(EXPORTING.tag,), author=author, changed_at=changed_at)
+
+    [step] = plan_config(KEY, local, remote, [local, old], EXPORTING)
+
+    assert step.action == action

@@ -461,3 +461,16 @@ def test_random_changes_converge_without_loops_or_duplicates(topology, seed):
     for registry in registries:
         registry.native.clear()
     settle()
+
+
+def test_a_rejection_by_a_persistent_service_warns_that_the_instance_still_receives_traffic():
+    publication = Publication()
+    problem = Problem(
+        "bad_value", "Current service db is persistent service, can't register ephemeral instance."
+    )
+    publication.record_rejection(Instance(key="127.0.0.1:1:DEFAULT", ip="127.0.0.1", port=1), problem, 0)
+
+    [(_, reason, detail)] = publication.list_problems()
+
+    assert reason == "rejected"
+    assert all(text in detail for text in (problem.detail, "still receives traffic", "rollbook offline"))
