@@ -20,7 +20,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Kubernetes",
         common="--kubeconfig --kubernetes-namespaces --configs",
-        advanced="--reconcile-interval --max-removal-share --expect-sidecars",
+        advanced="--reconcile-interval --max-removal-share --expect-sidecars --saved-splits-map",
     ),
     OptionGroup(
         "EndpointSlices", common="--endpoint-slices --endpoint-slices-namespaces --endpoint-slices-networks"
