@@ -50,8 +50,8 @@ class OperatorSettings:
     )
     saved_splits_map: str = setting(
         "",
-        "Name of an existing ConfigMap in the operator's namespace, in which it saves the traffic splits of "
-        "ServicePolicies for the registry's --saved-splits-file.",
+        "Name of an existing ConfigMap in the operator's namespace. The operator saves the traffic splits of "
+        "ServicePolicies in this ConfigMap, and the registry reads them through --saved-splits-file.",
     )
     ca_secret: str = setting(
         "",

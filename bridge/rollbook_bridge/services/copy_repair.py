@@ -33,8 +33,8 @@ REJECTION_RETRY_INTERVAL: Final = 30.0
 
 _REASONS: Final = {"forbidden": "forbidden", "limit_reached": "limit"}
 _HIDDEN: Final = (
-    "the copy was accepted but is not listed; if its address was taken offline there, take the original "
-    "offline too, because it still receives traffic on its own side"
+    "the copy was accepted but is not listed; if its address was taken offline at the destination, take "
+    "the original instance offline too, because it still receives traffic at the source"
 )
 _PERSISTENT_SERVICE: Final = (
     "this instance still receives traffic in Rollbook, but is offline or missing in the remote side's "

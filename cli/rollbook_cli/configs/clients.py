@@ -45,7 +45,8 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
     Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
     mounts the configuration is up to date once it has written the file and reloaded the application. Exits
     with 1 if any client is not up to date, if a replica did not report its clients, or if clients are
-    watching a configuration that does not exist. A deletion that has reached all clients is a success.
+    watching a configuration that does not exist. If the configuration was deleted, the command exits with 0
+    once the deletion has reached all clients.
     """
     result, text = await fetch_client_report(api, data_id)
     print_result(output, result, lambda: text)

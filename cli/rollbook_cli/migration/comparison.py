@@ -61,7 +61,9 @@ if TYPE_CHECKING:
     from rollbook_common.nacos_client.remote_settings import RemoteAddress
 
 _FIRST_VERSION_WITH_GRAY_HISTORY: Final = (2, 5)
-_REPEAT_AFTER_MOVE: Final = "repeat that after the move for a pod or a new address"
+_REPEAT_AFTER_MOVE: Final = (
+    "if the instance runs in a pod or its address changes, set the override again after you move it"
+)
 
 
 @dataclasses.dataclass(frozen=True)

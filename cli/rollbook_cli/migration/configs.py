@@ -110,7 +110,7 @@ class ConfigComparison:
             fields.append("description")
         if not fields or any(tag.startswith(_BRIDGE_TAG_PREFIX) for tag in _split(remote["config_tags"])):
             return fields
-        # A former original has no tag until the bridge exports a change to it.
+        # A configuration that originated in Nacos has no tag until the bridge exports a change to it.
         scope = {"namespace": info.namespace, "group": info.group}
         history = await self._api.get(f"{config_url_path(info.data_id)}/history", ConfigHistory, scope)
         return fields if any(old.source.startswith(BRIDGE_SOURCE_PREFIX) for old in history.versions) else []

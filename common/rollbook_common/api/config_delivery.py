@@ -38,9 +38,10 @@ class UndeliveredConfig(NamedTuple):
 
 
 class ConfigMismatch(msgspec.Struct, frozen=True, kw_only=True):
-    """A configuration that clients watch but that does not exist, and an unwatched one with its data ID.
+    """A pair of configurations that share a data ID but differ in namespace or group.
 
-    Both have the form `NAMESPACE/GROUP/DATA_ID`.
+    Clients watch the `missing` configuration, which does not exist. The `unwatched` configuration exists,
+    but no client watches it. Both fields have the form `NAMESPACE/GROUP/DATA_ID`.
     """
 
     missing: str

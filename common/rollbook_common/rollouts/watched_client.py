@@ -72,7 +72,7 @@ class WatchedClient:
         check_time: The seconds that the client's health check needs to detect a failure.
         troubled: The names of the clients that were already failing.
         was_unhealthy: Whether something was already unhealthy, so that further failures prove nothing.
-        earlier_failure: The latest time at which the last failure before ``since`` can have happened.
+        earlier_failure: An upper bound on the time of the last failure before ``since``.
         must_recover: Whether the step waits for the client even if it is not healthy yet.
         is_optional: Whether the step can pass without waiting for the client.
         was_moved: Whether a registry replica has stopped or started, which may have disconnected the client.
@@ -139,7 +139,7 @@ class WatchedClient:
     def find_failure(self, clients: list[ListeningClient], requested_at: float, now: float) -> str:
         """Return the reason why the client has failed, or an empty string.
 
-        The registry has compiled the list at an unknown time between ``requested_at`` and ``now``.
+        The registry compiled the list at an unknown time between ``requested_at`` and ``now``.
         """
         # One disconnect per connection only restarts the pause. Further disconnects suggest a crash loop,
         # which is not blamed on the content if the client was already down.
@@ -169,7 +169,7 @@ class WatchedClient:
         if any(client.health == UNHEALTHY for client in clients):
             return True
         # A client can fail and recover between two lists, so also check the time of its last failure.
-        # A slow response makes a failure appear more recent, so it must also differ from the earlier one.
+        # A slow response makes an old failure appear more recent, so also compare with `earlier_failure`.
         age = _find_failure_age(clients)
         return now - age > self.since and requested_at - age > self.earlier_failure + _CLOCK_TOLERANCE
 

@@ -59,8 +59,9 @@ class DiscoverySettings(SettingsGroup):
     )
     saved_splits_file: Path | None = setting(
         None,
-        "File from the operator's --saved-splits-map. A registry that starts without its records applies the "
-        "traffic splits in this file until the operator has restored them.",
+        "Path to splits.json, mounted from the ConfigMap that the operator's --saved-splits-map specifies. A "
+        "registry that starts without its records applies these traffic splits until the operator has "
+        "restored them.",
     )
     nacos_reconnection: float = setting(
         ExpiryTimings.reconnection_grace,

@@ -270,8 +270,8 @@ class PodDeliveries(msgspec.Struct, frozen=True, kw_only=True):
 
     `problems` lists up to 1,000 pods per replica that have a failed or late delivery. `pending` lists the
     remaining pods that are not up to date. `silent_replicas` lists the replicas that did not respond.
-    `other_problems` is like `problems`, but for sidecars that are not identified as a pod. Only replicas
-    exchange `missing_configs`, which lists configurations that clients watch but that do not exist.
+    `other_problems` is like `problems`, but for sidecars that are not identified as a pod. `missing_configs`
+    lists the watched configurations that do not exist. Only replicas exchange that field.
     """
 
     delivered: list[str] = []

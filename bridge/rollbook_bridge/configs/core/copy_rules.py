@@ -310,7 +310,10 @@ def _is_edited(
 
 
 def _may_have_been_cleared(remote: Version, history: Sequence[ConfigInfo], policy: Policy) -> bool:
-    """Return false for a configuration that predates Rollbook's and has never been copied."""
+    """Return whether an empty remote attribute may have been cleared, rather than never set.
+
+    It counts as never set if the remote configuration predates Rollbook's and has never been copied.
+    """
     if _is_exported(remote, policy) or any(old.source == policy.source for old in history):
         return True
     return bool(history) and remote.changed_at > history[-1].changed_at

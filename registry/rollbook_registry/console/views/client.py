@@ -53,7 +53,7 @@ class ClientView(NamedTuple):
 
     @property
     def expected_configs(self) -> int:
-        """The number of configurations to deliver. Spring also watches several that do not exist."""
+        """The number of configurations that the client should receive, without those that do not exist."""
         return self.current_configs + sum(not row.is_current for row in self.configs)
 
 

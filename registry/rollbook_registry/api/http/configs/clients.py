@@ -55,7 +55,11 @@ REPLICA_TIMEOUT: Final = 2.0
 MAX_MISMATCHES: Final = 100
 
 _DUBBO_REVISION: Final = re.compile(r"[0-9a-f]{32}")
-"""The group of Dubbo's metadata. Its data ID is the application's name, which Spring watches too."""
+"""Matches the groups in which Dubbo stores its metadata.
+
+Dubbo uses the application name as the data ID. Spring watches the same data ID, so the metadata would
+otherwise be reported as a mismatch.
+"""
 
 
 CLIENTS_LISTED: Final = parameters.make_integer_parameter(
