@@ -25,7 +25,7 @@ class PodIndex:
     def __init__(self, rules: NamespaceRules) -> None:
         self._rules = rules
         self._entries: dict[ServiceKey, dict[EntryRef, Entry]] = {}
-        self._terminating: dict[str, list[EntryRef]] = {}  # by pod UID
+        self._terminating: dict[str, list[Entry]] = {}  # by pod UID
 
     def apply_changes(
         self,
@@ -43,20 +43,27 @@ class PodIndex:
                 self._entries.setdefault(entry.service_key, {})[entry.ref] = entry
                 changed.add(entry.service_key)
         for ref in drop:
-            if (entries := self._entries.get(ref.service_key)) and entries.pop(ref, None):
+            if (entries := self._entries.get(ref.service_key)) and (dropped := entries.pop(ref, None)):
                 changed.add(ref.service_key)
                 if not entries:
                     del self._entries[ref.service_key]
                 if ref.owner in terminating:
-                    self._terminating.setdefault(ref.owner, []).append(ref)
-        return changed | {ref.service_key for uid in gone for ref in self._terminating.pop(uid, ())}
+                    self._terminating.setdefault(ref.owner, []).append(dropped)
+        return changed | {entry.service_key for uid in gone for entry in self._terminating.pop(uid, ())}
 
     def find_nodes(self, service: ServiceKey) -> dict[tuple[str, int], str]:
-        """Return the node of each pod in a service, keyed by address and port."""
-        return {(entry.ip, entry.port): entry.node for entry in self._entries.get(service, {}).values()}
+        """Return the node of each pod in a service, keyed by address and port.
+
+        Terminating pods are included, because the registry can still list them for a moment.
+        """
+        entries = (*self._list_terminating(service), *self._entries.get(service, {}).values())
+        return {(entry.ip, entry.port): entry.node for entry in entries}
 
     def find_terminating_addresses(self, service: ServiceKey) -> set[str]:
-        return {ref.ip for refs in self._terminating.values() for ref in refs if ref.service_key == service}
+        return {entry.ip for entry in self._list_terminating(service)}
+
+    def _list_terminating(self, service: ServiceKey) -> list[Entry]:
+        return [e for entries in self._terminating.values() for e in entries if e.service_key == service]
 
     def correct_instances(
         self, service: ServiceKey, listed: Iterable[Instance], former_pods: Collection[tuple[str, int]]

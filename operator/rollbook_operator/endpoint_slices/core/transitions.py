@@ -34,9 +34,6 @@ def keep_terminating(
     """
     for shape, address, endpoint in published:
         was, is_running = endpoint.get("conditions", {}), address in terminating_pods
-        if is_running and "nodeName" in endpoint and address in groups.get(shape, {}):
-            # The registry can still list a pod that the operator already knows to be terminating.
-            groups[shape][address].setdefault("nodeName", endpoint["nodeName"])
         if is_running or not was.get("terminating"):
             conditions = {
                 "ready": False,
