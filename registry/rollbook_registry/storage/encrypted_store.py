@@ -47,7 +47,7 @@ log = structlog.get_logger("rollbook.registry")
 MAX_KEYS_FILE_BYTES: Final = 64 * 1024
 AGREEMENT_CHECK_INTERVAL: Final = 0.5
 
-_LEFTOVER_PATTERNS: Final = (*MOVE_LEFTOVER_PATTERNS, "*.db.damaged-*", "*.db.incoming", "*.db.new")
+_LEFTOVER_PATTERNS: Final = (*MOVE_LEFTOVER_PATTERNS, "*.db.damaged-*", "*.db.incoming")
 _STALE_COPY_ADVICE: Final = (
     "Only the local copy of etcd has been read. If you removed the key after a rotation and etcd still "
     f"contains the records, delete {ETCD_COPY_FILE} from the data directory instead"
@@ -77,7 +77,8 @@ def find_leftover_files(directory: Path, *, is_etcd: bool) -> list[str]:
 
     They include the files that moves and repairs have set aside, and the database of the unused store.
     """
-    patterns = (*_LEFTOVER_PATTERNS, RECORDS_FILE if is_etcd else ETCD_COPY_FILE)
+    unused = RECORDS_FILE if is_etcd else ETCD_COPY_FILE
+    patterns = (*_LEFTOVER_PATTERNS, unused, f"{unused}.new")
     return sorted(path.name for pattern in patterns for path in directory.glob(pattern))
 
 

@@ -189,6 +189,9 @@ class SqliteDatabase:
             self._connection, count, self._digest = self._open_connection()
         except (sqlite3.Error, OSError) as error:
             raise self._make_open_error(error) from error
+        # A crash during a vacuum leaves a copy of the records behind.
+        with contextlib.suppress(OSError):
+            _remove_new_file(_sibling_path(self.path.resolve(), ".new"))
         self._note_own_modification()
         return count
 

@@ -113,6 +113,14 @@ async def test_the_markers_of_an_encrypted_database_do_not_look_like_lost_record
     assert "2 records written" in message
 
 
+async def test_the_copy_of_a_vacuum_is_not_reported_and_does_not_outlive_a_restart(run_registry, data):
+    async with run_registry(OLD) as registry:
+        (data / "rulings.db.new").touch()
+        assert (await describe(registry))["leftover_files"] == []
+    async with run_registry(OLD):
+        assert not (data / "rulings.db.new").exists()
+
+
 async def test_the_database_of_the_other_kind_of_store_is_reported(run_registry, records, data, etcd):
     to_etcd = f"--etcd-endpoints={etcd.url}"
     async with run_registry() as registry:
