@@ -22,6 +22,7 @@ from rollbook.model.records import ServiceSettings
 from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, ReportedState, make_pod_report
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
+from rollbook_registry.runtime.essential_tasks import stop_task
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +47,9 @@ class Scene:
         await self.other.register(OTHER_PORT)
 
     async def connect(self):
-        return await self._stack.enter_async_context(connected(self.second.server.grpc_port))
+        client = await self._stack.enter_async_context(connected(self.second.server.grpc_port))
+        self._stack.push_async_callback(stop_task, asyncio.create_task(client.keep_alive()))
+        return client
 
     async def create_pod(self, *, ready=True, kinds="dubbo", **annotations):
         pod = pod_at("orders-1", POD_PORT)

@@ -118,6 +118,13 @@ class RawGrpcClient:
     async def acknowledge(self, request_id):
         await self.say("NotifySubscriberResponse", requestId=request_id, resultCode=200, errorCode=0)
 
+    async def keep_alive(self):
+        """Send health checks until the connection ends, because the registry disconnects idle clients."""
+        with contextlib.suppress(grpc.aio.AioRpcError, grpc.aio.UsageError):
+            while True:
+                await asyncio.sleep(3)
+                await self.ask("HealthCheckRequest")
+
     async def over(self):
         """Wait until the stream ends, and return its status."""
         async with asyncio.timeout(TIMEOUT):
