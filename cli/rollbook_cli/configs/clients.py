@@ -50,10 +50,25 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
     """
     result, text = await fetch_client_report(api, data_id)
     print_result(output, result, lambda: text)
+    await _warn_of_misplaced_clients(api, data_id)
     if result["delivered"] < result["total"] or result["silent_replicas"]:
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
     if result["missing"]:
         raise click.exceptions.Exit(exit_codes.NOT_FOUND)
+
+
+async def _warn_of_misplaced_clients(api: ApiClient, data_id: str) -> None:
+    try:
+        report = await api.fetch_json("/config-mismatches", config_delivery.ConfigMismatches, scoped=False)
+    except click.ClickException:
+        return  # The route requires an administrator, and older registries do not have it.
+    own = str(make_key(api, data_id))
+    for name in report.missing:
+        if name != own and name.split("/", 2)[2] == data_id:
+            click.echo(f"Warning: other clients are watching {name}, which does not exist", err=True)
+    for found in report.mismatches:
+        if found.missing == own:
+            click.echo(f"Warning: {found.unwatched} exists, but no clients are watching it", err=True)
 
 
 async def fetch_client_report(api: ApiClient, data_id: str) -> tuple[dict[str, Any], str]:

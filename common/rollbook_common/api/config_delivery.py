@@ -49,9 +49,14 @@ class ConfigMismatch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConfigMismatches(msgspec.Struct, frozen=True, kw_only=True):
-    """Up to 100 mismatches. `silent_replicas` did not respond, or are too old to report their clients."""
+    """Up to 100 mismatches.
+
+    `missing` lists watched configurations that do not exist, including those whose data ID is in use
+    elsewhere. The `silent_replicas` did not respond, are too old, or have too many such watches to check.
+    """
 
     mismatches: list[ConfigMismatch] = []
+    missing: list[str] = []
     silent_replicas: list[int] = []
 
 

@@ -8,7 +8,6 @@ because stale content could revert an application's settings.
 from __future__ import annotations
 
 import asyncio
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -274,8 +273,13 @@ class ConfigCenter:
 
     def describe_deliveries(self) -> PodDeliveries:
         """Report on this replica's pods, and on the missing configurations that its clients watch."""
-        missing = [str(key) for key in islice(self.subscriptions.iter_missing_configs(), MAX_LISTED_PROBLEMS)]
-        return msgspec.structs.replace(self.deliveries.describe_pods(), missing_configs=missing)
+        report, missing = self.deliveries.describe_pods(), list(self.subscriptions.iter_missing_configs())
+        if len(missing) > MAX_LISTED_PROBLEMS:
+            data_ids = {key.data_id for key in self.catalog.list_keys()}
+            missing = [key for key in missing if key.data_id in data_ids]
+        if len(missing) > MAX_LISTED_PROBLEMS:
+            return report  # A truncated list would appear to be complete.
+        return msgspec.structs.replace(report, missing_configs=list(map(str, missing)))
 
     def list_client_configs(self, ip: str, limit: int) -> list[ListenedConfig]:
         """Return up to ``limit`` configurations that clients at ``ip`` watch through this replica."""

@@ -216,8 +216,8 @@ class ConfigSubscriptions:
         return [listener for listener in self._listeners.get(key, ()) if listener.is_application]
 
     def iter_missing_configs(self) -> Iterator[ConfigKey]:
-        """Yield the configurations that applications watch but that do not exist, newest watch first."""
-        for key, listeners in reversed(self._listeners.items()):
+        """Yield the configurations that applications watch but that do not exist."""
+        for key, listeners in self._listeners.items():
             if self._catalog.exists(key) or key in self._catalog.unreadable:
                 continue
             if any(listener.is_application for listener in listeners):

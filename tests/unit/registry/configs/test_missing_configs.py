@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import msgspec
 import pytest
+from click.testing import CliRunner
 from tests.support.registry.replicas import replicas
 
 from rollbook import protocol
 from rollbook.model.config_responses import PodDeliveries
 from rollbook.model.configs import compute_md5
+from rollbook_cli.commands import main
 from rollbook_cli.diagnose.doctor import _Server
 from rollbook_common.api.config_delivery import ConfigMismatches
 from rollbook_registry.api.http.configs import clients
 from rollbook_registry.api.http.serving.aiohttp_routes import HttpApiRequest
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT, ClientIdentity, Role
+from rollbook_registry.configs import config_center
 from rollbook_registry.configs.core.listener_reports import ListeningReport, TextCount
 
 MISSING = "public/DEFAULT_GROUP/app.yaml"
@@ -106,3 +110,22 @@ async def test_the_console_does_not_count_a_missing_configuration_as_up_to_date(
     await second.say(protocol.AckConfig(data_id="app.yaml", namespace="shop", md5=compute_md5(b"a: 1")))
     await second.ask(protocol.Ping(), protocol.Pong)
     assert "1 of 1 configuration is up to date." in await registry.text("/console/clients/127.0.0.1")
+
+
+async def test_config_clients_names_the_other_place_even_if_some_clients_are_correct(registry):
+    async def warnings(namespace):
+        arguments = ["--at", registry.url, "config", "clients", "app.yaml", "-n", namespace]
+        return (await asyncio.to_thread(CliRunner().invoke, main, arguments)).stderr
+
+    _wrong = await watch(registry, "app.yaml")
+    assert "shop/DEFAULT_GROUP/app.yaml exists" in await warnings("public")
+    _correct = await watch(registry, "app.yaml", namespace="shop")
+    assert f"other clients are watching {MISSING}" in await warnings("shop")
+
+
+async def test_many_missing_configurations_do_not_hide_a_mismatch(registry, monkeypatch):
+    monkeypatch.setattr(config_center, "MAX_LISTED_PROBLEMS", 1)
+    speakers = [await watch(registry, data_id) for data_id in ("a", "app.yaml", "z")]
+    assert [finding.subject for finding in await diagnose(registry)] == [f"configuration {MISSING}"]
+    speakers.append(await watch(registry, "app.yaml", group="other"))
+    assert "could not be checked" in (await diagnose(registry))[0].detail

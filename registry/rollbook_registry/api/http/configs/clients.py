@@ -154,8 +154,9 @@ class ConfigClientsApi:
                 key = ConfigKey(*name.split("/", 2))
                 if not center.catalog.exists(key) and center.access.can_read(viewer, key):
                     missing.setdefault(key.data_id, set()).add(name)
+        watched = sorted(name for names in missing.values() for name in names)
         if silent or not missing:
-            return make_json_response(ConfigMismatches(silent_replicas=sorted(silent)))
+            return make_json_response(ConfigMismatches(missing=watched, silent_replicas=sorted(silent)))
 
         # Spring routinely watches data IDs that do not exist, so a missing configuration is suspicious only
         # if its data ID exists elsewhere and no replica has a client for it there.
@@ -169,6 +170,7 @@ class ConfigClientsApi:
             )
 
         candidates = await select_paced(center.catalog.list_keys(), is_candidate, sort_key=str)
+        is_truncated = len(candidates) > MAX_MISMATCHES
         del candidates[MAX_MISMATCHES:]
         responses = await asyncio.gather(*(self._collect_clients(key, 0) for key in candidates))
         found: list[ConfigMismatch] = []
@@ -177,7 +179,11 @@ class ConfigClientsApi:
             if all(report is not None and not report.counts for report in clients.values()):
                 names = sorted(missing[key.data_id])[: MAX_MISMATCHES - len(found)]
                 found += [ConfigMismatch(missing=name, unwatched=str(key)) for name in names]
-        return make_json_response(ConfigMismatches(mismatches=found, silent_replicas=sorted(silent)))
+        if is_truncated and not found:
+            silent.update(reports)
+        return make_json_response(
+            ConfigMismatches(mismatches=found, missing=watched, silent_replicas=sorted(silent))
+        )
 
     async def get_deliveries(self, request: ApiRequest, _: ParameterValues) -> web.Response:
         """List the pods that mount configurations, and whether their applications have received them.
