@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_bridge.services.copy_rules import copy_key
+from rollbook_bridge.services.copy_rules import copy_key, is_exportable
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_common.nacos_client.copy_marks import is_native
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -35,6 +34,10 @@ _REASONS: Final = {"forbidden": "forbidden", "limit_reached": "limit"}
 _HIDDEN: Final = (
     "the copy was accepted but is not listed; if its address was taken offline at the destination, take "
     "the original instance offline too, because it still receives traffic at the source"
+)
+_OVERRIDDEN: Final = (
+    "the original has a weight of 0, but its copy still receives traffic; if the copy was edited at the "
+    "destination, set its weight to 0 there too, or take the original offline"
 )
 _PERSISTENT_SERVICE: Final = (
     "this instance still receives traffic in Rollbook, but is offline or missing in the remote side's "
@@ -105,7 +108,7 @@ class Publication:
                 for key, (count, drifted_at) in self._repairs.items()
                 if key in self._drifting or now < drifted_at + STABLE_TIME
             }
-            self._drifting = {*drift.missing, *drift.doubled, *drift.strays} if drift else set()
+            self._drifting = {key for keys in drift or () for key in keys}
             self._drift, self._attempts = drift, 0
             self._repair_at = now if is_urgent else now + REPAIR_DELAYS[0]
             self._hidden = tuple(set(self._hidden).intersection(drift.missing)) if drift else ()
@@ -139,7 +142,7 @@ class Publication:
         """Leave out the copies that are repeatedly displaced by an instance at their own address.
 
         A side that drops the marks lists a copy as a native instance, so the copy would be withdrawn and
-        published again forever. It gets another chance after its source has been unhealthy or absent.
+        published again forever. It gets another chance after its source has been out of service.
         """
         # A withdrawal that fails and is retried counts only once.
         counted, self._withdrawn = self._withdrawn, self.copies.keys() - wanted.keys()
@@ -148,7 +151,7 @@ class Publication:
         for key in self._withdrawn - counted:
             count, last = self._displacements.get(key, (0, now))
             self._displacements[key] = count + 1 if now - last < CONTEST_TIME else 1, now
-        alive = {copy_key(i) for i in sources if i.healthy and is_native(i)}
+        alive = {copy_key(i) for i in sources if is_exportable(i)}
         self._displacements = {key: found for key, found in self._displacements.items() if key in alive}
         contested = self._list_contested()
         return {key: i for key, i in wanted.items() if key not in contested}
@@ -165,8 +168,13 @@ class Publication:
             yield key, name_reason(problem), detail
         for key in self._hidden:
             yield key, "hidden", _HIDDEN
+        # Until one repair has failed, the list may just be outdated.
+        suspects = self._drift.overridden if self._drift else ()
+        overridden = [key for key in suspects if self._count_repairs(key) > 1]
+        for key in overridden:
+            yield key, "overridden", _OVERRIDDEN
         stuck = {key for key in self._drifting if self._count_repairs(key) >= MAX_REPAIRS}
-        for key in sorted((stuck | self._list_contested()).difference(self._hidden)):
+        for key in sorted((stuck | self._list_contested()).difference(self._hidden, overridden)):
             yield key, "not_converging", _NOT_CONVERGING
 
 

@@ -120,11 +120,15 @@ class RemoteList:
         side that reaches it sends traffic to all instances. With saved settings, even a threshold of 0 is
         reached when no instance is healthy.
 
-        Disabled persistent instances are left out too. During a migration, the remote side has the original,
-        but hides it from subscribers, and would reject an ephemeral copy in the same service.
+        Disabled instances are left out too. Any edit in Nacos saves ``enabled`` for the address, and that
+        value takes precedence over the registered one, so a disabled copy could still receive traffic.
         """
-        sources = (i for i in local if i.healthy and (i.enabled or i.ephemeral) and is_native(i))
+        sources = (i for i in local if is_exportable(i))
         return {key: mark_export(i) for key, i in _select_copies(sources, self.instances, name).items()}
+
+
+def is_exportable(instance: Instance) -> bool:
+    return instance.healthy and instance.enabled and is_native(instance)
 
 
 def _select_copies(sources: Iterable[Instance], target: Sequence[Instance], origin: str) -> Copies:
@@ -176,22 +180,25 @@ def _may_be_abandoned(instance: Instance) -> bool:
 class Drift(NamedTuple):
     """The ways in which a side's list differs from the copies that this replica has published.
 
-    Different values do not count, because an administrator can override them on that side.
+    An administrator can override values on that side, which counts only if it defeats a weight of 0.
 
     Attributes:
         missing: Copies that the side has lost or hides.
         doubled: Copies that are also listed in another version, typically that of a dead replica.
         strays: Disabled versions of the copies that only another replica still publishes.
+        overridden: Copies that were published with a weight of 0, but are listed with a higher weight.
     """
 
     missing: list[InstanceKey]
     doubled: list[InstanceKey]
     strays: Copies
+    overridden: list[InstanceKey]
 
 
 def find_drift(published: Copies, target: Sequence[Instance], origin: str) -> Drift | None:
     own = [(copy_key(i), i) for i in target if is_copy_from(i, origin)]
     counts = Counter(key for key, _ in own)
+    weightless = {key for key, i in published.items() if not i.weight and counts[key] == 1}
     drift = Drift(
         missing=[key for key, i in published.items() if i.enabled and key not in counts],
         doubled=[key for key in published if counts.get(key, 0) > 1],
@@ -200,6 +207,7 @@ def find_drift(published: Copies, target: Sequence[Instance], origin: str) -> Dr
             for key, i in own
             if i.enabled and key not in published
         },
+        overridden=sorted(key for key, i in own if key in weightless and i.enabled and i.weight),
     )
     return drift if any(drift) else None
 

@@ -91,11 +91,8 @@ class ServiceEdits:
         unchanged = {
             i.key for i in shown if (i.weight, i.metadata) == (copies[i.key].weight, copies[i.key].metadata)
         }
-        # Nacos does not list a disabled copy, so an edit that also disables it cannot be seen.
-        known = self._edited | ({i.key for i in shown} - unchanged)
-        edited = {key for key, i in copies.items() if (key not in unchanged if i.enabled else key in known)}
         self._inherited = {key for key in self._inherited if key in copies and key not in unchanged}
-        edited -= self._inherited
+        edited = copies.keys() - unchanged - self._inherited
         if edited - self._edited:
             self._renew_at = min(self._renew_at, now + PUSH_DELAY)
         elif not edited:

@@ -8,8 +8,7 @@ them. The replicas do not talk to each other, but they all see the target's list
 - A stale replica withdraws a copy that has a tombstone, and adopts any other version of its copies.
 
 Only connected replicas publish tombstones, and only stale replicas obey them. If all replicas are cut off,
-they therefore keep every instance. In Rollbook, a tombstone also supersedes the copy of a dead replica. An
-instance that was only disabled needs no tombstone, because its disabled copy serves the same purpose.
+they therefore keep every instance. In Rollbook, a tombstone also supersedes the copy of a dead replica.
 """
 
 from __future__ import annotations

@@ -100,7 +100,8 @@ def _split_commas(_: click.Context, __: click.Parameter, values: tuple[str, ...]
     "--manifests",
     is_flag=True,
     help="Print the missing namespaces, persistent instances, service settings, gray releases and roles as "
-    "manifests for `rollbook apply`, along with overrides for the ephemeral instances that are offline.",
+    "manifests for `rollbook apply`, along with overrides for the offline ephemeral instances that "
+    "registered directly in Nacos. Edits of exported copies are only reported.",
 )
 @click.option(
     "--output",

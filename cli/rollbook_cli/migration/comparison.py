@@ -252,25 +252,33 @@ class _Comparison:
     async def _compare_copies(
         self, key: ServiceKey, place: dict[str, Any], copies: list[NacosInstance]
     ) -> None:
-        """Report edits that apply only in Nacos, including those that an instance had before it moved."""
+        """Report copies whose state or weight differs from the original. Either side may have changed."""
         if not copies:
             return
         scope = {"namespace": place["namespace"], "group": key.group}
-        weights: dict[str, set[float]] = {}
+        weights: dict[str, set[float]] = {}  # The set is empty if the instance is offline.
         for each in (await self._api.get(service_url_path(key.name), ServiceList, scope)).instances:
-            if each.enabled and is_native(each):
+            if is_native(each):
                 instance_key = format_instance_key(ip=each.ip, port=each.port, cluster=each.cluster)
-                weights.setdefault(instance_key, set()).add(each.weight)
+                weights.setdefault(instance_key, set())
+                if each.enabled:
+                    weights[instance_key].add(each.weight)
         add = functools.partial(self._report.add, key.namespace, "exported-instance", _name(key))
         for copy in copies:
             instance_key = _format_key(copy)
             if instance_key not in weights:
                 continue
-            if not copy.enabled:
+            local_weights = weights[instance_key]
+            if local_weights and not copy.enabled:
                 detail = _explain_offline(place, instance_key)
-            elif copy.weight not in weights[instance_key]:
+            elif copy.enabled and not local_weights:
+                detail = "it is offline in Rollbook, but Nacos still lists its copy; check the bridge"
+            elif copy.enabled and copy.weight not in local_weights:
                 command = _format_command(place, instance_key, f"--weight={copy.weight}")
-                detail = f"its weight was edited only in Nacos; run {command}, or undo the edit"
+                detail = (
+                    f"its weight is {max(local_weights)} in Rollbook and {copy.weight} in Nacos; to keep the "
+                    f"first, set it in Nacos too; to keep the second, run {command}"
+                )
             else:
                 continue
             add("different", addresses=[_format_address(copy.ip, copy.port)], detail=detail)

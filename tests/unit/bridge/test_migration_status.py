@@ -339,3 +339,20 @@ async def test_a_persistent_instance_that_is_offline_only_in_nacos_is_reported(c
     assert await cli.findings(fake_nacos.address) == (0, set())
     fake_nacos.offline.clear()
     assert await cli.findings(fake_nacos.address) == (1, {different})
+
+
+@pytest.mark.parametrize(
+    ("change", "detail"),
+    [({"enabled": "false"}, "offline in Rollbook"), ({"weight": 0}, "0.0 in Rollbook and 1.0 in Nacos")],
+)
+async def test_a_change_that_has_not_reached_the_copy_is_reported(cli, fake_nacos, change, detail):
+    address = {"ip": "127.0.0.1", "port": free_port()}
+    form = address | change | {"serviceName": "orders", "ephemeral": "false"}
+    await Nacos(cli.registry).ok("POST", "/ns/instance", form=form)
+    without_copy = await cli.status(fake_nacos.address)
+    assert "Edits of instances that Nacos does not list" in without_copy.stdout.partition("Not checked:")[2]
+
+    fake_nacos.register(ORDERS, [GrpcInstance(**address, instance_id="1#copy-from:east")])
+    findings = json.loads((await cli.status(fake_nacos.address, "-o", "json")).stdout)["findings"]
+    (finding,) = (each for each in findings if each["kind"] == "exported-instance")
+    assert detail in finding["detail"]

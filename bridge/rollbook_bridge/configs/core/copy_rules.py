@@ -394,11 +394,11 @@ def _make_exported(local: Version, remote: Version, history: Sequence[ConfigInfo
 
 
 def _lacks_metadata(remote: Version, wanted: Version, policy: Policy) -> bool:
-    """Compare the metadata. Servers treat an empty data key or the default type as omitted."""
+    """Compare the metadata. Servers treat an empty data key as omitted."""
     description = (remote.description or "")[:MAX_NACOS_DESCRIPTION]
     tags, remote_tags = {*(wanted.tags or ())} - {policy.tag}, {*(remote.tags or ())} - {policy.tag}
     return (
-        wanted.type not in {remote.type, *_DEFAULT_TYPES}
+        _get_attribute(wanted, "type") != _get_attribute(remote, "type")
         or wanted.encrypted_data_key not in {remote.encrypted_data_key, ""}
         or (remote.description is not None and wanted.description != description)
         or (remote.tags is not None and len(remote_tags) <= MAX_TAGS and tags != remote_tags)

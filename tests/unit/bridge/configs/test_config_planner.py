@@ -406,3 +406,15 @@ def test_a_new_attribute_is_exported_unless_the_remote_side_has_undone_it(change
     [step] = plan_config(KEY, local, remote, [local, old], EXPORTING)
 
     assert step.action == action
+
+
+@pytest.mark.parametrize("default", ["text", "unset"])
+def test_a_type_that_is_reset_without_new_content_is_exported_once(default):
+    old = make_version("1", tags=(), type="yaml")
+    local = old._replace(type=default)
+
+    [step] = plan_config(KEY, local, old, [local, old], EXPORTING)
+
+    assert (step.action, step.version.type) == ("update", default)
+    for stored in ("text", "unset"):
+        assert plan_config(KEY, local, step.version._replace(type=stored), [local, old], EXPORTING) == []

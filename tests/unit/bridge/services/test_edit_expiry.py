@@ -55,9 +55,3 @@ def test_a_copy_that_returns_soon_keeps_its_edit(absence, expected):
     edits.take_due(0)
     assert edits.is_obsolete(absence) == (not expected)
     assert observe((COPIES, []), edits=edits, now=absence).take_due(absence + PUSH_DELAY) == expected
-
-
-def test_a_copy_that_is_disabled_in_rollbook_keeps_an_edit_that_was_seen_before():
-    disabled = {COPY.key: msgspec.structs.replace(COPY, enabled=False)}
-    assert observe((COPIES, [COPY]), (COPIES, []), (disabled, [])).take_due(1000) == disabled
-    assert observe((COPIES, [COPY]), (disabled, [COPY]), (disabled, [])).take_due(1000) == {}

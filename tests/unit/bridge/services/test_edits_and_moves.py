@@ -198,3 +198,16 @@ async def test_manifests_keep_an_offline_instance_offline_after_it_moves(scene):
     scene.east.put(entry(1), entry(2))
     moved = await scene.wait_in_rollbook(lambda found: len(found) == 2)
     assert {i.port: i.enabled for i in moved} == {1: False, 2: True}
+
+
+async def test_an_instance_that_goes_offline_leaves_nacos_although_its_copy_was_edited(scene):
+    scene.east.put(entry(1), entry(2))
+    await scene.start_bridge()
+    both = (1, "east", True), (2, "east", True)
+    await scene.wait_in_nacos(*both)
+    await scene.nacos.edit_instance(scene.service, IP, 1, enabled=True)
+
+    for command, expected in ("offline", both[1:]), ("online", both):
+        result = await Cli(scene.sides.local).run(command, "orders", f"{IP}:1")
+        assert result.exit_code == 0, result.output
+        await scene.wait_in_nacos(*expected)

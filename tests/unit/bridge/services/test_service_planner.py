@@ -70,7 +70,7 @@ def exports(remote, *local):
 
 
 def test_copy_omits_pod_specific_and_replica_specific_fields():
-    values = {"cluster": "zone-a", "weight": 3.0, "enabled": False}
+    values = {"cluster": "zone-a", "weight": 3.0}
     kept = {"v": "1", "preserved.register.source": "SPRING_CLOUD"}
     dropped = {"preserved.ip.delete.timeout": "5", "preserved.instance.id.generator": "snowflake"}
     pod = make(1, owner="uid", instance_id="pod-1", metadata=kept | dropped, **values)
@@ -288,7 +288,7 @@ def test_drift_lists_missing_doubled_and_stray_copies():
     missing, doubled, stray = (make(n, "east") for n in (1, 2, 3))
     target = [doubled, make(2, "east", weight=2.0), stray, make(4, "east", enabled=False)]
     drift = find_drift(by_key(missing, doubled), target, "east")
-    assert drift == ([missing.key], [doubled.key], by_key(make(3, "east", enabled=False)))
+    assert drift == ([missing.key], [doubled.key], by_key(make(3, "east", enabled=False)), [])
 
 
 def test_drift_ignores_overrides_and_the_copies_of_other_origins():
@@ -474,3 +474,25 @@ def test_a_rejection_by_a_persistent_service_warns_that_the_instance_still_recei
 
     assert reason == "rejected"
     assert all(text in detail for text in (problem.detail, "still receives traffic", "rollbook offline"))
+
+
+@pytest.mark.parametrize("ephemeral", [True, False])
+def test_a_copy_is_withdrawn_while_its_instance_is_offline_and_always_returns(ephemeral):
+    publication = Publication()
+    for enabled in [True, False] * (MAX_REPAIRS + 1):
+        local = [make(1, enabled=enabled, ephemeral=ephemeral)]
+        publication.copies = publication.omit_contested(by_key(*exports(listing(), *local)), local, 0)
+        assert publication.copies == (by_key(exported(1)) if enabled else {})
+
+
+@pytest.mark.parametrize("remedy", [{"weight": 0.0}, {"enabled": False}])
+def test_an_edit_that_defeats_a_weight_of_zero_is_reported_until_it_is_corrected(remedy):
+    publication, published, reports = Publication(), by_key(exported(1, weight=0.0)), []
+    for now in range(200):
+        publication.record_drift(find_drift(published, [exported(1)], "east"), now)
+        if publication.start_repair(now):
+            reports.append([reason for _, reason, _ in publication.list_problems()])
+    assert reports == [[], *[["overridden"]] * (MAX_REPAIRS - 1)]
+
+    publication.record_drift(find_drift(published, [exported(1, **remedy)], "east"), 200)
+    assert not list(publication.list_problems())
