@@ -361,3 +361,11 @@ async def test_an_administrator_can_run_the_bridge_on_a_registry_with_users(side
     for flags, expected in ((IMPORT, 403), (EXPORT, 200)):
         await (await sides.bridge(*flags, f"--token-file={tmp_path / 'token'}")).end()
         assert await put(sides.local, "app", "2", login) == expected
+
+
+async def test_a_type_that_is_reset_to_text_reaches_another_rollbook(sides):
+    await put(sides.local, "app", "a: 1", type="yaml")
+    await sides.bridge(*EXPORT)
+    await wait_for_text(sides.remote, "app", "a: 1")
+    await put(sides.local, "app", "a: 1", type="text")
+    await until(lambda: history(sides.remote, "app"), lambda seen: seen[0]["type"] == "text", "it is text")
