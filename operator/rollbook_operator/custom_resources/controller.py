@@ -20,6 +20,7 @@ import structlog
 
 from rollbook import events
 from rollbook.model.identifiers import format_url_host
+from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, MERGE_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.kubernetes.saved_splits import SPLITS_KEY, encode_splits
@@ -123,6 +124,7 @@ class ResourceController:
         splits_map: ResourceName | None = None,
     ) -> None:
         self._splits_map = splits_map
+        self._accepted_policies: dict[ServiceKey, ServiceSettings] | None = None
         self._saved_splits = ""
         self._kube = kube
         self._client = client
@@ -344,7 +346,7 @@ class ResourceController:
             reconciler.defer_writes(resources, self._outage.reason)
         if reconciler.last_error is not None and reconciler.last_error.code == EPOCH_SUPERSEDED:
             return False  # Another operator has taken over and now writes the statuses.
-        are_splits_saved = reconciler.last_error is None and await self._save_splits()
+        are_splits_saved = await self._save_splits()
         external = reconciler.external.claims
         self._update_subscriptions(
             {external.desired[ref].entry.service_key for ref in external.keys_by_resource.values()}
@@ -357,13 +359,28 @@ class ResourceController:
         ]
         self._update_resource_metrics(updates)
         await self._write_changed_statuses(updates)
-        return pods_counted and are_splits_saved
+        return pods_counted and are_splits_saved and reconciler.last_error is None
 
     async def _save_splits(self) -> bool:
-        """Save the splits that the registry has accepted. Return ``False`` if this needs to be retried."""
+        """Save the splits of the accepted policies. Return ``False`` if this needs to be retried."""
         if self._splits_map is None or ResourceKind.POLICY not in self._complete_kinds:
             return True
-        splits = encode_splits(self._record_reconciler.policies.records)
+        policies = self._record_reconciler.policies
+        if self._record_reconciler.last_error is None:
+            current = self._accepted_policies = dict(policies.records)
+        elif self._accepted_policies is None:
+            return True
+        else:
+            # Follow edits and deletions during an outage. A new policy waits, because it may be forbidden.
+            owners = {
+                key: s.metadata.get(RESOURCE_METADATA_KEY) for key, s in self._accepted_policies.items()
+            }
+            current = {
+                key: s
+                for key, s in policies.claims.desired.items()
+                if s.metadata[RESOURCE_METADATA_KEY] == owners.get(key)
+            }
+        splits = encode_splits(current)
         if splits != self._saved_splits:
             path = f"/api/v1/namespaces/{self._splits_map.namespace}/configmaps/{self._splits_map.name}"
             self._saved_splits = ""  # A request that times out may still be applied.

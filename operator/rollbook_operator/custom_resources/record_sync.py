@@ -115,6 +115,11 @@ class RecordSet(Generic[K, V]):
             if (name := resource_name(resource)) not in self.claims.invalid:
                 denials[resource["metadata"]["uid"]] = self.claims.denied.get(name)
         self._denials = denials
+        # A typo in a spec must not remove a working record, such as a split that holds back a canary.
+        mistyped = {str(name) for name, problem in self.claims.invalid.items() if problem.code != "forbidden"}
+        for key, record in (self._lost_records | self.records).items() if mistyped else ():
+            if self._get_metadata(record).get(RESOURCE_METADATA_KEY) in mistyped:
+                self.claims.desired.setdefault(key, record)
 
     def _find_denial(self, resource: CustomResource) -> RecordOwner | None:
         uid = resource["metadata"]["uid"]

@@ -406,6 +406,24 @@ async def test_a_removed_policy_is_deleted_once_even_if_the_registry_has_lost_it
     assert client.writes[-1] == ("configure", "db", None)
 
 
+async def test_a_typo_does_not_remove_a_working_record():
+    def policy(selector):
+        return resource(service="db", balancing={"split": [{"selector": selector, "percent": 0}]})
+
+    client = FakeRegistryClient()
+    await reconcile(RecordReconciler(client), external=[external()], policies=[policy("version=v2")])
+    working, restarted = dict(client.records.settings), RecordReconciler(client)
+    for is_lost in (False, True):
+        if is_lost:
+            client.records.settings.clear()
+        restarted.mark_stale()
+        await reconcile(restarted, external=[external(ip="no address")], policies=[policy("version in (v2")])
+        assert (client.records.settings, len(client.records.persistent_instances)) == (working, 1)
+        assert restarted.policies.record_condition(ResourceName("shop", "a"), None).reason == "Refused"
+    await reconcile(restarted)
+    assert (client.records.settings, client.records.persistent_instances) == ({}, {})
+
+
 async def test_rejected_record_is_retried_when_marked_stale():
     client = FakeRegistryClient()
     client.problems["shop/a"] = Problem("limit_reached", "the book is full")
@@ -474,7 +492,7 @@ async def test_a_record_moves_to_another_namespace_only_deliberately(argument, r
     assert await find_owners(owner, copy) == ["shop/owner"], "the copy is older"
     ready = getattr(reconciler, argument).record_condition(ResourceName("preview", "copy"), None)
     assert (ready.reason, "shop/owner in another Kubernetes namespace" in ready.message) == ("Conflict", True)
-    assert await find_owners(owner | {"spec": {}}, copy) == [], "the owner is invalid"
+    assert await find_owners(owner | {"spec": {}}, copy) == ["shop/owner"], "the owner is invalid"
     assert await find_owners(copy) == [], "the owner is deleted"
     valid, copy["spec"] = copy["spec"], {}
     assert await find_owners(copy) == []
