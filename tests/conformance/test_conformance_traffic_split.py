@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import json
 
 import pytest
 from tests.support.sidecar.proxy_peers import Backend, answer
 
-from sdks import SdkError, entry, until
+from sdks import KINDS, SdkError, entry, until
 from sdks.frameworks import (
     APPLICATION_LEVEL,
     INTERFACE_LEVEL,
@@ -151,3 +152,38 @@ async def test_dubbo_follows_a_split_in_both_discovery_modes(start_registry, tmp
             await consumer.do("keep_calling")
         await wait_for_only("canary", consumers, percent=100)
         await wait_for_only("stable", consumers, percent=0)
+
+
+async def test_clients_keep_their_list_if_the_canary_returns_first_to_an_empty_registry(
+    start_registry, tmp_path
+):
+    registry, pool = await start_registry()
+    lifetime = {"preserved.heart.beat.timeout": "900000", "preserved.ip.delete.timeout": "900000"}
+
+    async def register(service, port, track):
+        body = {"ip": "127.0.0.1", "port": port, "metadata": lifetime | {"track": track}}
+        assert (await registry.ask("POST", f"/services/{service}/instances", body=body))[0] < 300
+
+    await register("stock", 1, "stable")
+    # By default, the Go and Python clients ignore an empty list.
+    clients = {kind: await pool.start_client(kind, ignores_empty=True) for kind in KINDS}
+    for client in clients.values():
+        await client.subscribe("stock")
+        await client.subscribe("marker")
+        await client.sees_ports("stock", 1)
+
+    saved, split = tmp_path / "splits.json", [{"selector": "track=canary", "percent": 0}]
+    saved.write_text(json.dumps([[["public", "DEFAULT_GROUP", "stock"], {"balancing": {"split": split}}]]))
+    await registry.stop()
+    await registry.start(
+        f"--data-dir={tmp_path / 'empty'}", f"--saved-splits-file={saved}", "--remove-after=10m"
+    )
+    await register("stock", 2, "canary")
+    await register("marker", 9, "stable")
+    for client in clients.values():
+        await client.sees_ports("marker", 9, timeout=120)  # The client has reconnected.
+    for client in clients.values():
+        await client.sees_ports("stock", 1)
+    await register("stock", 3, "stable")
+    for client in clients.values():
+        await client.sees_ports("stock", 3, timeout=120)

@@ -109,16 +109,20 @@ async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_op
     kube.objects[path] = {"metadata": {"name": "splits"}}
     kube.failures["PATCH", path] = [500]
     kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
-    put_policy(launcher, 0)
+    put_policy(launcher, 100)
     old = await launcher.registry()
     operator = await launcher.operator(old, "--saved-splits-map=splits")
     await until(read_map, lambda seen: "version=v2" in seen, "the saved split")
+    await old.end()
+    put_policy(launcher, 0, generation=2)
+    await until(read_map, lambda seen: '"percent":0' in seen, "the change during the outage")
     await operator.end()
 
     mounted.write_text(await read_map())
-    new = await launcher.replace_registry(old, f"--saved-splits-file={mounted}")
-    await register(new, STABLE, "v1")
+    new = await launcher.replace_registry(old, f"--saved-splits-file={mounted}", *LONG_INITIAL_SYNC)
     await register(new, CANARY, "v2")
+    assert (await new.get("/nacos/v1/ns/instance/list?serviceName=orders"))[0] == 503
+    await register(new, STABLE, "v1")
     _, listed = await new.get("/nacos/v1/ns/instance/list?serviceName=orders")
     assert [host["port"] for host in json.loads(listed)["hosts"]] == [STABLE]
     caller = PickingCaller(launcher, await launcher.sidecar(new))

@@ -90,6 +90,7 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
     with contextlib.suppress(RefusedError):
         if (settings := await fetch_settings(api, f"{path}/settings")) != ServiceSettings():
             more["settings"] = settings
+        if more["settings"] or listed.saved_split:
             more["split"] = describe_split(settings, listed)
         more["overrides"] = {
             o.key: o.override for o in await fetch_overrides(api) if get_service_key(o) == key

@@ -60,8 +60,9 @@ async def split_traffic(
     await print_hints(api, service)
     settings = await update_settings(api, service, set_split, deletes_empty=True)
     listed = await api.fetch_json(path, ServiceList)
-    if clear and not listed.settled and settings == ServiceSettings():
+    if clear and (listed.saved_split or not listed.settled) and settings == ServiceSettings():
         await _release_retained_split(api, path)
+        listed = await api.fetch_json(path, ServiceList)
     rows = describe_split(settings, listed)
     print_result(output, rows, lambda: format_split(rows) or f"Service {service} has no traffic split")
     if rows:
@@ -104,7 +105,7 @@ def _parse_percent(text: str) -> float:
 
 
 def describe_split(settings: ServiceSettings, listed: ServiceList) -> list[dict[str, Any]]:
-    split = (settings.balancing or DEFAULT_BALANCING).split
+    split = (settings.balancing or DEFAULT_BALANCING).split or listed.saved_split or ()
     subsets = divide_traffic(split, eligible(listed.instances, listed.protect_threshold)) if split else []
     fallback = find_fallback(split, [bool(subset.instances) for subset in subsets]) if split else None
     return [

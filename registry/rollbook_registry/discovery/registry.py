@@ -21,6 +21,7 @@ from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+from rollbook_registry.discovery.withheld_lists import WithheldLists
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
@@ -195,6 +196,7 @@ class Registry:
         self.initial_sync = InitialSync(
             self.catalog, self.subscriptions, started=self._started, duration=settings.remove_after
         )
+        self.withheld_lists = WithheldLists()
         self.complete_initial_sync = self.initial_sync.complete
         self._cleaned_up_at = self._started
         self._deferred_commands: deque[tuple[Callable[[Catalog, float], object], int]] = deque()

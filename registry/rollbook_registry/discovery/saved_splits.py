@@ -10,6 +10,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
+from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.kubernetes.saved_splits import decode_splits
 from rollbook_registry.runtime.essential_tasks import stop_task
 
@@ -34,15 +35,40 @@ async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
     where they would make an empty store appear to have data.
     """
     path, records = registry.settings.saved_splits_file, registry.catalog.durable_records
-    task = None
+    tasks = []
     if path and records.may_have_lost_settings and (splits := await _read_splits(path)):
         registry.apply(lambda c, now: c.record_changes.replace_saved_splits(splits, now))
         log.info("saved_splits_applied", services=len(splits))
-        task = asyncio.create_task(_follow_removals(registry, path), name="saved splits")
+        tasks.append(asyncio.create_task(_follow_removals(registry, path), name="saved splits"))
+        for key in splits:
+            registry.withheld_lists[key] = set()
+            tasks.append(asyncio.create_task(_release_list(registry, key), name="withheld list"))
     try:
         yield
     finally:
-        await stop_task(task)
+        for task in tasks:
+            await stop_task(task)
+
+
+async def _release_list(registry: Registry, key: ServiceKey) -> None:
+    """Release a service's list once its stable version is back, or has had enough time to return."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(registry.settings.remove_after):
+            while not registry.subscriptions.initial_sync_complete and _lacks_stable_version(registry, key):
+                changed = asyncio.Event()
+                registry.subscriptions.watch_service(key, changed.set)
+                await changed.wait()
+    registry.withheld_lists.release(key)
+
+
+def _lacks_stable_version(registry: Registry, key: ServiceKey) -> bool:
+    split = registry.catalog.durable_records.subscriber_settings(key).balancing.split
+    if not split:
+        return False
+    stable, service = find_fallback(split, [True] * (len(split) + 1)), registry.catalog.get_service(key)
+    return service is None or not any(
+        i.healthy and find_subset(split, i) == stable for i in service.instances.values()
+    )
 
 
 async def _follow_removals(registry: Registry, path: Path) -> None:

@@ -22,11 +22,12 @@ import (
 )
 
 type options struct {
-	Server    string `json:"server"`
-	Namespace string `json:"namespace"`
-	Username  string `json:"username"`
-	Password  string `json:"password"`
-	Directory string `json:"directory"`
+	Server       string `json:"server"`
+	Namespace    string `json:"namespace"`
+	Username     string `json:"username"`
+	Password     string `json:"password"`
+	Directory    string `json:"directory"`
+	IgnoresEmpty bool   `json:"ignores_empty"`
 }
 
 type instance struct {
@@ -219,7 +220,7 @@ func main() {
 				CacheDir: o.Directory, LogDir: o.Directory, LogLevel: "info", TimeoutMs: 5000,
 				NotLoadCacheAtStart: true,
 				// Otherwise subscribers are not notified of an empty list.
-				UpdateCacheWhenEmpty: true,
+				UpdateCacheWhenEmpty: !o.IgnoresEmpty,
 			},
 			ServerConfigs: servers,
 		}

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 
 import pytest
+from click.testing import CliRunner
+from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter
 
 from rollbook import protocol
+from rollbook_cli.commands import main
 
 pytestmark = pytest.mark.slow
 
@@ -130,3 +134,43 @@ async def test_missing_or_damaged_saved_splits_do_not_stop_the_registry(tmp_path
         path.write_bytes(content)
     async with starter(tmp_path) as start:
         assert await is_unknown(await start(saved_splits_file=path))
+
+
+async def test_the_cli_shows_and_clears_a_saved_split(tmp_path, saved_splits):
+    async def run(*options):
+        arguments = ["--at", registry.url, "split", "orders", *options]
+        return (await asyncio.to_thread(CliRunner().invoke, main, arguments)).stdout
+
+    async with starter(tmp_path) as start:
+        registry = await start(saved_splits_file=saved_splits)
+        await register(registry)
+        registry.core.complete_initial_sync()
+        assert "version=v2" in await run()
+        assert "has no traffic split" in await run("--clear")
+        assert not await has_split(registry)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+async def test_nacos_callers_wait_for_the_stable_version_during_the_initial_sync(
+    tmp_path, saved_splits, returns
+):
+    async with starter(tmp_path) as start:
+        registry = await start(
+            saved_splits_file=saved_splits,
+            nacos_grpc=True,
+            grpc_port=0,
+            unhealthy_after=300,
+            remove_after=600,
+        )
+        async with (
+            connected(registry.server.grpc_port) as canary,
+            connected(registry.server.grpc_port) as caller,
+        ):
+            await canary.register(2, metadata={"version": "v2"})
+            assert (await caller.subscribe(first=False))[1]["serviceInfo"]["hosts"] == []
+            assert (await caller.about("ServiceQueryRequest"))[0] == "ErrorResponse"
+            if returns:
+                await caller.register(1)
+            else:
+                registry.core.complete_initial_sync()
+            assert ports(await caller.pushed()) == [1 if returns else 2]

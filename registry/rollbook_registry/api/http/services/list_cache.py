@@ -241,6 +241,7 @@ class ServiceListCache(EncodedListCache[InstanceFilter]):
         return 0 if query == NO_FILTER else estimate_filter_size(query)
 
     def _make_empty_list(self, key: ServiceKey) -> ServiceList:
+        saved = self._registry.catalog.durable_records.saved_splits.get(key)
         return ServiceList(
             namespace=key.namespace,
             group=key.group,
@@ -249,4 +250,5 @@ class ServiceListCache(EncodedListCache[InstanceFilter]):
             settled=self._registry.subscriptions.initial_sync_complete,
             instances=[],
             protect_threshold=self._registry.catalog.durable_records.protect_threshold(key),
+            saved_split=(saved and saved.balancing and saved.balancing.split) or msgspec.UNSET,
         )

@@ -214,6 +214,7 @@ class NacosConnection:
 
     __slots__ = (
         "_context",
+        "_deferred",
         "_entry_count",
         "_large_list_turn",
         "_last_renewed_at",
@@ -252,6 +253,7 @@ class NacosConnection:
         self._entry_count = 0
         self._large_list_turn: asyncio.Lock | None = None
         self._latest_write: asyncio.Task[None] | None = None
+        self._deferred: dict[tuple[ServiceKey, str], ServiceFilter] = {}
         self._subscribers: dict[str, GrpcSubscriber] = {}
         # Leases are excluded from garbage collection, so a reference from the lease back to this object could
         # create a cycle that is never freed. Use a plain token as the holder instead.
@@ -518,6 +520,10 @@ class NacosConnection:
         check_cluster_filter(clusters)
         registry = self._context.registry
         limit = self._context.settings.max_subscriptions
+        if self.is_withheld(key) and len(self._deferred) < limit:
+            self._deferred[key, clusters] = can_read
+            registry.withheld_lists[key].add(self._subscribe_deferred)
+            return
         subscriber = self._subscribers.get(clusters)
         is_subscribed = subscriber is not None and key in subscriber.subscriptions
         if not is_subscribed and sum(len(s.subscriptions) for s in self._subscribers.values()) >= limit:
@@ -543,8 +549,22 @@ class NacosConnection:
         # client ignores the response and waits for a push.
         registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
 
+    def is_withheld(self, key: ServiceKey) -> bool:
+        return key in self._context.registry.withheld_lists and not self.peer.is_bridge
+
+    def _subscribe_deferred(self, key: ServiceKey) -> None:
+        for clusters in [clusters for service, clusters in self._deferred if service == key]:
+            can_read = self._deferred.pop((key, clusters))
+            if not self.is_closed and can_read(key):
+                try:
+                    self.subscribe_to_service(key, clusters, can_read)
+                except Problem as problem:
+                    log.warning("deferred_subscription_failed", service=str(key), detail=problem.detail)
+
     def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
         """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""
+        if self._deferred.pop((key, clusters), None):
+            return
         named = self._subscribers.get(clusters)
         subscriptions = self._context.registry.subscriptions
         for subscriber in [named] if named is not None else list(self._subscribers.values()):

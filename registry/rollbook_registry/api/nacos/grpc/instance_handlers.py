@@ -151,6 +151,8 @@ class NamingRequestHandlers:
         )
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
+        if not query.is_for_bridge:
+            self._context.registry.withheld_lists.check_released(key)
         return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
 
     async def _encode_list(
@@ -187,7 +189,11 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
-        data = await self._encode_list(connection, key, query)
+        if connection.is_withheld(key):
+            # A reconnecting client keeps its list until the first push, but may not retry after an error.
+            data = msgspec.Raw(self._context.service_info_cache.encode_empty_list(key, query))
+        else:
+            data = await self._encode_list(connection, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:
