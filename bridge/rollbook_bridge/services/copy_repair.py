@@ -32,8 +32,8 @@ REJECTION_RETRY_INTERVAL: Final = 30.0
 
 _REASONS: Final = {"forbidden": "forbidden", "limit_reached": "limit"}
 _HIDDEN: Final = (
-    "the copy was accepted but is not listed; if its address was taken offline at the destination, take "
-    "the original instance offline too, because it still receives traffic at the source"
+    "the copy was accepted but is not listed; if its address was taken offline at the destination, enable "
+    "it there or take the original instance offline too, because it still receives traffic at the source"
 )
 _OVERRIDDEN: Final = (
     "the original has a weight of 0, but its copy still receives traffic; if the copy was edited at the "

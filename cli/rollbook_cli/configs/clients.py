@@ -45,7 +45,7 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
     Lists the clients that are watching a configuration, with the up-to-date clients last. A sidecar that
     mounts the configuration is up to date once it has written the file and reloaded the application. Exits
     with 1 if any client is not up to date, if a replica did not report its clients, or if clients are
-    watching a configuration that does not exist. If the configuration was deleted, the command exits with 0
+    watching this configuration but it does not exist. If it was deleted, the command exits with 0
     once the deletion has reached all clients.
     """
     result, text = await fetch_client_report(api, data_id)
@@ -62,6 +62,8 @@ async def _warn_of_misplaced_clients(api: ApiClient, data_id: str) -> None:
         report = await api.fetch_json("/config-mismatches", config_delivery.ConfigMismatches, scoped=False)
     except click.ClickException:
         return  # The route requires an administrator, and older registries do not have it.
+    if report.silent_replicas:
+        click.echo(f"Warning: other namespaces and groups {report.describe_gap()}", err=True)
     own = str(make_key(api, data_id))
     for name in report.missing:
         if name != own and name.split("/", 2)[2] == data_id:

@@ -573,7 +573,7 @@ class _Server:
         if (more := len(report.mismatches) - MAX_LISTED) > 0:
             yield Finding("warning", subject, f"{more} more may be in the wrong namespace or group")
         if report.silent_replicas:
-            yield _describe_silent_replicas(subject, report.silent_replicas)
+            yield Finding("warning", subject, report.describe_gap())
 
     async def _check_rollouts(self) -> AsyncIterator[Finding]:
         try:

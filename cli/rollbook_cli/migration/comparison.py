@@ -366,7 +366,9 @@ def _format_command(place: dict[str, Any], instance: str, *flags: str) -> str:
 
 def _explain_offline(place: dict[str, Any], instance_key: str) -> str:
     command = _format_command(place, instance_key, "--disabled")
-    return f"it is offline only in Nacos, so Rollbook still sends it traffic; run {command}"
+    return (
+        f"it is offline only in Nacos, so Rollbook still sends it traffic; enable it there, or run {command}"
+    )
 
 
 def _is_bridge_copy(instance: NacosInstance) -> bool:

@@ -59,6 +59,13 @@ class ConfigMismatches(msgspec.Struct, frozen=True, kw_only=True):
     missing: list[str] = []
     silent_replicas: list[int] = []
 
+    def describe_gap(self) -> str:
+        replicas = " and ".join(f"replica {ordinal}" for ordinal in self.silent_replicas)
+        return (
+            f"could not be checked on {replicas}; the cause is a timeout, an older version, or too many "
+            "watched configurations that do not exist"
+        )
+
 
 def group_problems(report: PodDeliveries) -> list[UndeliveredConfig]:
     """Group problems by configuration and state, starting with those that affect the most clients."""

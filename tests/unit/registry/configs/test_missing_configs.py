@@ -112,7 +112,7 @@ async def test_the_console_does_not_count_a_missing_configuration_as_up_to_date(
     assert "1 of 1 configuration is up to date." in await registry.text("/console/clients/127.0.0.1")
 
 
-async def test_config_clients_names_the_other_place_even_if_some_clients_are_correct(registry):
+async def test_config_clients_names_the_other_place_even_if_some_clients_are_correct(registry, monkeypatch):
     async def warnings(namespace):
         arguments = ["--at", registry.url, "config", "clients", "app.yaml", "-n", namespace]
         return (await asyncio.to_thread(CliRunner().invoke, main, arguments)).stderr
@@ -121,6 +121,8 @@ async def test_config_clients_names_the_other_place_even_if_some_clients_are_cor
     assert "shop/DEFAULT_GROUP/app.yaml exists" in await warnings("public")
     _correct = await watch(registry, "app.yaml", namespace="shop")
     assert f"other clients are watching {MISSING}" in await warnings("shop")
+    monkeypatch.setattr(config_center, "MAX_LISTED_PROBLEMS", 0)
+    assert "could not be checked on replica 0" in await warnings("shop")
 
 
 async def test_many_missing_configurations_do_not_hide_a_mismatch(registry, monkeypatch):
