@@ -16,8 +16,8 @@ LONG_INITIAL_SYNC = ("--remove-after", "10m")
 """Outlasts the test, so that the end of the initial sync cannot explain any change."""
 
 
-def put_policy(launcher, percent, generation=1):
-    spec = {"service": "orders", "balancing": {"split": [{"selector": "version=v2", "percent": percent}]}}
+def put_policy(launcher, percent, generation=1, selector="version=v2"):
+    spec = {"service": "orders", "balancing": {"split": [{"selector": selector, "percent": percent}]}}
     launcher.kube.custom.put(POLICIES, "orders", spec, generation=generation)
 
 
@@ -129,8 +129,11 @@ async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_op
     await caller.sidecar.lists("orders", {STABLE: True, CANARY: True})
     assert await caller.pick_ports() == {STABLE}
 
-    kube.custom.delete(POLICIES, "orders")
+    # The saved copy is now the only valid spec.
+    put_policy(launcher, 0, generation=3, selector="version in (v2")
     await launcher.operator(new, "--saved-splits-map=splits")
+    await until(lambda: new.get("/services/orders/settings"), lambda seen: seen[0] == 200, "the policy")
+    assert await caller.pick_ports() == {STABLE}
+    kube.custom.delete(POLICIES, "orders")
     await until(read_map, lambda seen: seen == "[]", "the removal of the split")
-    mounted.write_text(await read_map())
     await caller.wait_for_picks(STABLE, CANARY)

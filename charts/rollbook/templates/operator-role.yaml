@@ -19,7 +19,7 @@ rules:
   - apiGroups: [""]
     resources: ["configmaps"]
     resourceNames: ["{{ include "rollbook.fullname" . }}-saved-splits"]
-    verbs: ["patch"]
+    verbs: ["get", "patch"]
   {{- if include "rollbook.tlsAuthority" . }}
   # The operator watches the registry's CAs, and stores the ones that clients should trust.
   - apiGroups: [""]

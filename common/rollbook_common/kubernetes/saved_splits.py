@@ -17,9 +17,9 @@ SPLITS_KEY: Final = "splits.json"
 
 
 def encode_splits(records: dict[ServiceKey, ServiceSettings]) -> str:
-    """Encode the settings that callers need, for each service whose policy declares a split."""
+    """Encode the policies that declare a split. Their own metadata is omitted, because it can be large."""
     splits = [
-        (key, ServiceSettings(protect_threshold=s.protect_threshold, balancing=s.balancing, proxy=s.proxy))
+        (key, msgspec.structs.replace(s, metadata={RESOURCE_METADATA_KEY: s.metadata[RESOURCE_METADATA_KEY]}))
         for key, s in sorted(records.items())
         if RESOURCE_METADATA_KEY in s.metadata and s.balancing and s.balancing.split
     ]

@@ -16,6 +16,7 @@ from collections import Counter
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
 import structlog
 
 from rollbook import events
@@ -23,7 +24,7 @@ from rollbook.model.identifiers import format_url_host
 from rollbook.model.records import RESOURCE_METADATA_KEY
 from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, MERGE_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
-from rollbook_common.kubernetes.saved_splits import SPLITS_KEY, encode_splits
+from rollbook_common.kubernetes.saved_splits import SPLITS_KEY, decode_splits, encode_splits
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
@@ -280,6 +281,7 @@ class ResourceController:
     async def reconcile_resources(self) -> None:
         """Run the reconciliation loop, with a round after each change and at least one per interval."""
         failures, compared_at = 0, time.monotonic()
+        await self._load_splits()
         await self._all_kinds_checked.wait()
         # The EndpointSlices can need `find_policy` before the first round.
         self._record_reconciler.resolve_claims(self._list_resources())
@@ -361,6 +363,20 @@ class ResourceController:
         await self._write_changed_statuses(updates)
         return pods_counted and are_splits_saved and reconciler.last_error is None
 
+    async def _load_splits(self) -> None:
+        """Read the saved splits, which may hold the last valid spec of a policy that has a typo."""
+        if self._splits_map is None:
+            return
+        try:
+            data = (await self._kube.get(_config_map_path(self._splits_map))).get("data") or {}
+            saved = decode_splits(data.get(SPLITS_KEY, "[]").encode())
+        except (*retry.API_ERRORS, msgspec.DecodeError) as error:
+            log.warning(
+                "splits_not_loaded", config_map=str(self._splits_map), error=str(error) or repr(error)
+            )
+        else:
+            self._record_reconciler.policies.remember_records(saved)
+
     async def _save_splits(self) -> bool:
         """Save the splits of the accepted policies. Return ``False`` if this needs to be retried."""
         if self._splits_map is None or ResourceKind.POLICY not in self._complete_kinds:
@@ -382,7 +398,7 @@ class ResourceController:
             }
         splits = encode_splits(current)
         if splits != self._saved_splits:
-            path = f"/api/v1/namespaces/{self._splits_map.namespace}/configmaps/{self._splits_map.name}"
+            path = _config_map_path(self._splits_map)
             self._saved_splits = ""  # A request that times out may still be applied.
             try:
                 await self._kube.request(
@@ -532,6 +548,10 @@ class ResourceController:
         # Update the cache now, because the watch event may not arrive before the next round.
         if name in self._resources[kind]:
             self.observe_resource(kind, strip_metadata(written))
+
+
+def _config_map_path(name: ResourceName) -> str:
+    return f"/api/v1/namespaces/{name.namespace}/configmaps/{name.name}"
 
 
 def _is_valid_registration(registration: CustomResource) -> bool:

@@ -88,6 +88,10 @@ class RecordSet(Generic[K, V]):
         self._denials: dict[str, RecordOwner | None] = {}
         """Maps each denied resource's UID to the record's owner. The resource's status can lag behind."""
 
+    def remember_records(self, records: dict[K, V]) -> None:
+        """Take over the records that an earlier operator wrote, in case the registry has lost them."""
+        self._lost_records |= records
+
     def replace_records(self, records: dict[K, V]) -> None:
         if self._deletes_lost:
             self._lost_records |= {key: value for key, value in self.records.items() if key not in records}
