@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import json
 
@@ -154,17 +155,30 @@ async def test_dubbo_follows_a_split_in_both_discovery_modes(start_registry, tmp
         await wait_for_only("stable", consumers, percent=0)
 
 
-async def test_clients_keep_their_list_if_the_canary_returns_first_to_an_empty_registry(
-    start_registry, tmp_path
-):
-    registry, pool = await start_registry()
+async def register(registry, service, port, track):
     lifetime = {"preserved.heart.beat.timeout": "900000", "preserved.ip.delete.timeout": "900000"}
+    body = {"ip": "127.0.0.1", "port": port, "metadata": lifetime | {"track": track}}
+    assert (await registry.ask("POST", f"/services/{service}/instances", body=body))[0] < 300
 
-    async def register(service, port, track):
-        body = {"ip": "127.0.0.1", "port": port, "metadata": lifetime | {"track": track}}
-        assert (await registry.ask("POST", f"/services/{service}/instances", body=body))[0] < 300
 
-    await register("stock", 1, "stable")
+async def replace_registry(registry, tmp_path, service="stock"):
+    """Start an empty registry whose saved splits hold the canary of a service at 0%."""
+    saved, split = tmp_path / "splits.json", [{"selector": "track=canary", "percent": 0}]
+    saved.write_text(json.dumps([[["public", "DEFAULT_GROUP", service], {"balancing": {"split": split}}]]))
+    await registry.stop()
+    await registry.start(
+        f"--data-dir={tmp_path / 'empty'}", f"--saved-splits-file={saved}", "--remove-after=10m"
+    )
+
+
+async def test_clients_keep_their_list_if_the_canary_returns_first(start_registry, tmp_path):
+    async def keep_picking(java):
+        while not finished.is_set():
+            picked = await java.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[])
+            assert picked["port"] in {1, 3}
+
+    (registry, pool), finished = await start_registry(), asyncio.Event()
+    await register(registry, "stock", 1, "stable")
     # By default, the Go and Python clients ignore an empty list.
     clients = {kind: await pool.start_client(kind, ignores_empty=True) for kind in KINDS}
     for client in clients.values():
@@ -172,18 +186,55 @@ async def test_clients_keep_their_list_if_the_canary_returns_first_to_an_empty_r
         await client.subscribe("marker")
         await client.sees_ports("stock", 1)
 
-    saved, split = tmp_path / "splits.json", [{"selector": "track=canary", "percent": 0}]
-    saved.write_text(json.dumps([[["public", "DEFAULT_GROUP", "stock"], {"balancing": {"split": split}}]]))
-    await registry.stop()
-    await registry.start(
-        f"--data-dir={tmp_path / 'empty'}", f"--saved-splits-file={saved}", "--remove-after=10m"
-    )
-    await register("stock", 2, "canary")
-    await register("marker", 9, "stable")
+    async with asyncio.TaskGroup() as tasks:
+        for kind in ("java", "java3"):
+            tasks.create_task(keep_picking(clients[kind]))
+        await replace_registry(registry, tmp_path)
+        await register(registry, "stock", 2, "canary")
+        await register(registry, "marker", 9, "stable")
+        for client in clients.values():
+            await client.sees_ports("marker", 9, timeout=120)  # The client has reconnected.
+        for client in clients.values():
+            await client.sees_ports("stock", 1)
+        finished.set()
+    # A subscription to a service that does not exist yet must neither fail nor be lost.
     for client in clients.values():
-        await client.sees_ports("marker", 9, timeout=120)  # The client has reconnected.
+        await client.subscribe("new")
+    await register(registry, "new", 4, "stable")
     for client in clients.values():
-        await client.sees_ports("stock", 1)
-    await register("stock", 3, "stable")
+        await client.sees_ports("new", 4)
+    await register(registry, "stock", 3, "stable")
     for client in clients.values():
         await client.sees_ports("stock", 3, timeout=120)
+
+
+@pytest.mark.parametrize("has_split", [True, False])
+async def test_spring_keeps_its_list_until_the_stable_version_returns(start_registry, tmp_path, has_split):
+    async def call():
+        with contextlib.suppress(SdkError):
+            return await caller.do("call", service="stock")
+
+    registry, clients = await start_registry()
+    clients.require("spring")
+    async with (
+        Backend(answer(b"stable")) as stable,
+        Backend(answer(b"canary")) as canary,
+        Backend(answer(b"added")) as added,
+        Applications(registry.server, tmp_path) as applications,
+    ):
+        await register(registry, "stock", stable.port, "stable")
+        caller = await applications.start(
+            "spring", "caller", properties={"spring.cloud.loadbalancer.cache.enabled": "false"}
+        )
+        assert await call() == "stable"
+        await replace_registry(registry, tmp_path, "stock" if has_split else "other")
+        if has_split:
+            await register(registry, "stock", canary.port, "canary")
+        calls = []
+        while not (await registry.ask("GET", "/services/caller"))[1]["instances"]:
+            calls.append(await call())
+        calls += [await call() for _ in range(200)]
+        # Before version 2.5, the lookup that renews the subscription cannot use the client's cache.
+        assert [seen for seen in calls if seen != "stable"] in ([], [None])
+        await register(registry, "stock", added.port, "stable")
+        await until(call, lambda seen: seen == "added", timeout=60)

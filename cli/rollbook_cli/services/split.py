@@ -60,6 +60,12 @@ async def split_traffic(
     await print_hints(api, service)
     settings = await update_settings(api, service, set_split, deletes_empty=True)
     listed = await api.fetch_json(path, ServiceList)
+    if listed.saved_split and settings == ServiceSettings():
+        click.echo(
+            "Warning: the registry has only a saved copy of this split, which may be outdated. When the "
+            "operator connects, it applies the ServicePolicy again and undoes any change that you make.",
+            err=True,
+        )
     if clear and (listed.saved_split or not listed.settled) and settings == ServiceSettings():
         await _release_retained_split(api, path)
         listed = await api.fetch_json(path, ServiceList)
@@ -105,7 +111,8 @@ def _parse_percent(text: str) -> float:
 
 
 def describe_split(settings: ServiceSettings, listed: ServiceList) -> list[dict[str, Any]]:
-    split = (settings.balancing or DEFAULT_BALANCING).split or listed.saved_split or ()
+    saved = [Subset(selector=name, percent=percent) for name, percent in (listed.saved_split or {}).items()]
+    split = (settings.balancing or DEFAULT_BALANCING).split or saved
     subsets = divide_traffic(split, eligible(listed.instances, listed.protect_threshold)) if split else []
     fallback = find_fallback(split, [bool(subset.instances) for subset in subsets]) if split else None
     return [

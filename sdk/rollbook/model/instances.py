@@ -20,7 +20,6 @@ from rollbook.model.identifiers import (
     InstanceKey,
     ServiceKey,
 )
-from rollbook.model.traffic_split import Subset
 from rollbook.phrases import Phrase
 
 if TYPE_CHECKING:
@@ -186,7 +185,8 @@ class ServiceList(msgspec.Struct, kw_only=True):
             from the list may still exist.
         protect_threshold: The protection threshold from the service settings.
         protected: Whether so few instances are healthy that callers should also use unhealthy instances.
-        saved_split: The traffic split that applies until the operator restores the service's lost settings.
+        saved_split: The percentage for each selector of the traffic split that applies until the operator
+            restores the service's lost settings.
     """
 
     namespace: str
@@ -197,7 +197,7 @@ class ServiceList(msgspec.Struct, kw_only=True):
     instances: list[Instance]
     protect_threshold: float | None = None
     protected: bool = False
-    saved_split: tuple[Subset, ...] | msgspec.UnsetType = msgspec.UNSET
+    saved_split: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.catalog import an_entry
-from tests.support.registry.servers import starter
+from tests.support.registry.servers import starter, until
 
 from rollbook import protocol
 from rollbook_cli.commands import main
@@ -168,9 +168,35 @@ async def test_nacos_callers_wait_for_the_stable_version_during_the_initial_sync
         ):
             await canary.register(2, metadata={"version": "v2"})
             assert (await caller.subscribe(first=False))[1]["serviceInfo"]["hosts"] == []
-            assert (await caller.about("ServiceQueryRequest"))[0] == "ErrorResponse"
+            assert (await caller.about("ServiceQueryRequest"))[1]["resultCode"] == 500
             if returns:
                 await caller.register(1)
             else:
                 registry.core.complete_initial_sync()
             assert ports(await caller.pushed()) == [1 if returns else 2]
+
+
+async def test_a_saved_split_ends_when_the_file_omits_it(tmp_path, saved_splits, monkeypatch):
+    monkeypatch.setattr("rollbook_registry.discovery.saved_splits.POLL_INTERVAL", 0.01)
+    async with starter(tmp_path) as start:
+        registry = await start(saved_splits_file=saved_splits)
+        saved_splits.write_text("[]")
+        await until(lambda: not registry.catalog.durable_records.saved_splits)
+        assert not await has_split(registry)
+
+
+async def test_a_replaced_registry_does_not_push_an_empty_list_to_nacos_callers(tmp_path, saved_splits):
+    saved_splits.write_text("[]")
+    async with starter(tmp_path) as start:
+        registry = await start(
+            saved_splits_file=saved_splits,
+            nacos_grpc=True,
+            grpc_port=0,
+            unhealthy_after=300,
+            remove_after=600,
+        )
+        async with connected(registry.server.grpc_port) as caller:
+            await caller.subscribe(first=False)
+            assert (await caller.about("ServiceQueryRequest"))[1]["serviceInfo"]["hosts"] == []
+            await caller.register(1)
+            assert ports(await caller.pushed()) == [1]

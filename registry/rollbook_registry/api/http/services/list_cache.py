@@ -242,6 +242,7 @@ class ServiceListCache(EncodedListCache[InstanceFilter]):
 
     def _make_empty_list(self, key: ServiceKey) -> ServiceList:
         saved = self._registry.catalog.durable_records.saved_splits.get(key)
+        split = saved and saved.balancing and saved.balancing.split
         return ServiceList(
             namespace=key.namespace,
             group=key.group,
@@ -250,5 +251,5 @@ class ServiceListCache(EncodedListCache[InstanceFilter]):
             settled=self._registry.subscriptions.initial_sync_complete,
             instances=[],
             protect_threshold=self._registry.catalog.durable_records.protect_threshold(key),
-            saved_split=(saved and saved.balancing and saved.balancing.split) or msgspec.UNSET,
+            saved_split={subset.selector: subset.percent for subset in split or ()} or msgspec.UNSET,
         )

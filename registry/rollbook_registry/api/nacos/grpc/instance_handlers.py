@@ -5,6 +5,7 @@ They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
 
 REGISTER: Final = "registerInstance"
 DEREGISTER: Final = "deregisterInstance"
+
+_JAVA_WITHOUT_FALLBACK: Final = re.compile(r"Nacos-Java-Client:v2\.([0-4]\.|5\.0)")
 
 
 class NamingRequestHandlers:
@@ -189,9 +192,10 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
-        if connection.is_withheld(key):
-            # A reconnecting client keeps its list until the first push, but may not retry after an error.
-            data = msgspec.Raw(self._context.service_info_cache.encode_empty_list(key, query))
+        if withhold_if_missing := self._context.registry.withheld_lists.withhold_if_missing:
+            withhold_if_missing(key)
+        if request.subscribe and connection.is_withheld(key):
+            data = msgspec.Raw(self._encode_placeholder(connection, key, query))
         else:
             data = await self._encode_list(connection, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
@@ -200,6 +204,22 @@ class NamingRequestHandlers:
             self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
         return messages.SubscribeServiceResponse(message="success", service_info=data)
+
+    def _encode_placeholder(
+        self, connection: NacosConnection, key: ServiceKey, query: ServiceInfoQuery
+    ) -> bytes:
+        """Respond to a subscription to a withheld list in a way that makes the client keep its own list.
+
+        Current Java clients use their cache after an error, and retry. No Java client caches a list without a
+        name, so that response affects only the lookup that subscribed. The other clients may not retry, but
+        they ignore an empty list.
+        """
+        agent = connection.peer.user_agent
+        if not agent.startswith("Nacos-Java-Client"):
+            return self._context.service_info_cache.encode_empty_list(key, query)
+        if not _JAVA_WITHOUT_FALLBACK.match(agent):
+            self._context.registry.withheld_lists.check_released(key)
+        return b'{"hosts":[]}'
 
     def _read_allowed_service(
         self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True
