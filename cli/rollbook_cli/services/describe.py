@@ -95,7 +95,9 @@ async def _fetch_description(api: ApiClient, name: str) -> dict[str, Any] | None
         more["overrides"] = {
             o.key: o.override for o in await fetch_overrides(api) if get_service_key(o) == key
         }
-    return msgspec.structs.asdict(listed) | more if listed.instances or any(more.values()) else None
+    fields = msgspec.structs.asdict(listed)
+    del fields["saved_split"]  # It is shown as the split.
+    return fields | more if listed.instances or any(more.values()) else None
 
 
 def _format_description(found: dict[str, Any], namespace: str) -> str:
