@@ -180,7 +180,8 @@ def _may_be_abandoned(instance: Instance) -> bool:
 class Drift(NamedTuple):
     """The ways in which a side's list differs from the copies that this replica has published.
 
-    An administrator can override values on that side, which counts only if it defeats a weight of 0.
+    Differences in values are ignored, because an administrator can override them on that side. The exception
+    is a copy that was published with a weight of 0 but still receives traffic.
 
     Attributes:
         missing: Copies that the side has lost or hides.

@@ -277,7 +277,7 @@ class _Comparison:
                 command = _format_command(place, instance_key, f"--weight={copy.weight}")
                 detail = (
                     f"its weight is {max(local_weights)} in Rollbook and {copy.weight} in Nacos; to keep the "
-                    f"first, set it in Nacos too; to keep the second, run {command}"
+                    f"Rollbook weight, set it in Nacos too; to keep the Nacos weight, run {command}"
                 )
             else:
                 continue
@@ -367,7 +367,8 @@ def _format_command(place: dict[str, Any], instance: str, *flags: str) -> str:
 def _explain_offline(place: dict[str, Any], instance_key: str) -> str:
     command = _format_command(place, instance_key, "--disabled")
     return (
-        f"it is offline only in Nacos, so Rollbook still sends it traffic; enable it there, or run {command}"
+        f"it is offline only in Nacos, so Rollbook still sends it traffic; enable it in Nacos, or "
+        f"run {command}"
     )
 
 

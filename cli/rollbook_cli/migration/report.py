@@ -24,7 +24,7 @@ NOT_CHECKED: Final = (
     "Prometheus, Istio, and Nacos 1.x clients that wait for a configuration that neither side has.",
     "Tag releases that are older than the history or predate Nacos 2.5, unless --gray-tags names them.",
     "Gray releases of configurations without regular content on either side, and configuration history.",
-    "Edits of instances that Nacos does not list, such as unhealthy exports or those of a stopped bridge.",
+    "Edits of instances that Nacos does not list, because they are unhealthy or the bridge has stopped.",
     "Passwords, LDAP users, anonymous access, and permissions that only Rollbook grants.",
     "Server settings (quotas, rate limits, switches, plugins), and instance clusters without instances.",
 )

@@ -387,7 +387,8 @@ class ResourceController:
         elif self._accepted_policies is None:
             return True
         else:
-            # Follow edits and deletions during an outage. A new policy waits, because it may be forbidden.
+            # During a registry outage, save edits and deletions of policies that were already accepted.
+            # Do not save new policies yet, because the registry might reject them as forbidden.
             owners = {
                 key: s.metadata.get(RESOURCE_METADATA_KEY) for key, s in self._accepted_policies.items()
             }

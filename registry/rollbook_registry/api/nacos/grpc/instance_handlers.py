@@ -210,9 +210,10 @@ class NamingRequestHandlers:
     ) -> bytes:
         """Respond to a subscription to a withheld list in a way that makes the client keep its own list.
 
-        Current Java clients use their cache after an error, and retry. No Java client caches a list without a
-        name, so that response affects only the lookup that subscribed. The other clients may not retry, but
-        they ignore an empty list.
+        If the service has a saved split, current Java clients receive an error, so they use their cache and
+        retry. Otherwise, Java clients receive an empty list without a service name. They do not cache this
+        list, so it affects only the lookup that created the subscription. Clients in other languages might
+        not retry after an error, so they receive a regular empty list, which they ignore by default.
         """
         agent = connection.peer.user_agent
         if not agent.startswith("Nacos-Java-Client"):
