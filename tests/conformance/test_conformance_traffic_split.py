@@ -10,7 +10,7 @@ import json
 import pytest
 from tests.support.sidecar.proxy_peers import Backend, answer
 
-from sdks import KINDS, SdkError, entry, until
+from sdks import SdkError, entry, until
 from sdks.frameworks import (
     APPLICATION_LEVEL,
     INTERFACE_LEVEL,
@@ -171,41 +171,31 @@ async def replace_registry(registry, tmp_path, service="stock"):
     )
 
 
-async def test_clients_keep_their_list_if_the_canary_returns_first(start_registry, tmp_path):
-    async def keep_picking(java):
-        while not finished.is_set():
-            picked = await java.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[])
-            assert picked["port"] in {1, 3}
+@pytest.mark.parametrize("kind", ["java", "java3"])
+async def test_only_a_new_java_client_uses_a_canary_that_returns_first(start_registry, tmp_path, kind):
+    async def pick(client):
+        return (await client.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[]))["port"]
 
-    (registry, pool), finished = await start_registry(), asyncio.Event()
+    registry, pool = await start_registry()
     await register(registry, "stock", 1, "stable")
-    # By default, the Go and Python clients ignore an empty list.
-    clients = {kind: await pool.start_client(kind, ignores_empty=True) for kind in KINDS}
-    for client in clients.values():
-        await client.subscribe("stock")
-        await client.subscribe("marker")
-        await client.sees_ports("stock", 1)
+    running = await pool.start_client(kind)
+    await running.subscribe("stock")
+    await running.subscribe("marker")
+    await running.sees_ports("stock", 1)
 
-    async with asyncio.TaskGroup() as tasks:
-        for kind in ("java", "java3"):
-            tasks.create_task(keep_picking(clients[kind]))
-        await replace_registry(registry, tmp_path)
-        await register(registry, "stock", 2, "canary")
-        await register(registry, "marker", 9, "stable")
-        for client in clients.values():
-            await client.sees_ports("marker", 9, timeout=120)  # The client has reconnected.
-        for client in clients.values():
-            await client.sees_ports("stock", 1)
-        finished.set()
-    # A subscription to a service that does not exist yet must neither fail nor be lost.
-    for client in clients.values():
-        await client.subscribe("new")
-    await register(registry, "new", 4, "stable")
-    for client in clients.values():
-        await client.sees_ports("new", 4)
+    await replace_registry(registry, tmp_path)
+    await register(registry, "stock", 2, "canary")
+    await register(registry, "marker", 9, "stable")
+    picks = []
+    while not any(seen.hosts for seen in running.seen("marker")):  # The client is still reconnecting.
+        picks.append(await pick(running))
+    assert picks.count(2) <= 1
+    new = await pool.start_client(kind)
+    await new.subscribe("stock")
+    assert (await pick(running), await pick(new)) == (1, 2)
     await register(registry, "stock", 3, "stable")
-    for client in clients.values():
-        await client.sees_ports("stock", 3, timeout=120)
+    for client in (running, new):
+        await client.sees_ports("stock", 3)
 
 
 @pytest.mark.parametrize("has_split", [True, False])
@@ -234,7 +224,7 @@ async def test_spring_keeps_its_list_until_the_stable_version_returns(start_regi
         while not (await registry.ask("GET", "/services/caller"))[1]["instances"]:
             calls.append(await call())
         calls += [await call() for _ in range(200)]
-        # Before version 2.5, the lookup that renews the subscription cannot use the client's cache.
-        assert [seen for seen in calls if seen != "stable"] in ([], [None])
+        # The lookup that renews the subscription does not use the client's cache.
+        assert len(calls) - calls.count("stable") <= 1
         await register(registry, "stock", added.port, "stable")
         await until(call, lambda seen: seen == "added", timeout=60)

@@ -121,7 +121,6 @@ async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_op
     mounted.write_text(await read_map())
     new = await launcher.replace_registry(old, f"--saved-splits-file={mounted}", *LONG_INITIAL_SYNC)
     await register(new, CANARY, "v2")
-    assert (await new.get("/nacos/v1/ns/instance/list?serviceName=orders"))[0] == 503
     await register(new, STABLE, "v1")
     _, listed = await new.get("/nacos/v1/ns/instance/list?serviceName=orders")
     assert [host["port"] for host in json.loads(listed)["hosts"]] == [STABLE]

@@ -48,9 +48,7 @@ async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
         registry.apply(lambda c, now: c.record_changes.replace_saved_splits(splits, now))
         log.info("saved_splits_applied", services=len(splits))
         tasks.append(asyncio.create_task(_follow_removals(registry, path), name="saved splits"))
-        withheld.with_split, withheld.withhold_if_missing = frozenset(splits), withhold
-        for key in splits:
-            withhold(key)
+        withheld.withhold_if_incomplete = withhold
     try:
         yield
     finally:

@@ -1,15 +1,16 @@
-"""The instance lists that Nacos callers must not see yet.
+"""The instance lists that are not pushed to Nacos Java clients yet.
 
 After the registry has lost its data, a service has no instances at first, and a canary can register again
-before the stable version does. Sidecars retain the missing instances, but a Nacos client would replace its
+before the stable version does. Sidecars retain the missing instances, but a Java client would replace its
 list, and then fail its calls or send all of them to the canary.
+
+Lookups still return what is known, because the caller may have no list to keep. Dubbo, for example, exits if
+a lookup fails at startup.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
-
-from rollbook.errors import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,24 +19,15 @@ if TYPE_CHECKING:
 
 
 class WithheldLists(dict["ServiceKey", "set[Callable[[ServiceKey], None]]"]):
-    """Maps each service to the functions that are called when its list is released.
+    """Maps each service to the functions that are called when its list is released."""
 
-    Attributes:
-        with_split: The services whose lookups fail while they are withheld. Any other service may simply not
-            exist, so only its first push is delayed.
-        withhold_if_missing: Called before a subscription, if the registry has lost its data.
-    """
+    withhold_if_incomplete: Callable[[ServiceKey], None] | None = None
+    """Set only if the registry has lost its data."""
 
-    with_split: frozenset[ServiceKey] = frozenset()
-    withhold_if_missing: Callable[[ServiceKey], None] | None = None
-
-    def check_released(self, key: ServiceKey) -> None:
-        if key in self and key in self.with_split:
-            raise Problem(
-                "not_ready",
-                f"the instances of {key} are registering again; try again shortly",
-                field="service",
-            )
+    def should_withhold(self, key: ServiceKey) -> bool:
+        if self.withhold_if_incomplete is not None:
+            self.withhold_if_incomplete(key)
+        return key in self
 
     def release(self, key: ServiceKey) -> None:
         for callback in self.pop(key):

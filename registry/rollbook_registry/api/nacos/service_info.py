@@ -122,11 +122,6 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))
 
-    def encode_empty_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
-        """Encode a placeholder that clients treat as older than the current list."""
-        info = self._wrap_hosts(key, query, [], protected=False)
-        return _encode(msgspec.structs.replace(info, last_ref_time=info.last_ref_time - 1))
-
     def select_shown(self, key: ServiceKey, query: ServiceInfoQuery) -> tuple[list[Instance], bool]:
         """Return the instances as callers see them, and whether the protection threshold has been reached."""
         service = self._registry.catalog.get_service(key)

@@ -22,12 +22,11 @@ import (
 )
 
 type options struct {
-	Server       string `json:"server"`
-	Namespace    string `json:"namespace"`
-	Username     string `json:"username"`
-	Password     string `json:"password"`
-	Directory    string `json:"directory"`
-	IgnoresEmpty bool   `json:"ignores_empty"`
+	Server    string `json:"server"`
+	Namespace string `json:"namespace"`
+	Username  string `json:"username"`
+	Password  string `json:"password"`
+	Directory string `json:"directory"`
 }
 
 type instance struct {
@@ -220,7 +219,7 @@ func main() {
 				CacheDir: o.Directory, LogDir: o.Directory, LogLevel: "info", TimeoutMs: 5000,
 				NotLoadCacheAtStart: true,
 				// Otherwise subscribers are not notified of an empty list.
-				UpdateCacheWhenEmpty: !o.IgnoresEmpty,
+				UpdateCacheWhenEmpty: true,
 			},
 			ServerConfigs: servers,
 		}

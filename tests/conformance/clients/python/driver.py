@@ -233,7 +233,7 @@ async def main():
         .build()
     )
     # Without this, the SDK does not report that a service has become empty.
-    config.set_update_cache_when_empty(update_cache_when_empty=not options.get("ignores_empty"))
+    config.set_update_cache_when_empty(update_cache_when_empty=True)
     driver = Driver(config, await NacosNamingService.create_naming_service(config))
     emit(event="ready", client=f"nacos-sdk-python {importlib.metadata.version('nacos-sdk-python')}")
     reader = asyncio.StreamReader(limit=1 << 23)

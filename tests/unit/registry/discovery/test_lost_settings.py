@@ -16,6 +16,7 @@ from rollbook_cli.commands import main
 
 pytestmark = pytest.mark.slow
 
+JAVA = "Nacos-Java-Client:v2.5.1"
 SETTINGS = "/services/orders/settings"
 
 
@@ -151,7 +152,7 @@ async def test_the_cli_shows_and_clears_a_saved_split(tmp_path, saved_splits):
 
 
 @pytest.mark.parametrize("returns", [True, False])
-async def test_nacos_callers_wait_for_the_stable_version_during_the_initial_sync(
+async def test_java_callers_wait_for_the_stable_version_during_the_initial_sync(
     tmp_path, saved_splits, returns
 ):
     async with starter(tmp_path) as start:
@@ -164,11 +165,12 @@ async def test_nacos_callers_wait_for_the_stable_version_during_the_initial_sync
         )
         async with (
             connected(registry.server.grpc_port) as canary,
-            connected(registry.server.grpc_port) as caller,
+            connected(registry.server.grpc_port, clientVersion=JAVA) as caller,
         ):
             await canary.register(2, metadata={"version": "v2"})
-            assert (await caller.subscribe(first=False))[1]["serviceInfo"]["hosts"] == []
-            assert (await caller.about("ServiceQueryRequest"))[1]["resultCode"] == 500
+            info = (await caller.subscribe(first=False))[1]["serviceInfo"]
+            assert (list(info), ports(info)) == (["hosts"], [2])
+            assert ports((await caller.about("ServiceQueryRequest"))[1]["serviceInfo"]) == [2]
             if returns:
                 await caller.register(1)
             else:
@@ -185,7 +187,7 @@ async def test_a_saved_split_ends_when_the_file_omits_it(tmp_path, saved_splits,
         assert not await has_split(registry)
 
 
-async def test_a_replaced_registry_does_not_push_an_empty_list_to_nacos_callers(tmp_path, saved_splits):
+async def test_a_replaced_registry_does_not_push_an_empty_list_to_java_callers(tmp_path, saved_splits):
     saved_splits.write_text("[]")
     async with starter(tmp_path) as start:
         registry = await start(
@@ -195,7 +197,7 @@ async def test_a_replaced_registry_does_not_push_an_empty_list_to_nacos_callers(
             unhealthy_after=300,
             remove_after=600,
         )
-        async with connected(registry.server.grpc_port) as caller:
+        async with connected(registry.server.grpc_port, clientVersion=JAVA) as caller:
             await caller.subscribe(first=False)
             assert (await caller.about("ServiceQueryRequest"))[1]["serviceInfo"]["hosts"] == []
             await caller.register(1)

@@ -550,7 +550,9 @@ class NacosConnection:
         registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
 
     def is_withheld(self, key: ServiceKey) -> bool:
-        return key in self._context.registry.withheld_lists and not self.peer.is_bridge
+        """Only the Java client can keep its list. The others replace it with any nonempty response."""
+        is_java = self.peer.user_agent.startswith("Nacos-Java-Client")
+        return is_java and self._context.registry.withheld_lists.should_withhold(key)
 
     def _subscribe_deferred(self, key: ServiceKey) -> None:
         for clusters in [clusters for service, clusters in self._deferred if service == key]:

@@ -108,10 +108,7 @@ def make_error_response(
     text = problem.detail
     is_invalid = problem.code == "bad_value" and bool(problem.field)
     is_forbidden = code == ErrorCode.FORBIDDEN and not user_agent.startswith(_GO_CLIENT)
-    is_withheld = (
-        problem.code == "not_ready" and problem.field == "service" and not user_agent.startswith(_GO_CLIENT)
-    )
-    if request_type in _BARE_RESPONSES and (is_invalid or is_forbidden or is_withheld):
+    if request_type in _BARE_RESPONSES and (is_invalid or is_forbidden):
         if is_invalid:
             name = service_names.FILTERED_PARAMETERS.get(problem.field)
             text = f"Param check invalid:{service_names.illegal_parameter_message(name) if name else text}"

@@ -5,7 +5,6 @@ They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -37,8 +36,6 @@ if TYPE_CHECKING:
 
 REGISTER: Final = "registerInstance"
 DEREGISTER: Final = "deregisterInstance"
-
-_JAVA_WITHOUT_FALLBACK: Final = re.compile(r"Nacos-Java-Client:v2\.([0-4]\.|5\.0)")
 
 
 class NamingRequestHandlers:
@@ -154,8 +151,6 @@ class NamingRequestHandlers:
         )
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
-        if not query.is_for_bridge:
-            self._context.registry.withheld_lists.check_released(key)
         return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
 
     async def _encode_list(
@@ -192,10 +187,10 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
-        if withhold_if_missing := self._context.registry.withheld_lists.withhold_if_missing:
-            withhold_if_missing(key)
         if request.subscribe and connection.is_withheld(key):
-            data = msgspec.Raw(self._encode_placeholder(connection, key, query))
+            # The client does not cache a list without a name, so only the lookup that subscribed receives it.
+            hosts = self._context.service_info_cache.build_service_info(key, query).hosts
+            data = msgspec.Raw(msgspec.json.encode({"hosts": hosts}))
         else:
             data = await self._encode_list(connection, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
@@ -204,23 +199,6 @@ class NamingRequestHandlers:
             self._access.check_access(identity, key, READ)
             connection.subscribe_to_service(key, clusters, self._access.make_live_filter(identity))
         return messages.SubscribeServiceResponse(message="success", service_info=data)
-
-    def _encode_placeholder(
-        self, connection: NacosConnection, key: ServiceKey, query: ServiceInfoQuery
-    ) -> bytes:
-        """Respond to a subscription to a withheld list in a way that makes the client keep its own list.
-
-        If the service has a saved split, current Java clients receive an error, so they use their cache and
-        retry. Otherwise, Java clients receive an empty list without a service name. They do not cache this
-        list, so it affects only the lookup that created the subscription. Clients in other languages might
-        not retry after an error, so they receive a regular empty list, which they ignore by default.
-        """
-        agent = connection.peer.user_agent
-        if not agent.startswith("Nacos-Java-Client"):
-            return self._context.service_info_cache.encode_empty_list(key, query)
-        if not _JAVA_WITHOUT_FALLBACK.match(agent):
-            self._context.registry.withheld_lists.check_released(key)
-        return b'{"hosts":[]}'
 
     def _read_allowed_service(
         self, identity: ClientIdentity, request: messages.NamingRequest, *, needs_role: bool = True

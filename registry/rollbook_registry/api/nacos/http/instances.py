@@ -315,8 +315,6 @@ class InstanceHandlers:
         wrap_json = codec.wrap_json
 
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
-            if withheld := self._registry.withheld_lists:
-                withheld.check_released(key)
             if port > 0:
                 subscribers.subscribe_http_client(
                     key, query.clusters, client_ip, port, user_agent, app, identity=identity
@@ -339,7 +337,6 @@ class InstanceHandlers:
         parameters.require_typed("serviceName")
         query = ServiceInfoQuery(NacosTransport.HTTP, parameters.get_text("clusterName"))
         key = parameters.get_target_service()
-        self._registry.withheld_lists.check_released(key)
         hosts = self._service_info_cache.iterate_hosts(key, query)
         return (
             request.codec.encode_large_result(hosts)
