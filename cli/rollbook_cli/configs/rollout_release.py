@@ -159,15 +159,20 @@ class RolloutRelease:
             raise RolloutError("the registry is too old to list all clients; upgrade it") from None
         now = time.monotonic()
         self._check_login_lasts(0)
+        self._check_not_replaced(found)
+        if self.beta is not None:
+            beta = await self._fetch_beta()
+            if beta is None:  # A publish between the two requests also ends the release.
+                self._check_not_replaced(await self._send("GET", "/clients", ConfigClients))
+            if beta is None or beta.version.version != self.beta.version.version:
+                raise self._abandon(beta)
+        return [found], now
+
+    def _check_not_replaced(self, found: ConfigClients) -> None:
         if found.md5 == self.md5:
             raise RolloutError("someone else published this content before all steps had passed")
         if found.md5 != self._replaced_md5:
             raise RolloutError("someone else published or deleted the configuration during the rollout")
-        if self.beta is not None:
-            beta = await self._fetch_beta()
-            if beta is None or beta.version.version != self.beta.version.version:
-                raise self._abandon(beta)
-        return [found], now
 
     def _abandon(self, beta: GrayVersion | None) -> RolloutError:
         self.may_exist = False

@@ -584,3 +584,15 @@ async def test_a_rollout_survives_a_restart_of_the_registry(tmp_path, monkeypatc
                 assert not rollout.done()
                 await cluster.ready(http_port=registry.server.http_port)
                 assert (await rollout)["status"] == "promoted"
+
+
+async def test_a_publish_between_two_requests_is_not_reported_as_a_stop(fleet, monkeypatch):
+    async def publish_first(release):
+        if release.beta is not None:
+            await release._send("PUT", "", dict, b"pool: 9")
+        return await fetch_beta(release)
+
+    fetch_beta = rollout_release.RolloutRelease._fetch_beta
+    monkeypatch.setattr(rollout_release.RolloutRelease, "_fetch_beta", publish_first)
+    await fleet.add()
+    await fleet.roll_out(fails="someone else published")
