@@ -136,3 +136,24 @@ async def test_saved_splits_protect_nacos_callers_and_new_sidecars_without_an_op
     kube.custom.delete(POLICIES, "orders")
     await until(read_map, lambda seen: seen == "[]", "the removal of the split")
     await caller.wait_for_picks(STABLE, CANARY)
+
+
+async def test_a_policy_reports_an_unsaved_split_and_an_unread_copy_is_not_overwritten(launcher):
+    kube, path = launcher.kube, "/api/v1/namespaces/rollbook/configmaps/splits"
+
+    async def read_reasons():
+        return [
+            c["reason"]
+            for c in kube.custom.objects[POLICIES]["orders"].get("status", {}).get("conditions", [])
+        ]
+
+    kube.objects[path] = {"metadata": {"name": "splits"}, "data": {"splits.json": "damaged"}}
+    kube.failures["GET", path] = [403] * 1000
+    kube.custom.install("serviceregistrations", "externalinstances", POLICIES)
+    put_policy(launcher, 0)
+    await launcher.operator(await launcher.registry(), "--saved-splits-map=splits")
+    await until(read_reasons, lambda seen: seen == ["SplitNotSaved"], "the warning")
+    assert kube.objects[path]["data"]["splits.json"] == "damaged"
+    kube.failures.clear()
+    await until(read_reasons, lambda seen: seen == ["Applied"], "the recovery")
+    assert "version=v2" in kube.objects[path]["data"]["splits.json"]

@@ -16,15 +16,12 @@ from collections import Counter
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
 import structlog
 
 from rollbook import events
 from rollbook.model.identifiers import format_url_host
-from rollbook.model.records import RESOURCE_METADATA_KEY
-from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, MERGE_PATCH, KubeError
+from rollbook_common.kubernetes.kubernetes_api import APPLY_PATCH, KubeError
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
-from rollbook_common.kubernetes.saved_splits import SPLITS_KEY, decode_splits, encode_splits
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_operator import retry
 from rollbook_operator.concurrency import run_concurrently
@@ -45,6 +42,7 @@ from rollbook_operator.core.service_registrations import (
 from rollbook_operator.custom_resources.core import conditions
 from rollbook_operator.custom_resources.core.conditions import HEALTHY
 from rollbook_operator.custom_resources.record_sync import RecordReconciler
+from rollbook_operator.custom_resources.saved_splits import SavedSplits
 from rollbook_operator.kube_clients.event_recorder import ObjectReference
 from rollbook_operator.kube_clients.object_watch import strip_metadata
 from rollbook_operator.pods.controller import resource_version
@@ -124,9 +122,6 @@ class ResourceController:
         namespace_rules: NamespaceRules = NO_NAMESPACE_RULES,
         splits_map: ResourceName | None = None,
     ) -> None:
-        self._splits_map = splits_map
-        self._accepted_policies: dict[ServiceKey, ServiceSettings] | None = None
-        self._saved_splits = ""
         self._kube = kube
         self._client = client
         self._event_recorder = event_recorder
@@ -146,6 +141,7 @@ class ResourceController:
         self._selectors_to_recheck: dict[tuple[str, str], None] = {}
         """The (namespace, selector) pairs whose pods must be reevaluated because a registration changed."""
         self._record_reconciler = RecordReconciler(registry_client, namespace_rules)
+        self._saved_splits = SavedSplits(kube, splits_map, self._record_reconciler)
         self._written_statuses: dict[str, StatusUpdate] = {}
         """The statuses written since the last full reconciliation, keyed by resource UID."""
         self._subscribed_services: set[ServiceKey] = set()
@@ -281,7 +277,7 @@ class ResourceController:
     async def reconcile_resources(self) -> None:
         """Run the reconciliation loop, with a round after each change and at least one per interval."""
         failures, compared_at = 0, time.monotonic()
-        await self._load_splits()
+        await self._saved_splits.load_once()
         await self._all_kinds_checked.wait()
         # The EndpointSlices can need `find_policy` before the first round.
         self._record_reconciler.resolve_claims(self._list_resources())
@@ -293,7 +289,7 @@ class ResourceController:
                 compared_at = time.monotonic()
                 self._record_reconciler.mark_stale()
                 self._written_statuses.clear()
-                self._saved_splits = ""
+                self._saved_splits.mark_stale()
             try:
                 await self._recheck_pods()
                 is_done = await self._reconcile_once()
@@ -341,6 +337,7 @@ class ResourceController:
     async def _reconcile_once(self) -> bool:
         """Run one round of reconciliation. Return ``False`` if it needs to be retried soon."""
         reconciler = self._record_reconciler
+        await self._saved_splits.load_once()
         resources = self._list_resources()
         if self._outage.since is None:
             await reconciler.reconcile_records(resources, complete=self._complete_kinds)
@@ -348,7 +345,10 @@ class ResourceController:
             reconciler.defer_writes(resources, self._outage.reason)
         if reconciler.last_error is not None and reconciler.last_error.code == EPOCH_SUPERSEDED:
             return False  # Another operator has taken over and now writes the statuses.
-        are_splits_saved = await self._save_splits()
+        if ResourceKind.POLICY in self._complete_kinds:
+            await self._saved_splits.save()
+        if self._saved_splits.error:
+            self._metrics.retries.labels("resources").inc()
         external = reconciler.external.claims
         self._update_subscriptions(
             {external.desired[ref].entry.service_key for ref in external.keys_by_resource.values()}
@@ -361,58 +361,7 @@ class ResourceController:
         ]
         self._update_resource_metrics(updates)
         await self._write_changed_statuses(updates)
-        return pods_counted and are_splits_saved and reconciler.last_error is None
-
-    async def _load_splits(self) -> None:
-        """Read the saved splits, which may hold the last valid spec of a policy that has a typo."""
-        if self._splits_map is None:
-            return
-        try:
-            data = (await self._kube.get(_config_map_path(self._splits_map))).get("data") or {}
-            saved = decode_splits(data.get(SPLITS_KEY, "[]").encode())
-        except (*retry.API_ERRORS, msgspec.DecodeError) as error:
-            log.warning(
-                "splits_not_loaded", config_map=str(self._splits_map), error=str(error) or repr(error)
-            )
-        else:
-            self._record_reconciler.policies.remember_records(saved)
-
-    async def _save_splits(self) -> bool:
-        """Save the splits of the accepted policies. Return ``False`` if this needs to be retried."""
-        if self._splits_map is None or ResourceKind.POLICY not in self._complete_kinds:
-            return True
-        policies = self._record_reconciler.policies
-        if self._record_reconciler.last_error is None:
-            current = self._accepted_policies = dict(policies.records)
-        elif self._accepted_policies is None:
-            return True
-        else:
-            # During a registry outage, save edits and deletions of policies that were already accepted.
-            # Do not save new policies yet, because the registry might reject them as forbidden.
-            owners = {
-                key: s.metadata.get(RESOURCE_METADATA_KEY) for key, s in self._accepted_policies.items()
-            }
-            current = {
-                key: s
-                for key, s in policies.claims.desired.items()
-                if s.metadata[RESOURCE_METADATA_KEY] == owners.get(key)
-            }
-        splits = encode_splits(current)
-        if splits != self._saved_splits:
-            path = _config_map_path(self._splits_map)
-            self._saved_splits = ""  # A request that times out may still be applied.
-            try:
-                await self._kube.request(
-                    "PATCH", path, body={"data": {SPLITS_KEY: splits}}, content_type=MERGE_PATCH
-                )
-            except retry.API_ERRORS as error:
-                log.warning(
-                    "splits_not_saved", config_map=str(self._splits_map), error=str(error) or repr(error)
-                )
-                self._metrics.retries.labels("resources").inc()
-                return False
-            self._saved_splits = splits
-        return True
+        return pods_counted and not self._saved_splits.error and reconciler.last_error is None
 
     # --- statuses --------------------------------------------------------------------------------------
 
@@ -439,6 +388,7 @@ class ResourceController:
         records = self._record_reconciler.policies
         condition = records.record_condition(resource_name(resource), self._record_reconciler.last_error)
         condition = conditions.mention_ignored_fields(condition, resource)
+        condition = conditions.mention_unsaved_split(condition, resource, self._saved_splits.error)
         shown = [self._unless_outage(condition), *records.owner_conditions(resource)]
         return StatusUpdate(ResourceKind.POLICY, resource, shown, {})
 
@@ -549,10 +499,6 @@ class ResourceController:
         # Update the cache now, because the watch event may not arrive before the next round.
         if name in self._resources[kind]:
             self.observe_resource(kind, strip_metadata(written))
-
-
-def _config_map_path(name: ResourceName) -> str:
-    return f"/api/v1/namespaces/{name.namespace}/configmaps/{name.name}"
 
 
 def _is_valid_registration(registration: CustomResource) -> bool:

@@ -71,6 +71,16 @@ def mention_ignored_fields(condition: ResourceCondition, policy: CustomResource)
     return condition._replace(message=f"{condition.message}; {note}")
 
 
+def mention_unsaved_split(
+    condition: ResourceCondition, policy: CustomResource, error: str
+) -> ResourceCondition:
+    """Warn that a split has no saved copy. The policy remains ready, because it is in effect."""
+    if not error or condition.status != "True" or not (policy["spec"].get("balancing") or {}).get("split"):
+        return condition
+    message = f"the split is in effect, but a registry that loses its data will start without it: {error}"
+    return condition._replace(reason="SplitNotSaved", message=message, is_warning=True)
+
+
 def conflict_condition(kind: ResourceKind, winner: CustomResource) -> ResourceCondition:
     what = "configures this service" if kind is ResourceKind.POLICY else "defines this instance"
     return ResourceCondition(
