@@ -11,6 +11,7 @@ from rollbook.model.configs import FORMAL
 from rollbook.net.http_client import config_url_path
 from rollbook_cli.configs.content import data_id_argument
 from rollbook_cli.configs.kept_clients import describe_kept_clients, make_key
+from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import format_time, output_option, print_result, select_fields
 from rollbook_cli.subcommand_base import api_command
@@ -60,8 +61,15 @@ async def list_config_clients(api: ApiClient, data_id: str, output: str) -> None
 async def _warn_of_misplaced_clients(api: ApiClient, data_id: str) -> None:
     try:
         report = await api.fetch_json("/config-mismatches", config_delivery.ConfigMismatches, scoped=False)
-    except click.ClickException:
-        return  # The route requires an administrator, and older registries do not have it.
+    except click.ClickException as error:
+        # The route requires an administrator, and older registries do not have it.
+        if not (
+            isinstance(error, RefusedError) and error.code in {"unauthenticated", "forbidden", "not_found"}
+        ):
+            click.echo(
+                f"Warning: other namespaces and groups could not be checked: {error.message}", err=True
+            )
+        return
     if report.silent_replicas:
         click.echo(f"Warning: other namespaces and groups {report.describe_gap()}", err=True)
     own = str(make_key(api, data_id))

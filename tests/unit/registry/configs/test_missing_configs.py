@@ -123,6 +123,8 @@ async def test_config_clients_names_the_other_place_even_if_some_clients_are_cor
     assert f"other clients are watching {MISSING}" in await warnings("shop")
     monkeypatch.setattr(config_center, "MAX_LISTED_PROBLEMS", 0)
     assert "could not be checked on replica 0" in await warnings("shop")
+    monkeypatch.setattr(config_center.ConfigCenter, "describe_deliveries", None)
+    assert "could not be checked: " in await warnings("shop")
 
 
 async def test_many_missing_configurations_do_not_hide_a_mismatch(registry, monkeypatch):
