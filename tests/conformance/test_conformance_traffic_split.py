@@ -198,6 +198,30 @@ async def test_only_a_new_java_client_uses_a_canary_that_returns_first(start_reg
         await client.sees_ports("stock", 3)
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["java", "java3"])
+@pytest.mark.parametrize("has_canary", [True, False])
+async def test_no_lookup_of_a_running_java_client_sees_an_incomplete_list(
+    start_registry, tmp_path, kind, has_canary
+):
+    async def pick():
+        return (await client.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[]))["port"]
+
+    registry, pool = await start_registry()
+    await register(registry, "stock", 1, "stable")
+    client = await pool.start_client(kind)
+    await client.register("caller", entry(9))
+    picks = {await pick()}
+    await replace_registry(registry, tmp_path)
+    if has_canary:
+        await register(registry, "stock", 2, "canary")
+    while not (await registry.ask("GET", "/services/caller"))[1]["instances"]:
+        picks.add(await pick())
+    assert picks | {await pick()} == {1}
+    await register(registry, "stock", 3, "stable")
+    await until(pick, lambda seen: seen == 3)
+
+
 @pytest.mark.parametrize("has_split", [True, False])
 async def test_spring_keeps_its_list_until_the_stable_version_returns(start_registry, tmp_path, has_split):
     async def call():

@@ -14,6 +14,7 @@ from rollbook_cli.manifests.registry_requests import fetch_records, map_in_paral
 from rollbook_cli.manifests.schema import GrayRelease
 from rollbook_cli.migration.newer_features import explain_feature, find_feature
 from rollbook_cli.migration.report import UNCHECKED
+from rollbook_common.nacos.messages import UNSET_CONFIG_TYPES
 from rollbook_common.nacos_client.gray_releases import find_release_tags, read_beta_release, read_tag_release
 
 if TYPE_CHECKING:
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 _DUBBO_MAPPING_GROUP: Final = "mapping"
 _BRIDGE_TAG_PREFIX: Final = "rollbook:"
-_DEFAULT_TYPES: Final = {"", "text", "unset"}
 _DECRYPTED: Final = (
     "the encrypted content is identical, but Nacos decrypts it for HTTP readers if it has the encryption "
     "plugin, and Rollbook does not; read it with a Nacos client that has the plugin"
@@ -104,7 +104,7 @@ class ConfigComparison:
     async def _find_cleared_attributes(self, remote: dict[str, str], info: ConfigInfo) -> list[str]:
         """Return the attributes that only Rollbook has, although a bridge has copied the configuration."""
         fields = []
-        if remote["type"].lower() in _DEFAULT_TYPES and info.type not in _DEFAULT_TYPES:
+        if remote["type"].lower() in UNSET_CONFIG_TYPES and info.type not in UNSET_CONFIG_TYPES:
             fields.append("type")
         if info.description and not remote["desc"]:
             fields.append("description")
@@ -185,7 +185,7 @@ def _find_lost_attributes(remote: dict[str, str], local: ConfigInfo) -> list[str
     """Return the attributes that Rollbook lacks. An exported copy has a shortened description and a tag."""
     tags = {tag for tag in _split(remote["config_tags"]) if not tag.startswith(_BRIDGE_TAG_PREFIX)}
     kept = {
-        "type": remote["type"].lower() in {*_DEFAULT_TYPES, local.type.lower()},
+        "type": remote["type"].lower() in {*UNSET_CONFIG_TYPES, local.type.lower()},
         "description": local.description.startswith(remote["desc"]),
         "tags": tags <= {tag.strip() for tag in local.tags},
     }

@@ -24,6 +24,11 @@ RESULT_FAILED: Final = 500
 BATCH_REGISTER: Final = "batchRegisterInstance"
 
 BRIDGE_USER_AGENT: Final = "Rollbook-Bridge"
+GO_USER_AGENT: Final = "Nacos-Go-Client"
+JAVA_USER_AGENT: Final = "Nacos-Java-Client"
+
+UNSET_CONFIG_TYPES: Final = frozenset({"", "text", "unset"})
+"""The types that Nacos reports for a configuration that was published without one."""
 
 
 class ErrorCode(enum.IntEnum):

@@ -196,7 +196,7 @@ class Registry:
         self.initial_sync = InitialSync(
             self.catalog, self.subscriptions, started=self._started, duration=settings.remove_after
         )
-        self.withheld_lists = WithheldLists()
+        self.withheld_lists = WithheldLists(self.catalog, self.subscriptions, self.initial_sync)
         self.complete_initial_sync = self.initial_sync.complete
         self._cleaned_up_at = self._started
         self._deferred_commands: deque[tuple[Callable[[Catalog, float], object], int]] = deque()

@@ -10,7 +10,6 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem
-from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.kubernetes.saved_splits import decode_splits
 from rollbook_registry.runtime.essential_tasks import stop_task
 
@@ -35,49 +34,19 @@ async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
     where they would make an empty store appear to have data.
     """
     path, records = registry.settings.saved_splits_file, registry.catalog.durable_records
-    loop, withheld, tasks = asyncio.get_running_loop(), registry.withheld_lists, []
-    deadline = loop.time() + registry.settings.remove_after
-
-    def withhold(key: ServiceKey) -> None:
-        if loop.time() < deadline and key not in withheld and _is_incomplete(registry, key):
-            withheld[key] = set()
-            tasks.append(asyncio.create_task(_release_list(registry, key, deadline), name="withheld list"))
-
     # A new installation has no file, so even an empty one shows that this registry replaces another.
-    if path and records.may_have_lost_settings and (splits := await _read_splits(path)) is not None:
-        registry.apply(lambda c, now: c.record_changes.replace_saved_splits(splits, now))
-        log.info("saved_splits_applied", services=len(splits))
-        tasks.append(asyncio.create_task(_follow_removals(registry, path), name="saved splits"))
-        withheld.withhold_if_incomplete = withhold
+    if not path or not records.may_have_lost_settings or (splits := await _read_splits(path)) is None:
+        yield
+        return
+    registry.apply(lambda c, now: c.record_changes.replace_saved_splits(splits, now))
+    log.info("saved_splits_applied", services=len(splits))
+    registry.withheld_lists.start_withholding(registry.settings.remove_after)
+    task = asyncio.create_task(_follow_removals(registry, path), name="saved splits")
     try:
         yield
     finally:
-        for task in tasks:
-            await stop_task(task)
-
-
-async def _release_list(registry: Registry, key: ServiceKey, deadline: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout_at(deadline):
-            while _is_incomplete(registry, key):
-                changed = asyncio.Event()
-                registry.subscriptions.watch_service(key, changed.set)
-                await changed.wait()
-    registry.withheld_lists.release(key)
-
-
-def _is_incomplete(registry: Registry, key: ServiceKey) -> bool:
-    """Return whether a service still lacks its first instance or, if it has a split, its stable version."""
-    if not registry.initial_sync.may_still_appear(key):
-        return False
-    service = registry.catalog.get_service(key)
-    if service is None or not service.instances:
-        return True
-    split = registry.catalog.durable_records.subscriber_settings(key).balancing.split
-    if not split:
-        return False
-    stable = find_fallback(split, [True] * (len(split) + 1))
-    return not any(i.healthy and find_subset(split, i) == stable for i in service.instances.values())
+        await stop_task(task)
+        await registry.withheld_lists.stop_withholding()
 
 
 async def _follow_removals(registry: Registry, path: Path) -> None:

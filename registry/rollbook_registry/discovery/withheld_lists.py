@@ -1,34 +1,98 @@
-"""The instance lists that are not pushed to Nacos Java clients yet.
+"""Tracks the instance lists that Nacos clients should not see yet.
 
 After the registry has lost its data, a service has no instances at first, and a canary can register again
-before the stable version does. Sidecars retain the missing instances, but a Java client would replace its
+before the stable version does. Sidecars retain the missing instances, but a Nacos client would replace its
 list, and then fail its calls or send all of them to the canary.
 
-Lookups still return what is known, because the caller may have no list to keep. Dubbo, for example, exits if
-a lookup fails at startup.
+Pushes therefore wait until the list is complete. A lookup waits only briefly and then returns what is known,
+because its caller may have no list to keep. Dubbo, for example, exits if a lookup fails at startup.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from rollbook.model.traffic_split import find_fallback, find_subset
+from rollbook_common.api.rejections import PROBE_SERVICE
+from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_registry.discovery.initial_sync import InitialSync
+    from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
+    from rollbook_registry.naming.catalog import Catalog
+
+MAX_LOOKUP_DELAY: Final = 2.5
+"""Seconds that a lookup can wait. Most Nacos clients time out after 3 seconds."""
+
+RECONNECT_PERIOD: Final = 10.0
+"""Seconds during which lookups wait. A Java client reconnects within 5 and registers within 3 more."""
 
 
-class WithheldLists(dict["ServiceKey", "set[Callable[[ServiceKey], None]]"]):
-    """Maps each service to the functions that are called when its list is released."""
+class WithheldLists:
+    """Owns one task for each incomplete list that a client has requested. The task ends on its release."""
 
-    withhold_if_incomplete: Callable[[ServiceKey], None] | None = None
-    """Set only if the registry has lost its data."""
+    def __init__(self, catalog: Catalog, subscriptions: Subscriptions, initial_sync: InitialSync) -> None:
+        self._catalog = catalog
+        self._subscriptions = subscriptions
+        self._initial_sync = initial_sync
+        self._releases: dict[ServiceKey, asyncio.Task[None]] = {}
+        self._deadline: float | None = None
+        self._lookup_deadline = 0.0
 
-    def should_withhold(self, key: ServiceKey) -> bool:
-        if self.withhold_if_incomplete is not None:
-            self.withhold_if_incomplete(key)
-        return key in self
+    def start_withholding(self, duration: float) -> None:
+        self._deadline = asyncio.get_running_loop().time() + duration
 
-    def release(self, key: ServiceKey) -> None:
-        for callback in self.pop(key):
-            callback(key)
+    async def stop_withholding(self) -> None:
+        self._deadline = None
+        for task in list(self._releases.values()):
+            await stop_task(task)
+
+    def withhold(self, key: ServiceKey) -> asyncio.Future[None] | None:
+        """Return a future for the release of an incomplete list, or ``None`` if the list can be served."""
+        if self._deadline is None:
+            return None
+        now = asyncio.get_running_loop().time()
+        if now >= self._deadline:
+            self._deadline = None
+            return None
+        if key not in self._releases and self._is_incomplete(key):
+            # The period starts with the first request, because clients cannot reach a pod until it is ready.
+            self._lookup_deadline = self._lookup_deadline or now + RECONNECT_PERIOD
+            self._releases[key] = asyncio.create_task(
+                self._release(key, self._deadline), name="withheld list"
+            )
+        return self._releases.get(key)
+
+    async def delay_lookup(self, key: ServiceKey, max_delay: float = MAX_LOOKUP_DELAY) -> None:
+        release = self.withhold(key)
+        if release is not None:
+            remaining = self._lookup_deadline - asyncio.get_running_loop().time()
+            await asyncio.wait([release], timeout=min(max_delay, remaining))
+
+    async def _release(self, key: ServiceKey, deadline: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                while self._is_incomplete(key):
+                    changed = asyncio.Event()
+                    cancel_watch = self._subscriptions.watch_service(key, changed.set)
+                    try:
+                        await changed.wait()
+                    finally:
+                        cancel_watch()
+        del self._releases[key]
+
+    def _is_incomplete(self, key: ServiceKey) -> bool:
+        """Return whether a service lacks its first instance or, if it has a split, its stable version."""
+        if key.name == PROBE_SERVICE or not self._initial_sync.may_still_appear(key):
+            return False
+        service = self._catalog.get_service(key)
+        if service is None or not service.instances:
+            return True
+        split = self._catalog.durable_records.subscriber_settings(key).balancing.split
+        if not split:
+            return False
+        stable = find_fallback(split, [True] * (len(split) + 1))
+        return not any(i.healthy and find_subset(split, i) == stable for i in service.instances.values())

@@ -26,6 +26,7 @@ from rollbook.model.configs import (
     compute_md5,
     make_config_key,
 )
+from rollbook_common.nacos.messages import UNSET_CONFIG_TYPES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,7 +46,6 @@ MAX_NACOS_DESCRIPTION: Final = 128
 CLOCK_MARGIN: Final = 2.0
 """Seconds by which a remote change must follow a local change to count as the later of the two."""
 
-_DEFAULT_TYPES: Final = {DEFAULT_CONFIG_TYPE, "unset"}
 _APPLICATION_NAMES: Final = re.compile(r"\s*+[\w.-]*+\s*+(?:,\s*+[\w.-]*+\s*+)*+")
 _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(?:provider|consumer)(?::.*)?")
 """Matches the data ID of a service definition, which is INTERFACE:VERSION:GROUP:SIDE:APPLICATION."""
@@ -281,7 +281,7 @@ def _find_attribute_conflict(
 def _get_attribute(version: Version | ConfigInfo, name: str) -> str:
     """Return the type or the description as Nacos would store it, or an empty string if it is not set."""
     if name == "type":
-        return "" if version.type in _DEFAULT_TYPES else version.type
+        return "" if version.type in UNSET_CONFIG_TYPES else version.type
     return (version.description or "")[:MAX_NACOS_DESCRIPTION]
 
 

@@ -7,7 +7,6 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.catalog import an_entry
 from tests.support.registry.servers import starter, until
 
@@ -16,7 +15,6 @@ from rollbook_cli.commands import main
 
 pytestmark = pytest.mark.slow
 
-JAVA = "Nacos-Java-Client:v2.5.1"
 SETTINGS = "/services/orders/settings"
 
 
@@ -151,33 +149,6 @@ async def test_the_cli_shows_and_clears_a_saved_split(tmp_path, saved_splits):
         assert not await has_split(registry)
 
 
-@pytest.mark.parametrize("returns", [True, False])
-async def test_java_callers_wait_for_the_stable_version_during_the_initial_sync(
-    tmp_path, saved_splits, returns
-):
-    async with starter(tmp_path) as start:
-        registry = await start(
-            saved_splits_file=saved_splits,
-            nacos_grpc=True,
-            grpc_port=0,
-            unhealthy_after=300,
-            remove_after=600,
-        )
-        async with (
-            connected(registry.server.grpc_port) as canary,
-            connected(registry.server.grpc_port, clientVersion=JAVA) as caller,
-        ):
-            await canary.register(2, metadata={"version": "v2"})
-            info = (await caller.subscribe(first=False))[1]["serviceInfo"]
-            assert (list(info), ports(info)) == (["hosts"], [2])
-            assert ports((await caller.about("ServiceQueryRequest"))[1]["serviceInfo"]) == [2]
-            if returns:
-                await caller.register(1)
-            else:
-                registry.core.complete_initial_sync()
-            assert ports(await caller.pushed()) == [1 if returns else 2]
-
-
 async def test_a_saved_split_ends_when_the_file_omits_it(tmp_path, saved_splits, monkeypatch):
     monkeypatch.setattr("rollbook_registry.discovery.saved_splits.POLL_INTERVAL", 0.01)
     async with starter(tmp_path) as start:
@@ -185,20 +156,3 @@ async def test_a_saved_split_ends_when_the_file_omits_it(tmp_path, saved_splits,
         saved_splits.write_text("[]")
         await until(lambda: not registry.catalog.durable_records.saved_splits)
         assert not await has_split(registry)
-
-
-async def test_a_replaced_registry_does_not_push_an_empty_list_to_java_callers(tmp_path, saved_splits):
-    saved_splits.write_text("[]")
-    async with starter(tmp_path) as start:
-        registry = await start(
-            saved_splits_file=saved_splits,
-            nacos_grpc=True,
-            grpc_port=0,
-            unhealthy_after=300,
-            remove_after=600,
-        )
-        async with connected(registry.server.grpc_port, clientVersion=JAVA) as caller:
-            await caller.subscribe(first=False)
-            assert (await caller.about("ServiceQueryRequest"))[1]["serviceInfo"]["hosts"] == []
-            await caller.register(1)
-            assert ports(await caller.pushed()) == [1]

@@ -23,7 +23,12 @@ from rollbook import protocol
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT
-from rollbook_common.nacos.messages import BRIDGE_USER_AGENT, NotifySubscriber, encode_message
+from rollbook_common.nacos.messages import (
+    BRIDGE_USER_AGENT,
+    JAVA_USER_AGENT,
+    NotifySubscriber,
+    encode_message,
+)
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
@@ -101,6 +106,10 @@ class GrpcPeer(NamedTuple):
     def is_bridge(self) -> bool:
         return self.user_agent.startswith(BRIDGE_USER_AGENT)
 
+    @property
+    def is_java(self) -> bool:
+        return self.user_agent.startswith(JAVA_USER_AGENT)
+
 
 class PushId(NamedTuple):
     """The ``requestId`` of a push. The client echoes it, so it identifies the list being acknowledged."""
@@ -167,13 +176,14 @@ class GrpcSubscriber(Subscriber):
     receives_deltas = False
     encoding: GrpcPushEncoder
 
-    __slots__ = ("_connection", "clusters")
+    __slots__ = ("_connection", "clusters", "deferred")
 
     def __init__(
         self, connection: NacosConnection, encoding: GrpcPushEncoder, clusters: str, *, max_subscriptions: int
     ) -> None:
         super().__init__(encoding, max_subscriptions=max_subscriptions)
         self.clusters = clusters
+        self.deferred: dict[ServiceKey, None] = {}  # subscriptions whose lists are still withheld
         self.blocked = connection.stream.is_writing
         self._connection = connection
 
@@ -213,8 +223,9 @@ class NacosConnection:
     """
 
     __slots__ = (
+        "_clock",
+        "_connected_at",
         "_context",
-        "_deferred",
         "_entry_count",
         "_large_list_turn",
         "_last_renewed_at",
@@ -245,6 +256,8 @@ class NacosConnection:
     ) -> None:
         now = clock()
         self._context = context
+        self._clock = clock
+        self._connected_at = now
         self.id = id_
         self.peer = peer
         self.stream = stream
@@ -253,7 +266,6 @@ class NacosConnection:
         self._entry_count = 0
         self._large_list_turn: asyncio.Lock | None = None
         self._latest_write: asyncio.Task[None] | None = None
-        self._deferred: dict[tuple[ServiceKey, str], ServiceFilter] = {}
         self._subscribers: dict[str, GrpcSubscriber] = {}
         # Leases are excluded from garbage collection, so a reference from the lease back to this object could
         # create a cycle that is never freed. Use a plain token as the holder instead.
@@ -271,6 +283,10 @@ class NacosConnection:
             clock=clock,
             is_application=not peer.is_bridge,
         )
+
+    @property
+    def age(self) -> float:
+        return self._clock() - self._connected_at
 
     @property
     def is_closed(self) -> bool:
@@ -518,15 +534,13 @@ class NacosConnection:
         self, key: ServiceKey, clusters: str, can_read: ServiceFilter = any_service
     ) -> None:
         check_cluster_filter(clusters)
-        registry = self._context.registry
         limit = self._context.settings.max_subscriptions
-        if self.is_withheld(key) and len(self._deferred) < limit:
-            self._deferred[key, clusters] = can_read
-            registry.withheld_lists[key].add(self._subscribe_deferred)
-            return
         subscriber = self._subscribers.get(clusters)
-        is_subscribed = subscriber is not None and key in subscriber.subscriptions
-        if not is_subscribed and sum(len(s.subscriptions) for s in self._subscribers.values()) >= limit:
+        is_subscribed = subscriber is not None and (
+            key in subscriber.subscriptions or key in subscriber.deferred
+        )
+        count = sum(len(s.subscriptions) + len(s.deferred) for s in self._subscribers.values())
+        if not is_subscribed and count >= limit:
             raise over_limit(
                 f"cannot subscribe to {key}: a connection can have at most {limit} subscriptions",
                 "--max-subscriptions",
@@ -545,33 +559,39 @@ class NacosConnection:
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
         subscriber.can_read = can_read
-        # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
-        # client ignores the response and waits for a push.
-        registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+        if key in subscriber.deferred:
+            return
+        subscriber.deferred[key] = None
+        release = self.withhold(key)
+        if release is None:
+            self._start_pushes(subscriber, key)
+        else:
+            release.add_done_callback(lambda _: self._start_pushes(subscriber, key))
 
-    def is_withheld(self, key: ServiceKey) -> bool:
-        """Only the Java client can keep its list. The others replace it with any nonempty response."""
-        is_java = self.peer.user_agent.startswith("Nacos-Java-Client")
-        return is_java and self._context.registry.withheld_lists.should_withhold(key)
+    def withhold(self, key: ServiceKey) -> asyncio.Future[None] | None:
+        """Return a future for the release of a list that this client should not see yet."""
+        return None if self.peer.is_bridge else self._context.registry.withheld_lists.withhold(key)
 
-    def _subscribe_deferred(self, key: ServiceKey) -> None:
-        for clusters in [clusters for service, clusters in self._deferred if service == key]:
-            can_read = self._deferred.pop((key, clusters))
-            if not self.is_closed and can_read(key):
-                try:
-                    self.subscribe_to_service(key, clusters, can_read)
-                except Problem as problem:
-                    log.warning("deferred_subscription_failed", service=str(key), detail=problem.detail)
+    def _start_pushes(self, subscriber: GrpcSubscriber, key: ServiceKey) -> None:
+        if self.is_closed or key not in subscriber.deferred:
+            return
+        del subscriber.deferred[key]
+        subscriptions = self._context.registry.subscriptions
+        if subscriber.can_read(key) and subscriber.has_room_for(key):
+            # As in Nacos, push the list even though the response also contains it. After reconnecting, the
+            # Java client ignores the response and waits for a push.
+            subscriptions.subscribe_service(subscriber, key, revision="", digest="")
+        else:
+            subscriptions.remember_denied(subscriber, key)
 
     def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
         """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""
-        if self._deferred.pop((key, clusters), None):
-            return
         named = self._subscribers.get(clusters)
         subscriptions = self._context.registry.subscriptions
         for subscriber in [named] if named is not None else list(self._subscribers.values()):
             subscriptions.unsubscribe_service(subscriber, key)
-            if not subscriber.subscriptions and not subscriber.denied_names:
+            subscriber.deferred.pop(key, None)
+            if not (subscriber.subscriptions or subscriber.denied_names or subscriber.deferred):
                 subscriptions.remove_subscriber(subscriber)
                 del self._subscribers[subscriber.clusters]
 

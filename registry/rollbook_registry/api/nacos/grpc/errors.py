@@ -46,7 +46,7 @@ def _define_bare_response(name: str) -> type[NacosResponse]:
     )
 
 
-_BARE_RESPONSES: Final = {
+BARE_RESPONSES: Final = {
     "InstanceRequest": _define_bare_response("InstanceResponse"),
     "PersistentInstanceRequest": _define_bare_response("InstanceResponse"),
     "BatchInstanceRequest": _define_bare_response("BatchInstanceResponse"),
@@ -108,11 +108,11 @@ def make_error_response(
     text = problem.detail
     is_invalid = problem.code == "bad_value" and bool(problem.field)
     is_forbidden = code == ErrorCode.FORBIDDEN and not user_agent.startswith(_GO_CLIENT)
-    if request_type in _BARE_RESPONSES and (is_invalid or is_forbidden):
+    if request_type in BARE_RESPONSES and (is_invalid or is_forbidden):
         if is_invalid:
             name = service_names.FILTERED_PARAMETERS.get(problem.field)
             text = f"Param check invalid:{service_names.illegal_parameter_message(name) if name else text}"
-        return _BARE_RESPONSES[request_type](
+        return BARE_RESPONSES[request_type](
             result_code=RESULT_FAILED,
             error_code=code,
             message=text,

@@ -90,9 +90,6 @@ DRAIN_TIMEOUT: Final = 8.0
 RECONNECT_TIME: Final = 2.0
 """Seconds that drains allow for a client to connect again after `NacosGrpcServer.shed_connections`."""
 
-_JAVA_SDK: Final = "Nacos-Java-Client"
-_GO_SDK: Final = "Nacos-Go-Client"
-
 SILENCE_CHECK_INTERVAL: Final = 1.0
 
 STALL_THRESHOLD: Final = 3.0
@@ -241,9 +238,9 @@ class NacosStream:
         if self.connection is None or self.reset_requested or self.secondary_streams:
             return False
         agent = self.connection.peer.user_agent
-        if agent.startswith(_GO_SDK):
+        if agent.startswith(messages.GO_USER_AGENT):
             return not self.connection.config_listener.configs
-        return agent.startswith(_JAVA_SDK)
+        return self.connection.peer.is_java
 
     def list_subscribers(self) -> list[Subscriber]:
         return self.connection.list_subscribers() if self.connection is not None else []
@@ -259,7 +256,7 @@ class NacosStream:
         """
         if self.connection is None or self.reset_requested:
             return
-        if self.connection.peer.user_agent.startswith(_JAVA_SDK):
+        if self.connection.peer.is_java:
             self.reset_requested = True
             request_id = self._server.next_request_id()
             self.send_server_request(
@@ -273,7 +270,7 @@ class NacosStream:
         if self.connection is None:
             return
         self.reset_requested = True
-        needs_prompt = self.connection.peer.user_agent.startswith(_GO_SDK)
+        needs_prompt = self.connection.peer.user_agent.startswith(messages.GO_USER_AGENT)
         if needs_prompt:
             self.connection.config_listener.prompt_to_listen_again()
         self.terminate_stream(reason, drop_unsent=not needs_prompt)

@@ -12,12 +12,13 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from rollbook.errors import Problem
+from rollbook_common.nacos.messages import GO_USER_AGENT, JAVA_USER_AGENT
 
 if TYPE_CHECKING:
     from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer
     from rollbook_registry.transport.grpc.connection import GrpcServerConnection
 
-_SDKS_THAT_NEVER_SHARE: Final = ("Nacos-Java-Client", "Nacos-Go-Client")
+_SDKS_THAT_NEVER_SHARE: Final = (JAVA_USER_AGENT, GO_USER_AGENT)
 _PYTHON_3_OR_LATER: Final = re.compile(r"Nacos-Python-Client:v(?![012]\.)")
 
 
