@@ -387,8 +387,8 @@ class ResourceController:
     def _policy_status(self, resource: CustomResource) -> StatusUpdate:
         records = self._record_reconciler.policies
         condition = records.record_condition(resource_name(resource), self._record_reconciler.last_error)
-        condition = conditions.mention_ignored_fields(condition, resource)
         condition = conditions.mention_unsaved_split(condition, resource, self._saved_splits.error)
+        condition = conditions.mention_ignored_fields(condition, resource)
         shown = [self._unless_outage(condition), *records.owner_conditions(resource)]
         return StatusUpdate(ResourceKind.POLICY, resource, shown, {})
 

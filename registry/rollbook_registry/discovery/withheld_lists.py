@@ -4,7 +4,7 @@ After the registry has lost its data, a service has no instances at first, and a
 before the stable version does. Sidecars retain the missing instances, but a Nacos client would replace its
 list, and then fail its calls or send all of them to the canary.
 
-Pushes therefore wait until the list is complete. A lookup waits only briefly and then returns what is known,
+gRPC pushes therefore wait until the list is complete. A lookup waits briefly and then returns what is known,
 because its caller may have no list to keep. Dubbo, for example, exits if a lookup fails at startup.
 """
 
@@ -28,11 +28,14 @@ MAX_LOOKUP_DELAY: Final = 2.5
 """Seconds that a lookup can wait. Most Nacos clients time out after 3 seconds."""
 
 RECONNECT_PERIOD: Final = 10.0
-"""Seconds during which lookups wait. A Java client reconnects within 5 and registers within 3 more."""
+"""Seconds during which lookups wait. A Java client needs up to 5 seconds to reconnect and 3 to register."""
+
+MAX_WITHHELD_LISTS: Final = 10_000
+"""Further lists are served immediately, because clients can request any number of names."""
 
 
 class WithheldLists:
-    """Owns one task for each incomplete list that a client has requested. The task ends on its release."""
+    """Owns one task per requested list that is incomplete. The list is released when its task finishes."""
 
     def __init__(self, catalog: Catalog, subscriptions: Subscriptions, initial_sync: InitialSync) -> None:
         self._catalog = catalog
@@ -51,14 +54,18 @@ class WithheldLists:
             await stop_task(task)
 
     def withhold(self, key: ServiceKey) -> asyncio.Future[None] | None:
-        """Return a future for the release of an incomplete list, or ``None`` if the list can be served."""
+        """Return a future that completes when the list is released, or ``None`` if it can be served now."""
         if self._deadline is None:
             return None
         now = asyncio.get_running_loop().time()
         if now >= self._deadline:
             self._deadline = None
             return None
-        if key not in self._releases and self._is_incomplete(key):
+        if (
+            key not in self._releases
+            and len(self._releases) < MAX_WITHHELD_LISTS
+            and self._is_incomplete(key)
+        ):
             # The period starts with the first request, because clients cannot reach a pod until it is ready.
             self._lookup_deadline = self._lookup_deadline or now + RECONNECT_PERIOD
             self._releases[key] = asyncio.create_task(

@@ -77,7 +77,7 @@ def mention_unsaved_split(
     """Warn that a split has no saved copy. The policy remains ready, because it is in effect."""
     if not error or condition.status != "True" or not (policy["spec"].get("balancing") or {}).get("split"):
         return condition
-    message = f"the split is in effect, but a registry that loses its data will start without it: {error}"
+    message = f"the split is in effect, but a registry that loses its data may start without it: {error}"
     return condition._replace(reason="SplitNotSaved", message=message, is_warning=True)
 
 

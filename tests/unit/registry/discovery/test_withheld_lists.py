@@ -35,7 +35,7 @@ class Delays:
             await asyncio.wait([*futures, expired], return_when=asyncio.FIRST_COMPLETED)
 
     async def hold(self, request):
-        """Start a request, and return it with a function that makes its delay expire."""
+        """Start a request, and return its task and a function that makes its delay expire."""
         task = asyncio.create_task(request)
         return task, await asyncio.wait_for(self.started.get(), 60)
 
@@ -96,8 +96,9 @@ async def test_a_lookup_waits_for_the_stable_version_but_never_fails(registry, d
     assert ports(await lookup) == [STABLE if returns else CANARY]
 
 
-async def test_lookups_stop_waiting_once_clients_have_had_time_to_reconnect(registry, monkeypatch):
-    monkeypatch.setattr(withheld_lists, "RECONNECT_PERIOD", 0)
+@pytest.mark.parametrize("limit", ["RECONNECT_PERIOD", "MAX_WITHHELD_LISTS"])
+async def test_lookups_do_not_wait_beyond_the_limits(registry, monkeypatch, limit):
+    monkeypatch.setattr(withheld_lists, limit, 0)
     assert ports((await registry.request("GET", "/nacos/v1/ns/instance/list?serviceName=orders"))[1]) == []
 
 

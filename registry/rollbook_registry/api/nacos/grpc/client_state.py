@@ -569,7 +569,7 @@ class NacosConnection:
             release.add_done_callback(lambda _: self._start_pushes(subscriber, key))
 
     def withhold(self, key: ServiceKey) -> asyncio.Future[None] | None:
-        """Return a future for the release of a list that this client should not see yet."""
+        """Return a future that completes when this client can see the list, or ``None`` if it can now."""
         return None if self.peer.is_bridge else self._context.registry.withheld_lists.withhold(key)
 
     def _start_pushes(self, subscriber: GrpcSubscriber, key: ServiceKey) -> None:

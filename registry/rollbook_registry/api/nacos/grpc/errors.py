@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 from rollbook_common.nacos.messages import (
+    GO_USER_AGENT,
     RESULT_FAILED,
     ConfigChangeBatchListenResponse,
     ConfigFuzzyWatchResponse,
@@ -61,7 +62,7 @@ Clients report a failure in the request's own response type to the application i
 the invalid registration after every reconnect.
 """
 
-_GO_CLIENT: Final = "Nacos-Go-Client"
+_GO_CLIENT: Final = GO_USER_AGENT
 """The Go client must receive a 403 as an ``ErrorResponse``, or it does not report the error.
 
 Other clients receive it in the request's own response type, which prompts the Java client to log in again.

@@ -1,9 +1,9 @@
-"""Responds to subscriptions to an incomplete list (see `withheld_lists`) so that clients keep their own list.
+"""Handles subscriptions to incomplete lists (see `withheld_lists`) so that clients keep their cached lists.
 
 After reconnecting, the Java client restores its registrations and then its subscriptions on a 3-second timer.
 Until then, each lookup sends a subscription of its own and uses the response instead of the client's cache.
 Since version 2.5.1, an error makes that lookup use the cache, but it would also stop an application that
-is starting. The request therefore waits until the list is complete or the client proves to be running.
+is starting. The request therefore waits briefly, and fails only if the client appears to have reconnected.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rollbook_registry.discovery.registry import Registry
 
 RESTORE_TIME: Final = 4.0
-"""Seconds that a Java client takes to restore its state. One request can wait for only half of this time."""
+"""Seconds that a Java client needs to restore its state. A request waits half as long to avoid a timeout."""
 
 MAX_WAITING: Final = 2
 """A starting client has at most two requests for a service in flight: the application's and the timer's."""
@@ -57,7 +57,8 @@ class WithheldSubscriptions:
                 return None  # The timer sent this request. Lookups use the cache as soon as it succeeds.
             if not _JAVA_WITHOUT_FALLBACK.search(connection.peer.user_agent):
                 return await self._wait_for_timer(connection, key, release, remaining)
-        # An empty list does not replace a client's cache, and the Go client registers only after subscribing.
+        # Return an empty list immediately. The Go and Python clients ignore it, and `prevent_caching` covers
+        # Java. Waiting would also delay the Go client, which registers only after subscribing.
         service = self._registry.catalog.get_service(key)
         if service is not None and service.instances:
             await self._registry.withheld_lists.delay_lookup(key)
@@ -85,7 +86,7 @@ class WithheldSubscriptions:
 
 
 def _make_error(key: ServiceKey, *, should_retry: bool) -> messages.NacosResponse:
-    """The client silently repeats a request that receives an ``ErrorResponse`` within its first 3 seconds."""
+    """Build an error. The client silently retries if an ``ErrorResponse`` arrives within 3 seconds."""
     response = messages.ErrorResponse() if should_retry else BARE_RESPONSES["SubscribeServiceRequest"]()
     return msgspec.structs.replace(
         response,

@@ -333,7 +333,7 @@ class InstanceHandlers:
     async def stream_instance_list(self, request: RequestContext) -> Any:
         """Send a list that is withheld, or too large for the handler from :meth:`prepare_instance_list`."""
         key, query = _read_list_query(request.parameters, request.codec)
-        # The Java 1.x client waits much longer than the others, and it polls in the background.
+        # The Java 1.x client has a much longer timeout than other clients, and it polls in the background.
         is_patient = request.user_agent.startswith(f"{JAVA_USER_AGENT}:v1.")
         await self._registry.withheld_lists.delay_lookup(
             key, RECONNECT_PERIOD if is_patient else MAX_LOOKUP_DELAY
