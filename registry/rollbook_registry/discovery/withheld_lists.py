@@ -11,11 +11,11 @@ because its caller may have no list to keep. Dubbo, for example, exits if a look
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.api.rejections import PROBE_SERVICE
+from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
@@ -27,8 +27,12 @@ if TYPE_CHECKING:
 MAX_LOOKUP_DELAY: Final = 2.5
 """Seconds that a lookup can wait. Most Nacos clients time out after 3 seconds."""
 
-RECONNECT_PERIOD: Final = 10.0
-"""Seconds during which lookups wait. A Java client needs up to 5 seconds to reconnect and 3 to register."""
+RECONNECT_PERIOD: Final = 8.0
+"""Seconds that providers have to return. A Java client needs up to 5 seconds to reconnect and 3 to register.
+
+After this period, lookups no longer wait and only empty lists are withheld. A stable version that is still
+missing may have failed together with the registry, in which case its callers need the canary.
+"""
 
 MAX_WITHHELD_LISTS: Final = 10_000
 """Further lists are served immediately, because clients can request any number of names."""
@@ -43,7 +47,7 @@ class WithheldLists:
         self._initial_sync = initial_sync
         self._releases: dict[ServiceKey, asyncio.Task[None]] = {}
         self._deadline: float | None = None
-        self._lookup_deadline = 0.0
+        self._reconnect_deadline = 0.0
 
     def start_withholding(self, duration: float) -> None:
         self._deadline = asyncio.get_running_loop().time() + duration
@@ -61,13 +65,13 @@ class WithheldLists:
         if now >= self._deadline:
             self._deadline = None
             return None
+        # The period starts with the first request, because clients cannot reach a pod until it is ready.
+        self._reconnect_deadline = self._reconnect_deadline or now + RECONNECT_PERIOD
         if (
             key not in self._releases
             and len(self._releases) < MAX_WITHHELD_LISTS
-            and self._is_incomplete(key)
+            and self._is_incomplete(key, now)
         ):
-            # The period starts with the first request, because clients cannot reach a pod until it is ready.
-            self._lookup_deadline = self._lookup_deadline or now + RECONNECT_PERIOD
             self._releases[key] = asyncio.create_task(
                 self._release(key, self._deadline), name="withheld list"
             )
@@ -76,22 +80,24 @@ class WithheldLists:
     async def delay_lookup(self, key: ServiceKey, max_delay: float = MAX_LOOKUP_DELAY) -> None:
         release = self.withhold(key)
         if release is not None:
-            remaining = self._lookup_deadline - asyncio.get_running_loop().time()
+            remaining = self._reconnect_deadline - asyncio.get_running_loop().time()
             await asyncio.wait([release], timeout=min(max_delay, remaining))
 
     async def _release(self, key: ServiceKey, deadline: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):
-                while self._is_incomplete(key):
-                    changed = asyncio.Event()
-                    cancel_watch = self._subscriptions.watch_service(key, changed.set)
-                    try:
-                        await changed.wait()
-                    finally:
-                        cancel_watch()
+        clock = asyncio.get_running_loop().time
+        while (now := clock()) < deadline and self._is_incomplete(key, now):
+            next_check = (
+                min(self._reconnect_deadline, deadline) if now < self._reconnect_deadline else deadline
+            )
+            changed = asyncio.Event()
+            cancel_watch = self._subscriptions.watch_service(key, changed.set)
+            try:
+                await wait_for_event(changed, next_check - now)
+            finally:
+                cancel_watch()
         del self._releases[key]
 
-    def _is_incomplete(self, key: ServiceKey) -> bool:
+    def _is_incomplete(self, key: ServiceKey, now: float) -> bool:
         """Return whether a service lacks its first instance or, if it has a split, its stable version."""
         if key.name == PROBE_SERVICE or not self._initial_sync.may_still_appear(key):
             return False
@@ -99,7 +105,7 @@ class WithheldLists:
         if service is None or not service.instances:
             return True
         split = self._catalog.durable_records.subscriber_settings(key).balancing.split
-        if not split:
+        if not split or now >= self._reconnect_deadline:
             return False
         stable = find_fallback(split, [True] * (len(split) + 1))
         return not any(i.healthy and find_subset(split, i) == stable for i in service.instances.values())

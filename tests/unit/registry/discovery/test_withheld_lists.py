@@ -8,7 +8,7 @@ from tests.support.nacos.grpc_client import connected, ports
 from tests.support.registry.servers import starter, until
 
 from rollbook.model.identifiers import ServiceKey
-from rollbook_registry.api.nacos.grpc import withheld_subscriptions
+from rollbook_registry.api.nacos.grpc import delayed_requests
 from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
 from rollbook_registry.discovery import withheld_lists
 
@@ -43,7 +43,7 @@ class Delays:
 @pytest.fixture
 def delays(monkeypatch):
     delays = Delays()
-    for module in (withheld_lists, withheld_subscriptions):
+    for module in (withheld_lists, delayed_requests):
         monkeypatch.setattr(module, "asyncio", delays)
     monkeypatch.setattr(withheld_lists, "RECONNECT_PERIOD", 600)
     monkeypatch.setattr(NacosConnection, "age", 0)
@@ -113,6 +113,20 @@ async def test_pushes_wait_for_the_stable_version_during_the_initial_sync(regist
         else:
             registry.core.complete_initial_sync()
         assert ports(await caller.pushed()) == [STABLE if returns else CANARY]
+
+
+async def test_the_canary_is_pushed_if_the_stable_version_misses_the_reconnect_period(registry, monkeypatch):
+    monkeypatch.setattr(withheld_lists, "RECONNECT_PERIOD", 0.5)
+    async with connect(registry, GO) as caller:
+        await caller.subscribe(first=False)
+        await register(registry, CANARY)
+        assert ports(await caller.pushed()) == [CANARY]
+
+
+async def test_only_a_new_connection_waits_when_it_queries_an_empty_service(registry, monkeypatch):
+    monkeypatch.setattr(NacosConnection, "age", 2.5)
+    async with connect(registry, JAVA) as caller:
+        assert ports((await caller.about("ServiceQueryRequest"))[1]["serviceInfo"]) == []
 
 
 async def test_a_service_without_a_split_waits_for_its_first_instance(registry):

@@ -16,8 +16,8 @@ from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice
+from rollbook_registry.api.nacos.grpc.delayed_requests import DelayedRequests, prevent_caching
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
-from rollbook_registry.api.nacos.grpc.withheld_subscriptions import WithheldSubscriptions, prevent_caching
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth.core import permissions
@@ -52,7 +52,7 @@ class NamingRequestHandlers:
     def __init__(self, context: NacosContext) -> None:
         self._context = context
         self._access = context.service_access
-        self._withheld = WithheldSubscriptions(context.registry)
+        self._delays = DelayedRequests(context.registry)
         settings = context.settings
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self.handlers: dict[str, tuple[type[messages.NacosRequest], RequestHandler]] = {
@@ -153,8 +153,7 @@ class NamingRequestHandlers:
         )
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
-        if connection.withhold(key):
-            await self._context.registry.withheld_lists.delay_lookup(key)
+        await self._delays.delay_query(connection, key)
         return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
 
     async def _encode_list(
@@ -191,7 +190,7 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
-        if request.subscribe and (error := await self._withheld.delay(connection, key)):
+        if request.subscribe and (error := await self._delays.delay_subscription(connection, key)):
             return error
         is_incomplete = request.subscribe and connection.withhold(key) is not None
         data = await self._encode_list(connection, key, query)

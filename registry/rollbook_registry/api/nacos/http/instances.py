@@ -334,12 +334,17 @@ class InstanceHandlers:
         """Send a list that is withheld, or too large for the handler from :meth:`prepare_instance_list`."""
         key, query = _read_list_query(request.parameters, request.codec)
         # The Java 1.x client has a much longer timeout than other clients, and it polls in the background.
-        is_patient = request.user_agent.startswith(f"{JAVA_USER_AGENT}:v1.")
+        is_java_1 = request.user_agent.startswith(f"{JAVA_USER_AGENT}:v1.")
         await self._registry.withheld_lists.delay_lookup(
-            key, RECONNECT_PERIOD if is_patient else MAX_LOOKUP_DELAY
+            key, RECONNECT_PERIOD if is_java_1 else MAX_LOOKUP_DELAY
         )
         answer = self.prepare_instance_list(request.parameters, request.codec, has_waited=True)
         reply = answer(request.client_ip, request.user_agent, request.identity)
+        is_poll = is_java_1 and request.codec is V1 and request.parameters.get_integer("udpPort", 0) > 0
+        if is_poll and self._registry.withheld_lists.withhold(key):
+            service = self._registry.catalog.get_service(key)
+            if service is None or not service.instances:
+                return V1.wrap_json(b"")  # The client keeps its cached list, or reports no instances.
         if reply is not None:
             return reply
         data = await self._service_info_cache.load_large_list(key, query)

@@ -1,4 +1,4 @@
-"""Handles subscriptions to incomplete lists (see `withheld_lists`) so that clients keep their cached lists.
+"""Handles requests for incomplete lists (see `withheld_lists`) so that clients keep their cached lists.
 
 After reconnecting, the Java client restores its registrations and then its subscriptions on a 3-second timer.
 Until then, each lookup sends a subscription of its own and uses the response instead of the client's cache.
@@ -41,12 +41,19 @@ def prevent_caching(service_info: msgspec.Raw) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(msgspec.json.decode(service_info, type=_NamelessList)))
 
 
-class WithheldSubscriptions:
+class DelayedRequests:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self._waiting: Counter[tuple[NacosConnection, ServiceKey]] = Counter()
 
-    async def delay(self, connection: NacosConnection, key: ServiceKey) -> messages.NacosResponse | None:
+    async def delay_query(self, connection: NacosConnection, key: ServiceKey) -> None:
+        # Dubbo queries several names that never have instances, and those delays must not add up.
+        if connection.withhold(key) and (self._has_instances(key) or connection.age < RESTORE_TIME / 2):
+            await self._registry.withheld_lists.delay_lookup(key)
+
+    async def delay_subscription(
+        self, connection: NacosConnection, key: ServiceKey
+    ) -> messages.NacosResponse | None:
         """Delay a subscription if its list is incomplete. Return an error to send, or ``None`` to proceed."""
         release = connection.withhold(key)
         if release is None:
@@ -59,10 +66,13 @@ class WithheldSubscriptions:
                 return await self._wait_for_timer(connection, key, release, remaining)
         # Return an empty list immediately. The Go and Python clients ignore it, and `prevent_caching` covers
         # Java. Waiting would also delay the Go client, which registers only after subscribing.
-        service = self._registry.catalog.get_service(key)
-        if service is not None and service.instances:
+        if self._has_instances(key):
             await self._registry.withheld_lists.delay_lookup(key)
         return None
+
+    def _has_instances(self, key: ServiceKey) -> bool:
+        service = self._registry.catalog.get_service(key)
+        return service is not None and bool(service.instances)
 
     async def _wait_for_timer(
         self, connection: NacosConnection, key: ServiceKey, release: asyncio.Future[None], remaining: float
