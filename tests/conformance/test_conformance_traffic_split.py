@@ -171,10 +171,35 @@ async def replace_registry(registry, tmp_path, service="stock"):
     )
 
 
-@pytest.mark.parametrize("kind", ["java1", "java", "java3"])
-async def test_java_clients_use_the_canary_if_the_stable_version_never_returns(
-    start_registry, tmp_path, kind
-):
+@pytest.mark.parametrize("kind", ["java", "java3"])
+async def test_only_a_new_java_client_uses_a_canary_that_returns_first(start_registry, tmp_path, kind):
+    async def pick(client):
+        return (await client.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[]))["port"]
+
+    registry, pool = await start_registry()
+    await register(registry, "stock", 1, "stable")
+    running = await pool.start_client(kind)
+    await running.subscribe("stock")
+    await running.subscribe("marker")
+    await running.sees_ports("stock", 1)
+
+    await replace_registry(registry, tmp_path)
+    await register(registry, "stock", 2, "canary")
+    await register(registry, "marker", 9, "stable")
+    picks = []
+    while not any(seen.hosts for seen in running.seen("marker")):  # The client is still reconnecting.
+        picks.append(await pick(running))
+    assert picks.count(2) <= 1
+    new = await pool.start_client(kind)
+    await new.subscribe("stock")
+    assert (await pick(running), await pick(new)) == (1, 2)
+    await register(registry, "stock", 3, "stable")
+    for client in (running, new):
+        await client.sees_ports("stock", 3)
+
+
+async def test_java_1_keeps_its_list_until_any_instance_returns(start_registry, tmp_path):
+    kind = "java1"
     registry, pool = await start_registry()
     await register(registry, "stock", 1, "stable")
     await register(registry, "late", 9, "stable")
@@ -220,7 +245,7 @@ async def test_no_lookup_of_a_running_java_client_sees_an_incomplete_list(
     await until(pick, lambda seen: seen == 3)
 
 
-@pytest.mark.parametrize("has_split", [pytest.param(True, marks=pytest.mark.thorough), False])
+@pytest.mark.parametrize("has_split", [True, False])
 async def test_spring_keeps_its_list_until_the_stable_version_returns(start_registry, tmp_path, has_split):
     async def call():
         with contextlib.suppress(SdkError):
@@ -245,7 +270,7 @@ async def test_spring_keeps_its_list_until_the_stable_version_returns(start_regi
         calls = []
         while not (await registry.ask("GET", "/services/caller"))[1]["instances"]:
             calls.append(await call())
-        calls += [await call() for _ in range(20)]
+        calls += [await call() for _ in range(200)]
         # The lookup that renews the subscription does not use the client's cache.
         assert len(calls) - calls.count("stable") <= 1
         await register(registry, "stock", added.port, "stable")

@@ -95,4 +95,6 @@ class SavedSplits:
     def _report_error(self, event: str, error: BaseException) -> None:
         reason = str(error) or repr(error)
         log.warning(event, config_map=str(self._name), error=reason)
-        self.error = f"cannot access the ConfigMap {self._name}: {reason}"
+        self.error = (
+            f"cannot access the ConfigMap {self._name}: {reason}; if it was deleted, run `helm upgrade`"
+        )

@@ -6,16 +6,19 @@ list, and then fail its calls or send all of them to the canary.
 
 gRPC pushes therefore wait until the list is complete. A lookup waits briefly and then returns what is known,
 because its caller may have no list to keep. Dubbo, for example, exits if a lookup fails at startup.
+
+A stable version that is slow to reconnect cannot be distinguished from one that has failed. Lists are
+withheld for the whole initial sync, because a Python provider can take that long to return.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.api.rejections import PROBE_SERVICE
-from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import stop_task
 
 if TYPE_CHECKING:
@@ -28,11 +31,7 @@ MAX_LOOKUP_DELAY: Final = 2.5
 """Seconds that a lookup can wait. Most Nacos clients time out after 3 seconds."""
 
 RECONNECT_PERIOD: Final = 8.0
-"""Seconds that providers have to return. A Java client needs up to 5 seconds to reconnect and 3 to register.
-
-After this period, lookups no longer wait and only empty lists are withheld. A stable version that is still
-missing may have failed together with the registry, in which case its callers need the canary.
-"""
+"""Seconds during which lookups wait. A Java client needs up to 5 seconds to reconnect and 3 to register."""
 
 MAX_WITHHELD_LISTS: Final = 10_000
 """Further lists are served immediately, because clients can request any number of names."""
@@ -70,34 +69,35 @@ class WithheldLists:
         if (
             key not in self._releases
             and len(self._releases) < MAX_WITHHELD_LISTS
-            and self._is_incomplete(key, now)
+            and self._is_incomplete(key)
         ):
             self._releases[key] = asyncio.create_task(
                 self._release(key, self._deadline), name="withheld list"
             )
         return self._releases.get(key)
 
+    @property
+    def reconnect_time_left(self) -> float:
+        return max(0.0, self._reconnect_deadline - asyncio.get_running_loop().time())
+
     async def delay_lookup(self, key: ServiceKey, max_delay: float = MAX_LOOKUP_DELAY) -> None:
         release = self.withhold(key)
         if release is not None:
-            remaining = self._reconnect_deadline - asyncio.get_running_loop().time()
-            await asyncio.wait([release], timeout=min(max_delay, remaining))
+            await asyncio.wait([release], timeout=min(max_delay, self.reconnect_time_left))
 
     async def _release(self, key: ServiceKey, deadline: float) -> None:
-        clock = asyncio.get_running_loop().time
-        while (now := clock()) < deadline and self._is_incomplete(key, now):
-            next_check = (
-                min(self._reconnect_deadline, deadline) if now < self._reconnect_deadline else deadline
-            )
-            changed = asyncio.Event()
-            cancel_watch = self._subscriptions.watch_service(key, changed.set)
-            try:
-                await wait_for_event(changed, next_check - now)
-            finally:
-                cancel_watch()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                while self._is_incomplete(key):
+                    changed = asyncio.Event()
+                    cancel_watch = self._subscriptions.watch_service(key, changed.set)
+                    try:
+                        await changed.wait()
+                    finally:
+                        cancel_watch()
         del self._releases[key]
 
-    def _is_incomplete(self, key: ServiceKey, now: float) -> bool:
+    def _is_incomplete(self, key: ServiceKey) -> bool:
         """Return whether a service lacks its first instance or, if it has a split, its stable version."""
         if key.name == PROBE_SERVICE or not self._initial_sync.may_still_appear(key):
             return False
@@ -105,7 +105,7 @@ class WithheldLists:
         if service is None or not service.instances:
             return True
         split = self._catalog.durable_records.subscriber_settings(key).balancing.split
-        if not split or now >= self._reconnect_deadline:
+        if not split:
             return False
         stable = find_fallback(split, [True] * (len(split) + 1))
         return not any(i.healthy and find_subset(split, i) == stable for i in service.instances.values())

@@ -115,12 +115,15 @@ async def test_pushes_wait_for_the_stable_version_during_the_initial_sync(regist
         assert ports(await caller.pushed()) == [STABLE if returns else CANARY]
 
 
-async def test_the_canary_is_pushed_if_the_stable_version_misses_the_reconnect_period(registry, monkeypatch):
-    monkeypatch.setattr(withheld_lists, "RECONNECT_PERIOD", 0.5)
-    async with connect(registry, GO) as caller:
-        await caller.subscribe(first=False)
-        await register(registry, CANARY)
-        assert ports(await caller.pushed()) == [CANARY]
+async def test_only_java_clients_keep_waiting_after_the_reconnect_period(registry, monkeypatch):
+    monkeypatch.setattr(withheld_lists, "RECONNECT_PERIOD", 0)
+    await register(registry, CANARY)
+    async with connect(registry, OLD_JAVA) as java, connect(registry, GO) as go:
+        await java.subscribe(first=False)
+        await go.subscribe(first=False)
+        assert ports(await go.pushed()) == [CANARY]
+        await register(registry, STABLE)
+        assert ports(await java.pushed()) == [STABLE]
 
 
 async def test_only_a_new_connection_waits_when_it_queries_an_empty_service(registry, monkeypatch):

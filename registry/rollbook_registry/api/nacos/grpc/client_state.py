@@ -565,8 +565,12 @@ class NacosConnection:
         release = self.withhold(key)
         if release is None:
             self._start_pushes(subscriber, key)
-        else:
-            release.add_done_callback(lambda _: self._start_pushes(subscriber, key))
+            return
+        release.add_done_callback(lambda _: self._start_pushes(subscriber, key))
+        if not self.peer.is_java:
+            # A Java client without a list repeats its lookup, but other clients depend on the push.
+            delay = self._context.registry.withheld_lists.reconnect_time_left
+            asyncio.get_running_loop().call_later(delay, self._start_pushes, subscriber, key)
 
     def withhold(self, key: ServiceKey) -> asyncio.Future[None] | None:
         """Return a future that completes when this client can see the list, or ``None`` if it can now."""
