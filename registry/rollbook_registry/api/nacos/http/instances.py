@@ -360,7 +360,7 @@ class InstanceHandlers:
         await self._registry.withheld_lists.delay_lookup(key)
         hosts = self._service_info_cache.iterate_hosts(key, query)
         return (
-            request.codec.encode_large_result(hosts)
+            await request.codec.encode_large_result(hosts)
             if self._service_info_cache.is_large_list(key)
             else list(hosts)
         )
