@@ -67,9 +67,12 @@ test-slow: $(VENV)/.dev ## Run the tests that `make test` omits because they sta
 test-console: $(VENV)/.dev docs ## Test the console and the manual in a browser (install one with tests/console/install-chromium.sh)
 	@$(BIN)/pytest tests/console
 
+# The cluster tests mostly wait, so the tests that only render the chart run beside them at a low priority.
 test-cluster: $(VENV)/.dev ## Test the chart on a real Kubernetes cluster (ROLLBOOK_CLUSTER=auto|kind|testbed|kubeconfig)
-	@$(BIN)/pytest tests/cluster -m "not thorough" --ignore-glob='*/test_chart_*.py'
-	@$(BIN)/pytest tests/cluster/test_chart_*.py -n $(QUICK_WORKERS) --dist worksteal -m "not thorough"
+	@mkdir -p build
+	@nice -n 19 $(BIN)/pytest tests/cluster/test_chart_*.py -m "not thorough" >build/chart-tests.log 2>&1 & charts=$$!; \
+	  $(BIN)/pytest tests/cluster -m "not thorough" --ignore-glob='*/test_chart_*.py' || { kill $$charts 2>/dev/null; exit 1; }; \
+	  status=0; wait $$charts || status=$$?; cat build/chart-tests.log; exit $$status
 
 test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version under load, and roll them back
 	@$(BIN)/pytest tests/cluster/test_rolling_upgrade.py
