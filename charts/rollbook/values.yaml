@@ -180,7 +180,7 @@ registry:
     # -- Annotations to add to the registry's Service.
     annotations: {}
   persistence:
-    # -- Store the registry's snapshot, outages, and durable records (persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. Sidecars and the operator register their instances again automatically. To change this value later, you must recreate the StatefulSet; `helm upgrade` prints the commands.
+    # -- Store the registry's outages and durable records (persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. A single replica then keeps its ephemeral instances in a Secret. To change this value later, you must recreate the StatefulSet; `helm upgrade` prints the commands.
     enabled: false
     # -- StorageClass for the registry's volume. If empty, the default StorageClass is used.
     storageClass: ""

@@ -196,18 +196,22 @@ async def test_every_caller_follows_a_canary_release(files, java, stage, kubectl
 
 @pytest.mark.thorough
 def test_a_split_survives_the_loss_of_the_registry_while_the_operator_is_down(stage, kubectl):
+    instances = f"{REGISTRY}/nacos/v1/ns/instance"
+
+    def register(port):
+        query = f"serviceName={SERVICE}&ip=127.0.0.1&port={port}&metadata=version%3Dv{port}"
+        kubectl("create", "--raw", f"{instances}?{query}", "-f", "-", input="")
+
     release = kubectl.within(RELEASE_NAMESPACE)
     stage.apply(policy(0))
     kubectl("-n", stage.namespace, "wait", "--for=condition=Ready", f"svcpol/{SERVICE}", "--timeout=60s")
     release("scale", "deployment/rollbook-operator", "--replicas=0")
     try:
         release("wait", "--for=delete", "pod", "-l", "app.kubernetes.io/component=operator", "--timeout=120s")
+        register(1)
         release("delete", "pod", "rollbook-registry-0")
         release("rollout", "status", "statefulset/rollbook-registry", f"--timeout={TIMEOUT}s")
-        instances = f"{REGISTRY}/nacos/v1/ns/instance"
-        for port in (1, 2):
-            query = f"serviceName={SERVICE}&ip=127.0.0.1&port={port}&metadata=version%3Dv{port}"
-            kubectl("create", "--raw", f"{instances}?{query}", "-f", "-", input="")
+        register(2)  # Only the canary registers with the new pod.
         listed = json.loads(kubectl("get", "--raw", f"{instances}/list?serviceName={SERVICE}"))
         assert [host["port"] for host in listed["hosts"]] == [1]
     finally:

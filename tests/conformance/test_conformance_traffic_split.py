@@ -8,6 +8,7 @@ import functools
 import json
 
 import pytest
+from tests.support.registry.replaceable_registry import replaceable_registry
 from tests.support.sidecar.proxy_peers import Backend, answer
 
 from sdks import SdkError, entry, until
@@ -18,6 +19,7 @@ from sdks.frameworks import (
     Applications,
     wait_for_providers,
 )
+from sdks.registry_process import GRPC_PORT_OFFSET
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
@@ -275,3 +277,44 @@ async def test_spring_keeps_its_list_until_the_stable_version_returns(start_regi
         assert len(calls) - calls.count("stable") <= 1
         await register(registry, "stock", added.port, "stable")
         await until(call, lambda seen: seen == "added", timeout=60)
+
+
+async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(
+    start_registry, tmp_path, monkeypatch
+):
+    """The stable version never registers again, so every result comes from the restored list."""
+
+    async def check_callers():
+        for client in clients:
+            picked = await client.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[])
+            assert picked["port"] == stable.port
+        assert await spring.do("call", service="stock") == "stable"
+
+    registry, pool = await start_registry()
+    await registry.stop()  # An in-process registry takes over its ports, in order to use a fake API server.
+    port, kinds = registry.http_port, ("java1", "java", "java3")
+    async with (
+        Backend(answer(b"stable")) as stable,
+        Backend(answer(b"canary")) as canary,
+        replaceable_registry(
+            tmp_path, monkeypatch, "stock", http_port=port, grpc_port=port + GRPC_PORT_OFFSET
+        ) as pods,
+        Applications(registry.server, tmp_path) as applications,
+    ):
+        pool.require("spring")
+        await pods.register(stable.port)
+        clients = [await pool.start_client(kind) for kind in kinds]
+        spring = await applications.start(
+            "spring", "caller", properties={"spring.cloud.loadbalancer.cache.enabled": "false"}
+        )
+        await check_callers()
+        for client in clients:
+            await client.subscribe("marker")
+
+        await pods.replace()
+        await pods.register(canary.port, version="v2")
+        await pods.register(stable.port, service="marker")
+        while not all(any(seen.hosts for seen in client.seen("marker")) for client in clients):
+            await check_callers()
+        clients += [await pool.start_client(kind) for kind in kinds]
+        await check_callers()

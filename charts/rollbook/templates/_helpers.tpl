@@ -466,3 +466,10 @@ container names and arguments. Each command does nothing if the records are alre
 {{- end -}}
 {{- toJson $moves -}}
 {{- end -}}
+
+{{/* The Secret for the registry's snapshot. It is empty if a volume or another replica keeps the instances. */}}
+{{- define "rollbook.snapshotSecret" -}}
+{{- if and (not .Values.registry.persistence.enabled) (le (int .Values.registry.replicas) 1) -}}
+{{ include "rollbook.fullname" . }}-snapshot
+{{- end -}}
+{{- end -}}

@@ -150,6 +150,10 @@ spec:
               value: /var/lib/rollbook
             - name: ROLLBOOK_SAVED_SPLITS_FILE
               value: /etc/rollbook/saved-splits/splits.json
+            {{- with include "rollbook.snapshotSecret" . }}
+            - name: ROLLBOOK_SNAPSHOT_SECRET
+              value: {{ $.Release.Namespace }}/{{ . }}
+            {{- end }}
             {{- if .Values.store.etcd.moved }}
             - name: ROLLBOOK_STORE_MOVED
               value: "true"

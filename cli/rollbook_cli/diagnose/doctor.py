@@ -50,6 +50,7 @@ from rollbook_cli.diagnose.doctor_installation import (
     check_notifications,
     check_replicas,
     check_security,
+    check_snapshot_copy,
 )
 from rollbook_cli.diagnose.doctor_kubernetes import check_cluster
 from rollbook_cli.diagnose.doctor_nacos_clients import check_nacos_clients
@@ -434,6 +435,7 @@ class _Server:
         if report.backups is not msgspec.UNSET:
             found.append(check_backups(report.backups, time.time()))
         found += check_config_space(report.config_bytes, report.max_config_bytes)
+        found += check_snapshot_copy(report.snapshot_copy_failure)
         found += check_notifications(report.notification_failures)
         return report, [Finding(*fields) for fields in (*found, *check_security(report.security))]
 

@@ -70,6 +70,7 @@ class InstallationReport(msgspec.Struct, kw_only=True):
         max_config_bytes: The limit for that size, or 0 if configurations are disabled.
         notification_failures: Why each replica dropped its latest notification, by ordinal. A reason is empty
             if the replica did not drop it, and null if the replica did not respond.
+        snapshot_copy_failure: Why the registry cannot keep a copy of its snapshot in a Secret, if it cannot.
     """
 
     security: list[SecurityCheck]
@@ -81,3 +82,4 @@ class InstallationReport(msgspec.Struct, kw_only=True):
     config_bytes: int = 0
     max_config_bytes: int = 0
     notification_failures: dict[int, str | None] = {}
+    snapshot_copy_failure: str = ""

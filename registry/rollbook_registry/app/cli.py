@@ -111,7 +111,7 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Storage",
         common="--data-dir --etcd-endpoints --encryption-keys-file",
-        advanced="--snapshot-interval --store-timeout --etcd-* --saved-splits-file",
+        advanced="--snapshot-* --store-timeout --etcd-* --saved-splits-file",
     ),
     OptionGroup("Backups", common="--backup-dir", advanced="--backup-*"),
     OptionGroup(

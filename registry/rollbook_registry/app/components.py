@@ -34,6 +34,7 @@ from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.snapshots.last_ref_time_file import ReservedTimeRange
+from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
@@ -175,6 +176,7 @@ class RegistryComponents:
         self.outage_file = OutageFile(
             settings.data_dir, self.registry.outages, timeout=settings.store_timeout
         )
+        self.snapshot_copy = SnapshotCopy(self.registry, settings.snapshot_secret)
         self.reserved_time = ReservedTimeRange(settings.data_dir)
         self.prober = Prober(
             settings.check_address_filter,

@@ -85,6 +85,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
             fetch_backups=parts.backups.fetch_status if parts.backups is not None else None,
             max_config_bytes=parts.settings.max_config_bytes,
             replication=replication,
+            snapshot_copy=parts.snapshot_copy,
             get_notification_failure=parts.get_notification_failure
             if parts.settings.notify_url_file
             else None,

@@ -26,6 +26,7 @@ from rollbook_registry.app.store_guard import StoreGuard
 from rollbook_registry.auth.audit import forward_audit_events
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
+from rollbook_registry.discovery.checks.restored_instances import RestoredInstanceChecker
 from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
 from rollbook_registry.discovery.saved_splits import use_saved_splits
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
@@ -143,7 +144,7 @@ class RegistryServer(RegistryComponents):
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
         self._stack.enter_context(lock_directory(settings.data_dir))
-        saved = await self.snapshots.load_state()
+        saved = await self.snapshots.load_state(self.snapshot_copy.load_copy)
         self._stack.push_async_callback(self.snapshots.close)
         ref_times = await self._load_ref_times()
 
@@ -159,6 +160,8 @@ class RegistryServer(RegistryComponents):
         self.instance_checks.start(self.checker)
         await self._track_outages()
         self._start_background_tasks()
+        if settings.snapshot_secret:
+            await self._stack.enter_async_context(self.snapshot_copy.keep_saving())
         self._stack.push_async_callback(lambda: self.reserved_time.close(ref_times.highest_time))
         if settings.serves_nacos_http or settings.serves_nacos_grpc:
             self._start_task(self.reserved_time.keep_time_reserved(highest_time), "reserved time")
@@ -182,6 +185,9 @@ class RegistryServer(RegistryComponents):
         self._start_task(self.registry.run_background_tasks(), "expiry")
         self._start_task(self.checker.run_checks(), "checks")
         self._start_task(self.unverified_checker.run_unverified_checks(), "unverified")
+        if self.snapshot_copy.is_loaded:
+            restored = RestoredInstanceChecker(self.registry, self.prober.probe_target)
+            self._start_task(restored.remove_dead_instances(), "restored instances")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
         self._start_task(self.sessions.run_session_checks(), "session checks")
         if not self.configs.access.is_open:
@@ -268,7 +274,9 @@ class RegistryServer(RegistryComponents):
         await self._follow_encryption_keys()
         self.record_sync.start()
         self._stack.push_async_callback(self.record_sync.close)
-        await self._stack.enter_async_context(use_saved_splits(self.registry))
+        await self._stack.enter_async_context(
+            use_saved_splits(self.registry, self.snapshot_copy.incomplete_services)
+        )
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self.record_store))
         await self._stack.enter_async_context(serve_summary_socket(self.record_store, settings.data_dir))

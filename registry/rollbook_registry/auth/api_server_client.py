@@ -1,17 +1,19 @@
 """A minimal Kubernetes API client.
 
-The registry only fetches the token issuer's keys and creates TokenReviews, which does not justify a
-dependency on the ``kubernetes`` package. That package alone needs more memory than a registry with 10,000
-instances.
+The registry only verifies tokens and maintains one Secret, which does not justify a dependency on the
+``kubernetes`` package. That package alone needs more memory than a registry with 10,000 instances.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import os
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Self
 
 import aiohttp
+import msgspec
 
 from rollbook import __version__
 from rollbook.model.identifiers import format_url_host
@@ -26,6 +28,10 @@ if TYPE_CHECKING:
 
 class ApiServerError(Exception):
     """An error response from the API server. The message includes the reason, such as ``Forbidden``."""
+
+    def __init__(self, status: int, detail: str) -> None:
+        super().__init__(f"{status} {detail}")
+        self.is_temporary = status >= HTTPStatus.TOO_MANY_REQUESTS
 
 
 class ApiServerClient:
@@ -85,6 +91,14 @@ class ApiServerClient:
             timeout=aiohttp.ClientTimeout(total=timeout),
         )
 
+    async def patch(self, path: str, body: Mapping[str, Any]) -> None:
+        """Apply a JSON merge patch. Bytes are encoded as Base64, which the data of a Secret requires."""
+        headers = {
+            "Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
+            "Content-Type": "application/merge-patch+json",
+        }
+        await self._request("PATCH", path, headers=headers, data=io.BytesIO(msgspec.json.encode(body)))
+
     async def _request(self, method: str, path: str, *, headers: Mapping[str, str], **options: Any) -> Any:
         if self._http is None:
             raise RuntimeError("use ApiServerClient as an async context manager")
@@ -101,4 +115,4 @@ class ApiServerClient:
             detail = f"{status.get('reason', '')}: {status.get('message', '')}"
         except (ValueError, AttributeError):
             detail = f"{response.reason}: {text[:200]}"
-        raise ApiServerError(f"{response.status} {detail}")
+        raise ApiServerError(response.status, detail)

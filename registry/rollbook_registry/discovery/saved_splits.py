@@ -27,11 +27,12 @@ POLL_INTERVAL: Final = 2.0
 
 
 @contextlib.asynccontextmanager
-async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
+async def use_saved_splits(registry: Registry, incomplete: set[ServiceKey] | None) -> AsyncIterator[None]:
     """Apply each split until its service's settings are written or deleted, or until the file omits it.
 
     The splits outlast the initial sync, because the operator may be down. They are not written to the store,
-    where they would make an empty store appear to have data.
+    where they would make an empty store appear to have data. The lists of the ``incomplete`` services are
+    withheld, or all incomplete lists if it is ``None``.
     """
     path, records = registry.settings.saved_splits_file, registry.catalog.durable_records
     # A new installation has no file, so even an empty one shows that this registry replaces another.
@@ -40,7 +41,7 @@ async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
         return
     registry.apply(lambda c, now: c.record_changes.replace_saved_splits(splits, now))
     log.info("saved_splits_applied", services=len(splits))
-    registry.withheld_lists.start_withholding(registry.settings.remove_after)
+    registry.withheld_lists.start_withholding(registry.settings.remove_after, incomplete)
     task = asyncio.create_task(_follow_removals(registry, path), name="saved splits")
     try:
         yield

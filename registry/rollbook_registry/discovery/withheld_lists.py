@@ -1,5 +1,8 @@
 """Tracks the instance lists that Nacos clients should not see yet.
 
+This is the fallback for instances that a new pod cannot restore from the copy of the snapshot (see
+`secret_copy`): persistent instances, or all instances if there is no usable copy.
+
 After the registry has lost its data, a service has no instances at first, and a canary can register again
 before the stable version does. Sidecars retain the missing instances, but a Nacos client would replace its
 list, and then fail its calls or send all of them to the canary.
@@ -34,7 +37,7 @@ RECONNECT_PERIOD: Final = 8.0
 """Seconds during which lookups wait. A Java client needs up to 5 seconds to reconnect and 3 to register."""
 
 MAX_WITHHELD_LISTS: Final = 10_000
-"""Further lists are served immediately, because clients can request any number of names."""
+"""Maximum number of services to withhold at a time, because clients can request any number of names."""
 
 
 class WithheldLists:
@@ -46,9 +49,11 @@ class WithheldLists:
         self._initial_sync = initial_sync
         self._releases: dict[ServiceKey, asyncio.Task[None]] = {}
         self._deadline: float | None = None
+        self._services: set[ServiceKey] | None = None
         self._reconnect_deadline = 0.0
 
-    def start_withholding(self, duration: float) -> None:
+    def start_withholding(self, duration: float, services: set[ServiceKey] | None) -> None:
+        self._services = services
         self._deadline = asyncio.get_running_loop().time() + duration
 
     async def stop_withholding(self) -> None:
@@ -99,6 +104,8 @@ class WithheldLists:
 
     def _is_incomplete(self, key: ServiceKey) -> bool:
         """Return whether a service lacks its first instance or, if it has a split, its stable version."""
+        if self._services is not None and key not in self._services:
+            return False
         if key.name == PROBE_SERVICE or not self._initial_sync.may_still_appear(key):
             return False
         service = self._catalog.get_service(key)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.http.declarations.route_types import ParameterValues
     from rollbook_registry.auth.logins import LoginService
     from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
     from rollbook_registry.replication.replicator import Replication
     from rollbook_registry.storage.encrypted_store import EncryptedStore
     from rollbook_registry.storage.record_service import RecordService
@@ -51,11 +52,13 @@ class InstallationApi:
         fetch_backups: Callable[[], Awaitable[BackupStatus]] | None,
         max_config_bytes: int,
         replication: Replication | None,
+        snapshot_copy: SnapshotCopy,
         get_notification_failure: Callable[[], str] | None,
     ) -> None:
         self._max_config_bytes = max_config_bytes if configs.enabled else 0
         self._replication = replication
         self._get_notification_failure = get_notification_failure
+        self._snapshot_copy = snapshot_copy
         self._imports = imports
         self._fetch_backups = fetch_backups
         self._catalog = configs.catalog
@@ -92,6 +95,7 @@ class InstallationApi:
             backups=await self._fetch_backups() if self._fetch_backups is not None else None,
             config_bytes=self._catalog.measure_used_bytes(),
             max_config_bytes=self._max_config_bytes,
+            snapshot_copy_failure=self._snapshot_copy.failure,
             notification_failures=await self._collect_notification_failures(is_privileged=is_privileged),
         )
         return make_json_response(report)

@@ -36,7 +36,7 @@ from rollbook_registry.discovery.snapshots.disk_timeout import DiskThread
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
     from rollbook_registry.naming.model.events import Event, ServiceChanged
@@ -160,8 +160,13 @@ class SnapshotManager:
         self.saved_at: float | None = None
         self.size = 0
 
-    async def load_state(self) -> LoadedState:
-        """Load the saved state and start a new journal. Call this once, before any other method."""
+    async def load_state(
+        self, load_copy: Callable[[], Awaitable[DecodedSnapshot | None]] | None = None
+    ) -> LoadedState:
+        """Load the saved state and start a new journal. Call this once, before any other method.
+
+        ``load_copy`` is called if the directory has no usable snapshot.
+        """
         self._loop = asyncio.get_running_loop()
         self._journal_thread.start()
         loaded = await self._run_in_disk_thread(lambda: self._disk.load_files(self._wall()))
@@ -169,17 +174,24 @@ class SnapshotManager:
             self._count_event(problem.event)
             log.warning(problem.event.value, file=problem.file, reason=problem.reason, detail=problem.detail)
         self._begin_journal(loaded.next_generation)
-        header = loaded.state.header
+        state = loaded.state
+        if state.header is None and load_copy is not None and (copy := await load_copy()) is not None:
+            removals = state.removals
+            removals.add_terminating_pods(copy.pods, age=self._wall() - copy.header.saved)
+            writes = removals.restore_whole_leases(copy.leases)
+            state = LoadedState(writes, removals.terminating_pods, copy.header, removals)
+            self._changed = True
+        header = state.header
         self._count_event(SnapshotEvent.LOADED if header else SnapshotEvent.NO_SNAPSHOT)
         if header:
             self.saved_at = header.saved
             log.info(
                 "snapshot_loaded",
-                leases=len(loaded.state.writes),
-                pods=len(loaded.state.pods),
+                leases=len(state.writes),
+                pods=len(state.pods),
                 age=round(max(0.0, self._wall() - header.saved), 1),
             )
-        return loaded.state
+        return state
 
     # --- journal ---------------------------------------------------------------------------------------
 

@@ -291,6 +291,13 @@ class RegistrationCommands:
         found = self.find_registrations(ref, include_operators=include_operators)
         return len(self.remove_registrations(found, reason, now)) < len(found)
 
+    def deregister_disconnected(self, ref: EntryRef, now: float) -> None:
+        """Remove an instance from this replica's leases that are waiting for a gRPC client to reconnect."""
+        for registration in self.find_registrations(ref, include_operators=False):
+            lease = self._leases.by_id.get(registration.lease)
+            if lease is not None and lease.kind is LeaseKind.CONNECTION and self._is_waiting(lease):
+                self.remove_registrations([registration], EventReason.DEREGISTERED, now)
+
     def find_registrations(self, ref: EntryRef, *, include_operators: bool) -> list[Registration]:
         """Return the registrations of an ephemeral instance by all publishers, on any replica."""
         group = self._groups.get(group_key(ref))

@@ -62,12 +62,6 @@ Clients report a failure in the request's own response type to the application i
 the invalid registration after every reconnect.
 """
 
-_GO_CLIENT: Final = GO_USER_AGENT
-"""The Go client must receive a 403 as an ``ErrorResponse``, or it does not report the error.
-
-Other clients receive it in the request's own response type, which prompts the Java client to log in again.
-"""
-
 
 _TYPED_RESPONSES: Final[dict[str, type[NacosResponse]]] = {
     "ConfigQueryRequest": ConfigQueryResponse,
@@ -108,7 +102,9 @@ def make_error_response(
     code = _ERROR_CODES.get(problem.code, ErrorCode.FAILED)
     text = problem.detail
     is_invalid = problem.code == "bad_value" and bool(problem.field)
-    is_forbidden = code == ErrorCode.FORBIDDEN and not user_agent.startswith(_GO_CLIENT)
+    # The Go client must receive a 403 as an ErrorResponse, or it does not report the error. Other clients
+    # receive it in the request's own response type, which prompts the Java client to log in again.
+    is_forbidden = code == ErrorCode.FORBIDDEN and not user_agent.startswith(GO_USER_AGENT)
     if request_type in BARE_RESPONSES and (is_invalid or is_forbidden):
         if is_invalid:
             name = service_names.FILTERED_PARAMETERS.get(problem.field)

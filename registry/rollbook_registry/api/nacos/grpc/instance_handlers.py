@@ -5,6 +5,7 @@ They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -72,29 +73,35 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.InstanceRequest
     ) -> messages.NacosResponse:
         _check_can_register(connection, identity)
-        # A deregistration affects only the connection's own instances, so it needs no role.
+        # A client needs no role to deregister the instances of its own connection.
         key = self._read_allowed_service(identity, request, needs_role=request.type != DEREGISTER)
         _check_instance_type(request)
         entries = []
         if request.type == REGISTER:
             entries.append(_to_ephemeral_entry(connection, key, _read_instance(request)))
-        elif connection.peer.pod is not None and key not in connection.published_entries:
+        elif key not in connection.published_entries:
             await self._deregister_earlier_instance(connection.peer.pod, identity, key, request.instance)
         await connection.publish_service_entries(key, entries)
         return messages.InstanceResponse(type=request.type or "")
 
     async def _deregister_earlier_instance(
         self,
-        pod: RelayedPod,
+        pod: RelayedPod | None,
         identity: ClientIdentity,
         key: ServiceKey,
         instance: messages.GrpcInstance | None,
     ) -> None:
-        """Remove an instance that the application registered before its sidecar restarted."""
+        """Remove an instance that the application registered before its sidecar or the registry restarted."""
         if instance is None:
             return
         ref = parse_existing_ref(key, instance.ip or "", instance.port or 0, instance.cluster_name or "")
-        if ref is not None and ref.ip in pod.addresses:
+        if ref is None:
+            return
+        if pod is None:
+            with contextlib.suppress(Problem):  # Without permission, the instance expires instead.
+                self._access.check_access(identity, key, WRITE)
+                self._context.registry.apply(lambda c, now: c.registrations.deregister_disconnected(ref, now))
+        elif ref.ip in pod.addresses:
             self._access.check_access(identity, key, WRITE)
             await self._context.registry.deregister_everywhere(ref, include_operators=False)
 

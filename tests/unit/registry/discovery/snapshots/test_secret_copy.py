@@ -1,0 +1,228 @@
+"""Tests for a registry pod that takes over the instances of its predecessor through a Secret."""
+
+import asyncio
+import base64
+import lzma
+import random
+import socket
+import uuid
+
+import pytest
+from click.testing import CliRunner
+from tests.support.nacos.grpc_client import connected, ports
+from tests.support.registry.replaceable_registry import replaceable_registry
+from tests.support.registry.servers import until
+
+from rollbook.errors import Problem
+from rollbook.model import Entry
+from rollbook.model.identifiers import ServiceKey
+from rollbook_cli.commands import main
+from rollbook_registry.app.settings import RegistrySettings
+from rollbook_registry.discovery.checks import restored_instances
+from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
+from rollbook_registry.discovery.checks.probes import Prober
+from rollbook_registry.discovery.snapshots import secret_copy
+from rollbook_registry.naming.model.leases import LeaseKind
+
+pytestmark = pytest.mark.slow
+
+ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
+MISSING = ServiceKey("public", "DEFAULT_GROUP", "missing")
+
+
+@pytest.fixture
+async def pods(tmp_path, monkeypatch):
+    for name in ("MIN_PAUSE", "MAX_BACKOFF", "RETRY_PAUSE"):
+        monkeypatch.setattr(secret_copy, name, 0.01)
+    monkeypatch.setattr(secret_copy, "API_TIMEOUT", 600)
+    monkeypatch.setattr(restored_instances, "PROBE_INTERVAL", 0.01)
+    monkeypatch.setattr(restored_instances, "RECONNECT_PERIOD", 600)
+    async with replaceable_registry(tmp_path, monkeypatch, "orders") as pods:
+        yield pods
+
+
+def registered_ports(registry):
+    service = registry.catalog.get_service(ORDERS)
+    return {instance.port for instance in service.instances.values()} if service else set()
+
+
+def read_copy(pods):
+    return lzma.decompress(base64.b64decode(pods.secret["snapshot.xz"])) if pods.secret else b""
+
+
+async def run_doctor(registry):
+    return (await asyncio.to_thread(CliRunner().invoke, main, ["--at", registry.url, "doctor"])).stdout
+
+
+async def test_lookups_return_the_stable_version_without_waiting_for_it(pods):
+    await pods.register(1)
+    for _ in range(2):
+        await pods.stop()
+        pods.failures = [429, 503]
+        registry = await pods.replace()
+        await pods.register(2, "v2")
+        async with connected(registry.server.grpc_port) as caller:
+            assert ports((await caller.subscribe())[1]["serviceInfo"]) == [1]
+        assert registry.core.withheld_lists.withhold(MISSING) is None
+
+
+async def test_the_copy_follows_changes_so_that_it_survives_a_crash(pods):
+    async with connected(pods.registry.server.grpc_port) as provider:
+        await provider.register(1, ip="127.0.0.1")
+        await until(lambda: b"orders" in read_copy(pods))
+    await until(lambda: b"orders" not in read_copy(pods))
+
+
+async def test_an_unchanged_copy_is_refreshed(pods, monkeypatch):
+    monkeypatch.setattr(secret_copy, "REFRESH_INTERVAL", 0.02)
+    await pods.register(1)
+    for _ in range(3):
+        pods.secret = {}
+        await until(lambda: pods.secret)
+
+
+async def test_a_restarted_container_prefers_its_own_snapshot(pods):
+    await pods.register(1)
+    directory = pods.registry.server.settings.data_dir
+    await pods.replace()
+    await pods.register(2)
+    assert registered_ports(await pods.replace(data_dir=directory)) == {1}
+
+
+@pytest.mark.parametrize("fault", ["empty", "forbidden", "outdated", "truncated", "garbage", "unavailable"])
+async def test_a_pod_without_a_usable_copy_starts_empty_and_withholds_lists(pods, monkeypatch, fault):
+    await pods.register(1)
+    await pods.stop()
+    if fault == "empty":
+        pods.secret = {}
+    elif fault == "forbidden":
+        pods.failures = [403]
+    elif fault == "outdated":
+        monkeypatch.setattr(secret_copy, "MAX_AGE", -1)
+    elif fault == "unavailable":
+        monkeypatch.setattr(secret_copy, "API_TIMEOUT", 0.1)
+        pods.failures = [503] * 100_000
+    else:
+        pods.secret["snapshot.xz"] = pods.secret["snapshot.xz"][:80] if fault == "truncated" else "QUFB" * 20
+    for _ in range(2):  # The copy that the empty pod saves is marked as incomplete.
+        registry = await pods.replace()
+        assert registered_ports(registry) == set()
+        assert registry.core.withheld_lists.withhold(ORDERS) is not None
+
+
+async def test_the_list_of_a_persistent_service_is_withheld_until_it_is_registered_again(pods):
+    await pods.register(1, ephemeral=False)
+    for _ in range(2):
+        lists = (await pods.replace()).core.withheld_lists
+        assert lists.withhold(ORDERS) is not None
+        assert lists.withhold(MISSING) is None
+
+
+async def test_doctor_warns_until_the_copy_can_be_saved(pods):
+    copy = pods.registry.server.snapshot_copy
+    pods.failures = [404] * 100_000
+    await pods.register(1)
+    await until(lambda: copy.failure)
+    assert "cannot write the Secret rollbook/snapshot" in await run_doctor(pods.registry)
+    assert 'rollbook_snapshots_total{outcome="copy_failed"}' in await pods.registry.text("/metrics")
+    pods.failures = []
+    await until(lambda: not copy.failure)
+    assert "snapshot copy" not in await run_doctor(pods.registry)
+
+
+@pytest.mark.parametrize("limit", ["MAX_SECRET_BYTES", "MAX_SNAPSHOT_BYTES"])
+async def test_a_snapshot_that_does_not_fit_removes_the_outdated_copy(pods, monkeypatch, limit):
+    await until(lambda: pods.secret)
+    monkeypatch.setattr(secret_copy, limit, 100)
+    await pods.register(1)
+    await until(lambda: "do not fit" in pods.registry.server.snapshot_copy.failure)
+    assert not pods.secret
+
+
+async def test_five_thousand_pods_fit_into_the_secret(pods):
+    """Pods compress poorly, because both the operator and a sidecar register them under random IDs."""
+    rng, commands, now = random.Random(1), pods.registry.catalog.registrations, pods.registry.core.now()
+    commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
+    for _ in range(5000):
+        uid, lease = (str(uuid.UUID(int=rng.getrandbits(128))) for _ in range(2))
+        service, ip = f"service-{rng.randrange(500)}", f"127.1.{rng.randrange(256)}.{rng.randrange(256)}"
+        metadata = {"pod": f"{service}-{rng.getrandbits(24):x}", "node": f"node-{rng.randrange(200)}"}
+        entry = Entry(service=service, ip=ip, port=8080, owner=uid, metadata=metadata)
+        commands.attach_lease(lease, kind=LeaseKind.SESSION, term=0, holder=object(), now=now)
+        for publisher in (lease, "operator"):
+            commands.register_entries(publisher, [entry], now)
+    catalog = (await pods.replace()).catalog
+    assert (catalog.lease_count, len(catalog.get_lease("operator").entries)) == (5001, 5000)
+
+
+async def test_a_client_can_deregister_an_instance_before_it_has_registered_it_again(pods):
+    async def deregister():
+        async with connected(pods.registry.server.grpc_port) as other:
+            instance = {"ip": "127.0.0.1", "port": 1}
+            await other.about("InstanceRequest", type="deregisterInstance", instance=instance)
+        return registered_ports(pods.registry)
+
+    async with connected(pods.registry.server.grpc_port) as provider:
+        await provider.register(1, ip="127.0.0.1")
+        assert await deregister() == {1}  # The instance still belongs to an open connection.
+        assert registered_ports(await pods.replace()) == {1}
+    assert await deregister() == set()
+
+
+async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
+    with socket.create_server(("127.0.0.1", 0)) as running:
+        port = running.getsockname()[1]
+        await pods.register(port)
+        async with connected(pods.registry.server.grpc_port) as provider:
+            await provider.register(1, ip="127.0.0.1")
+            registry = await pods.replace()
+        await until(lambda: registered_ports(registry) == {port}, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("other", "is_reachable", "has_returned", "removal"),
+    [
+        ({}, True, False, "early"),
+        ({}, False, True, "late"),
+        ({}, False, False, "never"),
+        ({"enabled": False}, True, True, "never"),
+        ({"version": "v2"}, True, True, "late"),
+        ({"version": "v2"}, False, True, "never"),
+        ({"cluster": "remote"}, True, False, "late"),
+    ],
+)
+async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_calls(
+    pods, monkeypatch, other, is_reachable, has_returned, removal
+):
+    rounds = []
+
+    async def probe(_, target, *, timeout):
+        if target.port == 3:
+            rounds.append(target)
+        return ProbeResult(ProbeOutcome.PASSED if is_reachable and target.port == 2 else ProbeOutcome.REFUSED)
+
+    async def is_removed():
+        rounds.clear()
+        await until(lambda: len(rounds) > 2, timeout=60)
+        return 1 not in registered_ports(pods.registry)
+
+    monkeypatch.setattr(Prober, "probe_target", probe)
+    await pods.register(1)
+    await pods.register(2, **other)
+    for port in (3, 4):
+        await pods.register(port, service="marker")
+    await pods.replace()
+    if has_returned:
+        await pods.register(2, **other)
+    assert await is_removed() == (removal == "early")
+    monkeypatch.setattr(restored_instances, "RECONNECT_PERIOD", 0)
+    assert await is_removed() == (removal != "never")
+    assert 2 in registered_ports(pods.registry)
+    await pods.register(1)
+    assert not await is_removed()
+
+
+@pytest.mark.parametrize("name", ["snapshot", "a/b/c", "a/..", "A/b", "a/b?c"])
+def test_the_name_of_the_secret_is_validated(name):
+    with pytest.raises(Problem, match="NAMESPACE/NAME"):
+        RegistrySettings(snapshot_secret=name)
