@@ -102,7 +102,7 @@ networkPolicy:
   apiServerPorts: [443, 6443]
   # -- Ports on which the cluster's DNS servers listen. Policies apply to the target port of the DNS Service, so add 5353 on OpenShift.
   dnsPorts: [53]
-  # -- Egress rules for the registry's health checks. Use `[{}]` to allow all destinations. The registry checks persistent instances and, while the operator is down, pods that have no sidecar. If empty, the checks are blocked, so any persistent instance that has a health check becomes unhealthy.
+  # -- Egress rules for the registry's health checks. Use `[{}]` to allow all destinations. The registry checks persistent instances, instances that it has restored from its Secret, and, while the operator is down, pods that have no sidecar. If empty, the checks are blocked, so any persistent instance that has a health check becomes unhealthy.
   checks: []
 
 registry:
@@ -180,7 +180,7 @@ registry:
     # -- Annotations to add to the registry's Service.
     annotations: {}
   persistence:
-    # -- Store the registry's outages and durable records (persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. A single replica then keeps its ephemeral instances in a Secret. To change this value later, you must recreate the StatefulSet; `helm upgrade` prints the commands.
+    # -- Store the registry's snapshot, outages, and durable records (persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. Without a volume, this data survives a container restart but is lost when the pod is replaced. A single replica without a volume copies its snapshot to a Secret, from which the next pod restores the ephemeral instances. To change this value later, you must recreate the StatefulSet; `helm upgrade` prints the commands.
     enabled: false
     # -- StorageClass for the registry's volume. If empty, the default StorageClass is used.
     storageClass: ""

@@ -233,6 +233,7 @@ def test_helm_lint_passes(helm, any_values, tmp_path):
 def test_defaults_install_all_components_under_their_documented_names(objects):
     assert {key for key in objects() if not key.startswith(("Role", "ClusterRole", "ServiceAccount"))} == {
         "ConfigMap/rollbook-saved-splits",
+        "Secret/rollbook-snapshot",
         "CustomResourceDefinition/externalinstances.rollbook.io",
         "CustomResourceDefinition/servicepolicies.rollbook.io",
         "CustomResourceDefinition/serviceregistrations.rollbook.io",
@@ -329,6 +330,7 @@ def test_no_role_allows_reading_secrets_in_all_namespaces(any_objects):
                 assert (rule["resourceNames"], rule["verbs"]) == ([registry["secretName"]], ["list", "watch"])
             elif set(rule["verbs"]) != {"create"}:  # "create" can't be limited to a name
                 assert rule["resourceNames"] in (
+                    ["rollbook-snapshot"],
                     ["rollbook-webhook-tls"],
                     ["rollbook-webhook-certificate"],
                 ), key
@@ -1483,13 +1485,22 @@ def registry_pod(found):
     return spec, container
 
 
-def test_single_registry_has_no_secret_peers_or_prestop_hook(objects):
+def test_single_registry_has_no_peers_or_prestop_hook(objects):
     found = objects()
     spec, container = registry_pod(found)
     assert "initContainers" not in spec
     assert "lifecycle" not in container
     assert "peer" not in json.dumps(container["args"])
-    assert not [key for key in found if key.startswith(("Secret/", "StatefulSet/rollbook-etcd"))]
+    assert [key for key in found if key.startswith(("Secret/", "StatefulSet/rollbook-etcd"))] == [
+        "Secret/rollbook-snapshot"
+    ]
+
+
+@pytest.mark.parametrize(
+    "values", ["registry.persistence.enabled=true", "registry.replicas=3,etcd.enabled=true"]
+)
+def test_a_volume_or_other_replicas_make_the_snapshot_secret_unnecessary(objects, values):
+    assert "rollbook-snapshot" not in json.dumps(objects("--set", values))
 
 
 def test_peer_addresses_are_published_before_replicas_are_ready(objects):

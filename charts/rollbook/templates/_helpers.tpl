@@ -467,7 +467,7 @@ container names and arguments. Each command does nothing if the records are alre
 {{- toJson $moves -}}
 {{- end -}}
 
-{{/* The Secret for the registry's snapshot. It is empty if a volume or another replica keeps the instances. */}}
+{{/* The name of the snapshot Secret, or an empty string if the registry has a volume or several replicas. */}}
 {{- define "rollbook.snapshotSecret" -}}
 {{- if and (not .Values.registry.persistence.enabled) (le (int .Values.registry.replicas) 1) -}}
 {{ include "rollbook.fullname" . }}-snapshot

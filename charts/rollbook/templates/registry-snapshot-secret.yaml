@@ -14,7 +14,7 @@ type: Opaque
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}
+  name: {{ include "rollbook.fullname" $ }}-registry
   namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "rollbook.labels" $about | nindent 4 }}
@@ -27,14 +27,14 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}
+  name: {{ include "rollbook.fullname" $ }}-registry
   namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "rollbook.labels" $about | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: {{ $name }}
+  name: {{ include "rollbook.fullname" $ }}-registry
 subjects:
   - kind: ServiceAccount
     name: {{ include "rollbook.serviceAccountName" $about }}

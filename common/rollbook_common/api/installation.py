@@ -70,7 +70,8 @@ class InstallationReport(msgspec.Struct, kw_only=True):
         max_config_bytes: The limit for that size, or 0 if configurations are disabled.
         notification_failures: Why each replica dropped its latest notification, by ordinal. A reason is empty
             if the replica did not drop it, and null if the replica did not respond.
-        snapshot_copy_failure: Why the registry cannot keep a copy of its snapshot in a Secret, if it cannot.
+        snapshot_copy_failure: Why the last attempt to copy the snapshot to its Secret failed, or an empty
+            string.
     """
 
     security: list[SecurityCheck]

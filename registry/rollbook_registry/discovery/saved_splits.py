@@ -31,8 +31,8 @@ async def use_saved_splits(registry: Registry, incomplete: set[ServiceKey] | Non
     """Apply each split until its service's settings are written or deleted, or until the file omits it.
 
     The splits outlast the initial sync, because the operator may be down. They are not written to the store,
-    where they would make an empty store appear to have data. The lists of the ``incomplete`` services are
-    withheld, or all incomplete lists if it is ``None``.
+    where they would make an empty store appear to have data. Only the services in ``incomplete`` can have
+    their lists withheld. ``None`` means all services.
     """
     path, records = registry.settings.saved_splits_file, registry.catalog.durable_records
     # A new installation has no file, so even an empty one shows that this registry replaces another.

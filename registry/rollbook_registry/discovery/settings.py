@@ -208,7 +208,7 @@ class DiscoverySettings(SettingsGroup):
     snapshot_secret: str = setting(
         "",
         "An existing Kubernetes Secret, as NAMESPACE/NAME, in which a single registry keeps a copy of its "
-        "snapshot. The registry loads the copy if its data directory has no snapshot.",
+        "snapshot. The registry loads a recent copy if its data directory has no usable snapshot.",
     )
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
 """Tracks the instance lists that Nacos clients should not see yet.
 
 This is the fallback for instances that a new pod cannot restore from the copy of the snapshot (see
-`secret_copy`): persistent instances, or all instances if there is no usable copy.
+`secret_copy`): persistent instances, registrations just before a crash, or everything if there is no copy.
 
 After the registry has lost its data, a service has no instances at first, and a canary can register again
 before the stable version does. Sidecars retain the missing instances, but a Nacos client would replace its

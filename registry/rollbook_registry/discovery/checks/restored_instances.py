@@ -38,7 +38,7 @@ PROBE_TIMEOUT: Final = 1.0
 CONCURRENT_PROBES: Final = 100
 
 ROUND_TIMEOUT: Final = 3.0
-"""Ends a round of blocked probes. The next round is shorter, because more clients have returned."""
+"""Maximum seconds for one round of probes. Later rounds skip the services whose clients have reconnected."""
 
 Address = tuple[str, int]
 
@@ -50,7 +50,7 @@ class RestoredInstanceChecker:
         self._registry = registry
         self._catalog = registry.catalog
         self._probe = probe
-        # The entries whose clients have not returned, with the heartbeat times that the restore gave them.
+        # Entries whose clients have not reconnected, with their heartbeat times at startup.
         self._waiting: dict[ServiceKey, dict[LeaseEntry, float]] = {}
         for lease in self._catalog.leases.by_id.values():
             if lease.kind in {LeaseKind.CONNECTION, LeaseKind.HTTP}:
@@ -62,6 +62,8 @@ class RestoredInstanceChecker:
         deadline = started + registry.settings.unhealthy_after + registry.settings.nacos_reconnection
         while self._waiting and registry.now() < deadline:
             reachable = await self._probe_services()
+            if not any(lease.holder is not None for lease in self._catalog.leases.by_id.values()):
+                started = registry.now()  # Clients cannot reconnect until the pod is ready.
             is_overdue = registry.now() - started >= RECONNECT_PERIOD
             async for key in paced(list(self._waiting)):
                 self._check_service(key, reachable, is_overdue=is_overdue)
@@ -100,14 +102,22 @@ class RestoredInstanceChecker:
         groups: dict[tuple[str, int], set[Address]] = {}
         for i in self._list_serving_instances(key):
             groups.setdefault((i.cluster, find_subset(split, i)), set()).add((i.ip, i.port))
-        reached_groups = {name for name, group in groups.items() if any(map(reachable.get, group))}
+
+        # The chart's NetworkPolicy allows probes only to annotated pods, so reaching such a pod says nothing
+        # about the other groups.
+        find_pod = self._catalog.groups.nacos_pods.find_pod_at
+        can_reach_service = any(
+            reachable.get((ip, port)) and find_pod(ip) is None
+            for group in groups.values()
+            for ip, port in group
+        )
 
         dead: set[Address] = set()
-        for name, group in groups.items():
+        for group in groups.values():
             # Once most clients have had time to return, weaker evidence is enough: another group is
             # reachable, or an instance of this group has registered again.
-            has_fallback = bool(reached_groups or group - unconfirmed)
-            if name in reached_groups or (is_overdue and has_fallback):
+            has_fallback = can_reach_service or bool(group - unconfirmed)
+            if any(map(reachable.get, group)) or (is_overdue and has_fallback):
                 dead |= {address for address in group if reachable.get(address) is False}
         removed = [
             Registration(e.lease, e.ref, e.first_order) for e in waiting if (e.ref.ip, e.ref.port) in dead

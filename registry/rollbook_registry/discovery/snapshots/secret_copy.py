@@ -3,8 +3,8 @@
 Nacos clients replace their lists with whatever the registry returns. A new pod must therefore know the
 instances before their providers have reconnected, or calls would fail or reach a canary that is held at 0%.
 
-The copy is a Secret because roles can restrict who sees the instances. It is read through the API rather than
-mounted, because tools such as Reloader restart a pod whenever one of its mounted Secrets changes.
+The copy is stored in a Secret rather than a ConfigMap because not every user is allowed to see every
+instance. It is not mounted, because tools such as Reloader restart a pod whenever a mounted Secret changes.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ MAX_SECRET_BYTES: Final = 1024 * 1024
 """The limit that Kubernetes sets for the data of a Secret."""
 
 MAX_SNAPSHOT_BYTES: Final = 64 * 1024 * 1024
-"""Limits the time and memory that a highly compressible snapshot can take."""
+"""Maximum uncompressed size, which bounds the time and memory needed to save or load a copy."""
 
 MIN_PAUSE: Final = 2.0
 MAX_BACKOFF: Final = 15.0
@@ -125,31 +125,31 @@ class SnapshotCopy:
 
     @contextlib.asynccontextmanager
     async def keep_saving(self) -> AsyncIterator[None]:
-        """Save the copy after changes, and once more on exit, when no client can change the catalog."""
+        """Save the copy after changes, and once more on exit, after all clients have been disconnected."""
         for event_type in (LeaseWritten, PodsEnded, ServiceChanged):
             self._registry.listeners[event_type].append(lambda _: self._changed.set())
-        self._registry.initial_sync.completion_listeners.append(self._changed.set)
         task = start_essential_task(self._save_after_changes(), "snapshot copy")
         try:
             yield
         finally:
             await stop_task(task)
-            await self._save_copy()
+            await self._save_copy(self._list_incomplete_services())
 
     async def _save_after_changes(self) -> None:
         pause = MIN_PAUSE
         while True:
             self._changed.clear()
-            size = await self._save_copy()
+            # If the pod crashes, any service may have changed since this copy was saved.
+            size = await self._save_copy(incomplete_services=None)
             backoff = min(2 * pause, MAX_BACKOFF) if self.failure else MIN_PAUSE
             pause = max(backoff, size / BYTES_PER_SECOND)
             await asyncio.sleep(pause)
             if not self.failure:
                 await wait_for_event(self._changed, REFRESH_INTERVAL - pause)
 
-    async def _save_copy(self) -> int:
+    async def _save_copy(self, incomplete_services: set[ServiceKey] | None) -> int:
         """Save the copy and return its size. If it does not fit, remove the outdated copy instead."""
-        incomplete = msgspec.json.encode(self._list_incomplete_services())
+        incomplete = msgspec.json.encode(incomplete_services)
         compressed = await self._compress_snapshot(limit=MAX_SECRET_BYTES - len(incomplete))
         if compressed is None:
             data, size = None, MAX_SECRET_BYTES

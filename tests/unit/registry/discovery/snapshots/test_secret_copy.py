@@ -17,6 +17,7 @@ from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
+from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.checks import restored_instances
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
@@ -27,6 +28,7 @@ from rollbook_registry.naming.model.leases import LeaseKind
 pytestmark = pytest.mark.slow
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
+ANNOTATED_POD = "127.0.0.2"
 MISSING = ServiceKey("public", "DEFAULT_GROUP", "missing")
 
 
@@ -54,7 +56,7 @@ async def run_doctor(registry):
     return (await asyncio.to_thread(CliRunner().invoke, main, ["--at", registry.url, "doctor"])).stdout
 
 
-async def test_lookups_return_the_stable_version_without_waiting_for_it(pods):
+async def test_lookups_return_the_stable_version_before_it_registers_again(pods):
     await pods.register(1)
     for _ in range(2):
         await pods.stop()
@@ -66,11 +68,22 @@ async def test_lookups_return_the_stable_version_without_waiting_for_it(pods):
         assert registry.core.withheld_lists.withhold(MISSING) is None
 
 
-async def test_the_copy_follows_changes_so_that_it_survives_a_crash(pods):
+async def test_the_copy_is_updated_while_the_registry_runs(pods):
     async with connected(pods.registry.server.grpc_port) as provider:
         await provider.register(1, ip="127.0.0.1")
         await until(lambda: b"orders" in read_copy(pods))
     await until(lambda: b"orders" not in read_copy(pods))
+
+
+async def test_after_a_crash_only_the_lists_that_the_copy_lacks_are_withheld(pods):
+    await pods.register(1)
+    await until(lambda: b"orders" in read_copy(pods))
+    before_crash = pods.secret
+    await pods.stop()
+    pods.secret = before_crash
+    lists = (await pods.replace()).core.withheld_lists
+    assert lists.withhold(ORDERS) is None
+    assert lists.withhold(MISSING) is not None
 
 
 async def test_an_unchanged_copy_is_refreshed(pods, monkeypatch):
@@ -110,7 +123,7 @@ async def test_a_pod_without_a_usable_copy_starts_empty_and_withholds_lists(pods
         assert registry.core.withheld_lists.withhold(ORDERS) is not None
 
 
-async def test_the_list_of_a_persistent_service_is_withheld_until_it_is_registered_again(pods):
+async def test_only_services_with_persistent_instances_are_withheld(pods):
     await pods.register(1, ephemeral=False)
     for _ in range(2):
         lists = (await pods.replace()).core.withheld_lists
@@ -188,6 +201,7 @@ async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
         ({"enabled": False}, True, True, "never"),
         ({"version": "v2"}, True, True, "late"),
         ({"version": "v2"}, False, True, "never"),
+        ({"version": "v2", "ip": ANNOTATED_POD}, True, True, "never"),
         ({"cluster": "remote"}, True, False, "late"),
     ],
 )
@@ -211,7 +225,9 @@ async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_c
     await pods.register(2, **other)
     for port in (3, 4):
         await pods.register(port, service="marker")
-    await pods.replace()
+    operator = await (await pods.replace()).open_raw_session()
+    await operator.attach("operator", kind="operator", epoch=1)
+    await operator.register(make_pod_report("pod", ANNOTATED_POD, ReportedState.READY))
     if has_returned:
         await pods.register(2, **other)
     assert await is_removed() == (removal == "early")
