@@ -1497,10 +1497,14 @@ def test_single_registry_has_no_peers_or_prestop_hook(objects):
 
 
 @pytest.mark.parametrize(
-    "values", ["registry.persistence.enabled=true", "registry.replicas=3,etcd.enabled=true"]
+    "values",
+    [
+        {"registry": {"persistence": {"enabled": True}}},
+        {"registry": {"replicas": 3}, "etcd": {"enabled": True}},
+    ],
 )
 def test_a_volume_or_other_replicas_make_the_snapshot_secret_unnecessary(objects, values):
-    assert "rollbook-snapshot" not in json.dumps(objects("--set", values))
+    assert "rollbook-snapshot" not in json.dumps(objects(values))
 
 
 def test_peer_addresses_are_published_before_replicas_are_ready(objects):

@@ -18,6 +18,7 @@ class RegistryPods:
         self._directory, self._service, self._settings = directory, service, settings
         self._stack = contextlib.AsyncExitStack()
         self.secret = {}
+        self.is_read_only = False
         self.failures = []
         """The statuses with which the API server rejects the next requests."""
 
@@ -25,7 +26,9 @@ class RegistryPods:
         if self.failures:
             return web.json_response({"message": "injected"}, status=self.failures.pop())
         if request.method == "PATCH":
-            data = (await request.json())["data"] or {}
+            if self.is_read_only:
+                raise web.HTTPForbidden
+            data = (await request.json()).get("data", self.secret) or {}
             assert sum(len(base64.b64decode(value)) for value in data.values()) <= 1 << 20
             self.secret = data
         return web.json_response({"data": self.secret})

@@ -2,10 +2,15 @@
 
 Draining a node often stops the registry and a provider together, so the provider cannot deregister. Waiting
 for its timeout would send calls to a dead address, because a healthy Nacos client can take 30 seconds to
-register again. The registry therefore probes the restored instances over TCP until their clients are back.
+register again. The registry therefore removes an instance whose client has not reconnected if:
 
-A failed probe proves nothing by itself, because a NetworkPolicy may block the registry. An instance is
-removed only if another instance can take its calls. If it was alive after all, its client registers it again.
+- it fails a TCP probe that an interchangeable instance passes. A failed probe proves nothing by itself,
+  because a NetworkPolicy may block the registry.
+- another instance of the stable version registered a few seconds ago. A successful probe proves nothing
+  either, because another application may have taken over the address.
+
+During the initial sync, neither rule removes the last stable instance. If a removed instance was alive after
+all, its client registers it again.
 """
 
 from __future__ import annotations
@@ -17,10 +22,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from rollbook.model.identifiers import NO_PORT
-from rollbook.model.traffic_split import find_subset
+from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.checks.core.verdict import INCONCLUSIVE_OUTCOMES, ProbeOutcome, ProbeTarget
-from rollbook_registry.discovery.withheld_lists import RECONNECT_PERIOD
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import LeaseKind, Registration
 
@@ -40,6 +44,9 @@ CONCURRENT_PROBES: Final = 100
 ROUND_TIMEOUT: Final = 3.0
 """Maximum seconds for one round of probes. Later rounds skip the services whose clients have reconnected."""
 
+RECONNECT_SPREAD: Final = 4.0
+"""Seconds to wait for more providers after the first has returned, so that it does not receive every call."""
+
 Address = tuple[str, int]
 
 
@@ -50,6 +57,7 @@ class RestoredInstanceChecker:
         self._registry = registry
         self._catalog = registry.catalog
         self._probe = probe
+        self._first_returns: dict[ServiceKey, float] = {}
         # Entries whose clients have not reconnected, with their heartbeat times at startup.
         self._waiting: dict[ServiceKey, dict[LeaseEntry, float]] = {}
         for lease in self._catalog.leases.by_id.values():
@@ -58,15 +66,12 @@ class RestoredInstanceChecker:
                     self._waiting.setdefault(ref.service_key, {})[entry] = lease.last_heartbeat_of(entry)
 
     async def remove_dead_instances(self) -> None:
-        registry, started = self._registry, self._registry.now()
-        deadline = started + registry.settings.unhealthy_after + registry.settings.nacos_reconnection
+        registry = self._registry
+        deadline = registry.now() + registry.settings.unhealthy_after + registry.settings.nacos_reconnection
         while self._waiting and registry.now() < deadline:
             reachable = await self._probe_services()
-            if not any(lease.holder is not None for lease in self._catalog.leases.by_id.values()):
-                started = registry.now()  # Clients cannot reconnect until the pod is ready.
-            is_overdue = registry.now() - started >= RECONNECT_PERIOD
             async for key in paced(list(self._waiting)):
-                self._check_service(key, reachable, is_overdue=is_overdue)
+                self._check_service(key, reachable)
             await asyncio.sleep(PROBE_INTERVAL)
 
     async def _probe_services(self) -> dict[Address, bool]:
@@ -90,9 +95,10 @@ class RestoredInstanceChecker:
                 await asyncio.gather(*workers, return_exceptions=True)
         return reachable
 
-    def _check_service(self, key: ServiceKey, reachable: dict[Address, bool], *, is_overdue: bool) -> None:
+    def _check_service(self, key: ServiceKey, reachable: dict[Address, bool]) -> None:
+        service, now = self._catalog.get_service(key), self._registry.now()
         waiting = [entry for entry, time in self._waiting[key].items() if self._is_waiting(entry, time)]
-        if not waiting:
+        if service is None or not waiting:
             del self._waiting[key]
             return
         unconfirmed = {(entry.ref.ip, entry.ref.port) for entry in waiting}
@@ -103,30 +109,32 @@ class RestoredInstanceChecker:
         for i in self._list_serving_instances(key):
             groups.setdefault((i.cluster, find_subset(split, i)), set()).add((i.ip, i.port))
 
-        # The chart's NetworkPolicy allows probes only to annotated pods, so reaching such a pod says nothing
-        # about the other groups.
-        find_pod = self._catalog.groups.nacos_pods.find_pod_at
-        can_reach_service = any(
-            reachable.get((ip, port)) and find_pod(ip) is None
-            for group in groups.values()
-            for ip, port in group
-        )
+        stable = find_fallback(split, [True] * (len(split) + 1))
+        has_returned = any(group - unconfirmed for (_, subset), group in groups.items() if subset == stable)
+        if has_returned and now >= self._first_returns.setdefault(key, now) + RECONNECT_SPREAD:
+            self._remove_entries(key, waiting, "other instances have registered again")
+            # These providers may only be slow. Unlike a delta, a full list lets sidecars retain them until
+            # the initial sync ends.
+            service.clear_change_log()
+            return
 
+        # After the initial sync, any reachable instance is better than an unreachable one, even a canary.
+        is_settled = self._registry.subscriptions.initial_sync_complete
+        alternatives = [set[Address]().union(*groups.values())] if is_settled else groups.values()
         dead: set[Address] = set()
-        for group in groups.values():
-            # Once most clients have had time to return, weaker evidence is enough: another group is
-            # reachable, or an instance of this group has registered again.
-            has_fallback = can_reach_service or bool(group - unconfirmed)
-            if any(map(reachable.get, group)) or (is_overdue and has_fallback):
+        for group in alternatives:
+            if any(map(reachable.get, group)):
                 dead |= {address for address in group if reachable.get(address) is False}
-        removed = [
-            Registration(e.lease, e.ref, e.first_order) for e in waiting if (e.ref.ip, e.ref.port) in dead
-        ]
-        if removed:
-            self._registry.apply(
-                lambda c, now: c.registrations.remove_registrations(removed, EventReason.OVERRULED, now)
-            )
-            log.info("restored_instances_unreachable", service=str(key), removed=len(removed))
+        self._remove_entries(key, [e for e in waiting if (e.ref.ip, e.ref.port) in dead], "unreachable")
+
+    def _remove_entries(self, key: ServiceKey, entries: list[LeaseEntry], reason: str) -> None:
+        if not entries:
+            return
+        removed = [Registration(entry.lease, entry.ref, entry.first_order) for entry in entries]
+        self._registry.apply(
+            lambda c, now: c.registrations.remove_registrations(removed, EventReason.OVERRULED, now)
+        )
+        log.info("restored_instances_removed", service=str(key), count=len(removed), reason=reason)
 
     def _is_waiting(self, entry: LeaseEntry, restored_at: float) -> bool:
         lease = self._catalog.get_lease(entry.lease)

@@ -115,6 +115,8 @@ class SnapshotCopy:
         async with ApiServerClient.in_cluster() as api:
             while True:
                 try:
+                    # If this pod may not write the Secret, the previous pod probably could not update it.
+                    await api.patch(self._path, {})
                     return (await api.get(self._path)).get("data") or {}
                 except aiohttp.ClientError:
                     pass  # Some network plugins reject a new pod's first connections.
@@ -170,7 +172,7 @@ class SnapshotCopy:
             log.warning(
                 "snapshot_copy_failed",
                 reason=failure,
-                effect="calls from Nacos clients can fail when the registry's pod is replaced",
+                effect="calls from Nacos clients can fail or reach a canary when this pod is replaced",
             )
         self.failure = failure
         return size

@@ -50,7 +50,7 @@ class EventReason(StrEnum):
     """The replica that owned the lease is still lost, and the client did not reconnect in time."""
     RESTORED = "restored"
     OVERRULED = "overruled"
-    """The lease was restored from a snapshot, but another replica or a probe shows that it has ended."""
+    """The lease was restored from a snapshot, but it appears to have ended during the restart."""
     DEFINED = "defined"
     UNDEFINED = "undefined"
     CHECK_PASSED = "check_passed"

@@ -17,7 +17,6 @@ from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
-from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.checks import restored_instances
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
@@ -28,7 +27,6 @@ from rollbook_registry.naming.model.leases import LeaseKind
 pytestmark = pytest.mark.slow
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
-ANNOTATED_POD = "127.0.0.2"
 MISSING = ServiceKey("public", "DEFAULT_GROUP", "missing")
 
 
@@ -38,7 +36,7 @@ async def pods(tmp_path, monkeypatch):
         monkeypatch.setattr(secret_copy, name, 0.01)
     monkeypatch.setattr(secret_copy, "API_TIMEOUT", 600)
     monkeypatch.setattr(restored_instances, "PROBE_INTERVAL", 0.01)
-    monkeypatch.setattr(restored_instances, "RECONNECT_PERIOD", 600)
+    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 600)
     async with replaceable_registry(tmp_path, monkeypatch, "orders") as pods:
         yield pods
 
@@ -109,7 +107,7 @@ async def test_a_pod_without_a_usable_copy_starts_empty_and_withholds_lists(pods
     if fault == "empty":
         pods.secret = {}
     elif fault == "forbidden":
-        pods.failures = [403]
+        pods.is_read_only = True
     elif fault == "outdated":
         monkeypatch.setattr(secret_copy, "MAX_AGE", -1)
     elif fault == "unavailable":
@@ -199,10 +197,9 @@ async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
         ({}, False, True, "late"),
         ({}, False, False, "never"),
         ({"enabled": False}, True, True, "never"),
-        ({"version": "v2"}, True, True, "late"),
+        ({"version": "v2"}, True, True, "settled"),
         ({"version": "v2"}, False, True, "never"),
-        ({"version": "v2", "ip": ANNOTATED_POD}, True, True, "never"),
-        ({"cluster": "remote"}, True, False, "late"),
+        ({"cluster": "remote"}, True, True, "late"),
     ],
 )
 async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_calls(
@@ -225,17 +222,30 @@ async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_c
     await pods.register(2, **other)
     for port in (3, 4):
         await pods.register(port, service="marker")
-    operator = await (await pods.replace()).open_raw_session()
-    await operator.attach("operator", kind="operator", epoch=1)
-    await operator.register(make_pod_report("pod", ANNOTATED_POD, ReportedState.READY))
+    await pods.replace()
     if has_returned:
         await pods.register(2, **other)
     assert await is_removed() == (removal == "early")
-    monkeypatch.setattr(restored_instances, "RECONNECT_PERIOD", 0)
+    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
+    assert await is_removed() == (removal in {"early", "late"})
+    pods.registry.core.complete_initial_sync()
     assert await is_removed() == (removal != "never")
     assert 2 in registered_ports(pods.registry)
     await pods.register(1)
     assert not await is_removed()
+
+
+async def test_an_open_port_does_not_keep_an_instance_whose_client_stays_away(pods, monkeypatch):
+    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
+    with socket.create_server(("127.0.0.1", 0)) as other_application:
+        await pods.register(other_application.getsockname()[1])
+        client = await (await pods.replace()).client()
+        watch = await client.subscribe("orders")
+        await pods.register(1)
+        await until(lambda: registered_ports(pods.registry) == {1}, timeout=60)
+        await pods.register(2)
+        await until(lambda: any(instance.port == 2 for instance in watch.instances))
+        assert len(watch.instances) == 3  # The SDK and sidecars retain it, in case it is only slow.
 
 
 @pytest.mark.parametrize("name", ["snapshot", "a/b/c", "a/..", "A/b", "a/b?c"])
