@@ -34,7 +34,6 @@ from rollbook_registry.discovery.record_sync import RecordSync
 from rollbook_registry.discovery.record_writer import RecordWriter
 from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.snapshots.last_ref_time_file import ReservedTimeRange
-from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
 from rollbook_registry.record_kinds import RECORD_CODEC
 from rollbook_registry.replication.client_reports import ClientReport
 from rollbook_registry.replication.core.hybrid_clock import HybridClock
@@ -55,6 +54,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.app.settings import RegistrySettings
     from rollbook_registry.backups.monitor import BackupMonitor
+    from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy
     from rollbook_registry.notifications.sender import Notifier
 
 
@@ -176,7 +176,7 @@ class RegistryComponents:
         self.outage_file = OutageFile(
             settings.data_dir, self.registry.outages, timeout=settings.store_timeout
         )
-        self.snapshot_copy = SnapshotCopy(self.registry, settings.snapshot_secret)
+        self.snapshot_copy = _make_snapshot_copy(self.registry, settings.snapshot_secret)
         self.reserved_time = ReservedTimeRange(settings.data_dir)
         self.prober = Prober(
             settings.check_address_filter,
@@ -262,6 +262,14 @@ class RegistryComponents:
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None
+
+
+def _make_snapshot_copy(registry: Registry, secret: str) -> SnapshotCopy | None:
+    if not secret:
+        return None
+    from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy  # noqa: PLC0415  # optional feature
+
+    return SnapshotCopy(registry, secret)
 
 
 def _make_backup_monitor(settings: RegistrySettings) -> BackupMonitor | None:

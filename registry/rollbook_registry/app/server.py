@@ -144,7 +144,7 @@ class RegistryServer(RegistryComponents):
             open_authenticator(settings, settings.data_dir, self.logins, self._kube_api)
         )
         self._stack.enter_context(lock_directory(settings.data_dir))
-        saved = await self.snapshots.load_state(self.snapshot_copy.load_copy)
+        saved = await self.snapshots.load_state(self.snapshot_copy.load_copy if self.snapshot_copy else None)
         self._stack.push_async_callback(self.snapshots.close)
         ref_times = await self._load_ref_times()
 
@@ -160,7 +160,7 @@ class RegistryServer(RegistryComponents):
         self.instance_checks.start(self.checker)
         await self._track_outages()
         self._start_background_tasks()
-        if settings.snapshot_secret:
+        if self.snapshot_copy is not None:
             await self._stack.enter_async_context(self.snapshot_copy.keep_saving())
         self._stack.push_async_callback(lambda: self.reserved_time.close(ref_times.highest_time))
         if settings.serves_nacos_http or settings.serves_nacos_grpc:
@@ -185,7 +185,7 @@ class RegistryServer(RegistryComponents):
         self._start_task(self.registry.run_background_tasks(), "expiry")
         self._start_task(self.checker.run_checks(), "checks")
         self._start_task(self.unverified_checker.run_unverified_checks(), "unverified")
-        if self.snapshot_copy.is_loaded:
+        if self.snapshot_copy is not None and self.snapshot_copy.is_loaded:
             restored = RestoredInstanceChecker(self.registry, self.prober.probe_target)
             self._start_task(restored.remove_dead_instances(), "restored instances")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
@@ -274,9 +274,8 @@ class RegistryServer(RegistryComponents):
         await self._follow_encryption_keys()
         self.record_sync.start()
         self._stack.push_async_callback(self.record_sync.close)
-        await self._stack.enter_async_context(
-            use_saved_splits(self.registry, self.snapshot_copy.incomplete_services)
-        )
+        incomplete = self.snapshot_copy.incomplete_services if self.snapshot_copy else None
+        await self._stack.enter_async_context(use_saved_splits(self.registry, incomplete))
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self.record_store))
         await self._stack.enter_async_context(serve_summary_socket(self.record_store, settings.data_dir))

@@ -52,7 +52,7 @@ class InstallationApi:
         fetch_backups: Callable[[], Awaitable[BackupStatus]] | None,
         max_config_bytes: int,
         replication: Replication | None,
-        snapshot_copy: SnapshotCopy,
+        snapshot_copy: SnapshotCopy | None,
         get_notification_failure: Callable[[], str] | None,
     ) -> None:
         self._max_config_bytes = max_config_bytes if configs.enabled else 0
@@ -95,7 +95,7 @@ class InstallationApi:
             backups=await self._fetch_backups() if self._fetch_backups is not None else None,
             config_bytes=self._catalog.measure_used_bytes(),
             max_config_bytes=self._max_config_bytes,
-            snapshot_copy_failure=self._snapshot_copy.failure,
+            snapshot_copy_failure=self._snapshot_copy.failure if self._snapshot_copy else "",
             notification_failures=await self._collect_notification_failures(is_privileged=is_privileged),
         )
         return make_json_response(report)

@@ -1,16 +1,9 @@
 """Removes restored instances whose providers stopped while the registry's pod was being replaced.
 
 Draining a node often stops the registry and a provider together, so the provider cannot deregister. Waiting
-for its timeout would send calls to a dead address, because a healthy Nacos client can take 30 seconds to
-register again. The registry therefore removes an instance whose client has not reconnected if:
-
-- it fails a TCP probe that an interchangeable instance passes. A failed probe proves nothing by itself,
-  because a NetworkPolicy may block the registry.
-- another instance of the stable version registered a few seconds ago. A successful probe proves nothing
-  either, because another application may have taken over the address.
-
-During the initial sync, neither rule removes the last stable instance. If a removed instance was alive after
-all, its client registers it again.
+for its timeout would send calls to a dead address. The registry therefore probes the restored instances until
+their clients have reconnected, and applies the rules in `core.departures`. If a removed instance was alive
+after all, its client registers it again.
 """
 
 from __future__ import annotations
@@ -24,11 +17,14 @@ import structlog
 from rollbook.model.identifiers import NO_PORT
 from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.program.pacing import paced
+from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
 from rollbook_registry.discovery.checks.core.verdict import INCONCLUSIVE_OUTCOMES, ProbeOutcome, ProbeTarget
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import LeaseKind, Registration
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.discovery.checks.checker import ProbeFunction
@@ -57,13 +53,16 @@ class RestoredInstanceChecker:
         self._registry = registry
         self._catalog = registry.catalog
         self._probe = probe
+        self._catalog.restoration.extend_http_timeouts()
         self._first_returns: dict[ServiceKey, float] = {}
         # Entries whose clients have not reconnected, with their heartbeat times at startup.
         self._waiting: dict[ServiceKey, dict[LeaseEntry, float]] = {}
         for lease in self._catalog.leases.by_id.values():
-            if lease.kind in {LeaseKind.CONNECTION, LeaseKind.HTTP}:
-                for ref, entry in lease.entries.items():
-                    self._waiting.setdefault(ref.service_key, {})[entry] = lease.last_heartbeat_of(entry)
+            if not lease.kind.expires:
+                continue
+            for ref, entry in lease.entries.items():
+                self._waiting.setdefault(ref.service_key, {})[entry] = lease.last_heartbeat_of(entry)
+        self._waiting = {key: entries for key, entries in self._waiting.items() if _list_removable(entries)}
 
     async def remove_dead_instances(self) -> None:
         registry = self._registry
@@ -98,43 +97,35 @@ class RestoredInstanceChecker:
     def _check_service(self, key: ServiceKey, reachable: dict[Address, bool]) -> None:
         service, now = self._catalog.get_service(key), self._registry.now()
         waiting = [entry for entry, time in self._waiting[key].items() if self._is_waiting(entry, time)]
-        if service is None or not waiting:
+        if service is None or not _list_removable(waiting):
             del self._waiting[key]
             return
         unconfirmed = {(entry.ref.ip, entry.ref.port) for entry in waiting}
-
-        # Instances are interchangeable if they are in the same instance cluster and subset.
         split = self._catalog.durable_records.subscriber_settings(key).balancing.split or ()
-        groups: dict[tuple[str, int], set[Address]] = {}
-        for i in self._list_serving_instances(key):
-            groups.setdefault((i.cluster, find_subset(split, i)), set()).add((i.ip, i.port))
-
         stable = find_fallback(split, [True] * (len(split) + 1))
-        has_returned = any(group - unconfirmed for (_, subset), group in groups.items() if subset == stable)
-        if has_returned and now >= self._first_returns.setdefault(key, now) + RECONNECT_SPREAD:
-            self._remove_entries(key, waiting, "other instances have registered again")
-            # These providers may only be slow. Unlike a delta, a full list lets sidecars retain them until
-            # the initial sync ends.
-            service.clear_change_log()
-            return
-
-        # After the initial sync, any reachable instance is better than an unreachable one, even a canary.
+        seen = [
+            Observation(
+                i,
+                is_stable=find_subset(split, i) == stable,
+                is_confirmed=(i.ip, i.port) not in unconfirmed,
+                is_reachable=reachable.get((i.ip, i.port)),
+            )
+            for i in self._list_serving_instances(key)
+        ]
+        is_overdue = False
+        if any(o.is_stable and o.is_confirmed for o in seen):
+            is_overdue = now >= self._first_returns.setdefault(key, now) + RECONNECT_SPREAD
         is_settled = self._registry.subscriptions.initial_sync_complete
-        alternatives = [set[Address]().union(*groups.values())] if is_settled else groups.values()
-        dead: set[Address] = set()
-        for group in alternatives:
-            if any(map(reachable.get, group)):
-                dead |= {address for address in group if reachable.get(address) is False}
-        self._remove_entries(key, [e for e in waiting if (e.ref.ip, e.ref.port) in dead], "unreachable")
-
-    def _remove_entries(self, key: ServiceKey, entries: list[LeaseEntry], reason: str) -> None:
-        if not entries:
+        gone = {(i.ip, i.port) for i in find_departures(seen, is_overdue=is_overdue, is_settled=is_settled)}
+        removed = [found for found in _list_removable(waiting) if (found.ref.ip, found.ref.port) in gone]
+        if not removed:
             return
-        removed = [Registration(entry.lease, entry.ref, entry.first_order) for entry in entries]
         self._registry.apply(
             lambda c, now: c.registrations.remove_registrations(removed, EventReason.OVERRULED, now)
         )
-        log.info("restored_instances_removed", service=str(key), count=len(removed), reason=reason)
+        # Unlike a delta, a full list lets sidecars retain these instances until the initial sync ends.
+        service.clear_change_log()
+        log.info("restored_instances_removed", service=str(key), count=len(removed))
 
     def _is_waiting(self, entry: LeaseEntry, restored_at: float) -> bool:
         lease = self._catalog.get_lease(entry.lease)
@@ -146,3 +137,9 @@ class RestoredInstanceChecker:
         service = self._catalog.get_service(key)
         instances = service.instances.values() if service is not None else ()
         return [i for i in instances if i.healthy and i.enabled and i.weight > 0 and i.port != NO_PORT]
+
+
+def _list_removable(entries: Iterable[LeaseEntry]) -> list[Registration]:
+    """Omit the entries of sessions, which reconnect quickly and whose pods the operator watches."""
+    kinds = {LeaseKind.CONNECTION, LeaseKind.HTTP}
+    return [Registration(e.lease, e.ref, e.first_order) for e in entries if e.kind in kinds]

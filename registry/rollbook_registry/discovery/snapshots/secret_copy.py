@@ -89,8 +89,6 @@ class SnapshotCopy:
 
     async def load_copy(self) -> DecodedSnapshot | None:
         """Return the snapshot of the previous pod, or ``None`` if there is no recent copy."""
-        if not self._secret:
-            return None
         try:
             async with asyncio.timeout(API_TIMEOUT):
                 data = await self._read_secret()

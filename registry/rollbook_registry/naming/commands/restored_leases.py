@@ -69,6 +69,13 @@ class RestoreCommands:
             self._restore_lease(write, origin, now)
         self._leases.commit_command(now)
 
+    def extend_http_timeouts(self) -> None:
+        """Give HTTP clients as long as gRPC clients to return. Their next heartbeat ends the extension."""
+        for lease in self._leases.by_id.values():
+            if lease.kind.is_http:
+                for lease_entry in lease.entries.values():
+                    lease_entry.last_heartbeat += self._timings.reconnection_grace
+
     def end_overruled_leases(self, ids: Iterable[LeaseId], now: float) -> None:
         """End restored leases that a continuously running replica no longer has."""
         for id_ in ids:

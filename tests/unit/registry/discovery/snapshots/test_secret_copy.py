@@ -14,11 +14,12 @@ from tests.support.registry.replaceable_registry import replaceable_registry
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook.model import Entry
+from rollbook.model import Entry, Instance
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.checks import restored_instances
+from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
 from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_registry.discovery.snapshots import secret_copy
@@ -187,19 +188,21 @@ async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
         async with connected(pods.registry.server.grpc_port) as provider:
             await provider.register(1, ip="127.0.0.1")
             registry = await pods.replace()
+        await pods.register(port)
         await until(lambda: registered_ports(registry) == {port}, timeout=60)
 
 
 @pytest.mark.parametrize(
     ("other", "is_reachable", "has_returned", "removal"),
     [
-        ({}, True, False, "early"),
+        ({}, True, True, "early"),
+        ({}, True, False, "never"),
         ({}, False, True, "late"),
         ({}, False, False, "never"),
         ({"enabled": False}, True, True, "never"),
         ({"version": "v2"}, True, True, "settled"),
         ({"version": "v2"}, False, True, "never"),
-        ({"cluster": "remote"}, True, True, "late"),
+        ({"cluster": "remote"}, True, True, "early"),
     ],
 )
 async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_calls(
@@ -246,6 +249,51 @@ async def test_an_open_port_does_not_keep_an_instance_whose_client_stays_away(po
         await pods.register(2)
         await until(lambda: any(instance.port == 2 for instance in watch.instances))
         assert len(watch.instances) == 3  # The SDK and sidecars retain it, in case it is only slow.
+
+
+@pytest.mark.parametrize(
+    ("fields", "count", "is_removed"),
+    [
+        ({"metadata": {"pid": "7"}}, 1, True),
+        ({}, 2, False),
+        ({"cluster": "remote"}, 1, False),
+        ({"metadata": {"dubbo.tag": "blue"}}, 1, False),
+    ],
+)
+def test_reachable_instances_are_kept_unless_enough_equal_peers_have_returned(fields, count, is_removed):
+    def observe(port, **fields):
+        instance = Instance(key=str(port), ip="127.0.0.1", port=port, **fields)
+        return Observation(instance, is_stable=True, is_confirmed=port == 1, is_reachable=True)
+
+    seen = [observe(1), *(observe(2 + n, **fields) for n in range(count))]
+    assert bool(find_departures(seen, is_overdue=True, is_settled=False)) == is_removed
+
+
+async def test_a_restored_session_does_not_count_as_a_provider_that_has_returned(pods, monkeypatch):
+    probes = []
+
+    async def probe(_, target, *, timeout):
+        probes.append(target)
+        return ProbeResult(ProbeOutcome.PASSED)
+
+    monkeypatch.setattr(Prober, "probe_target", probe)
+    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
+    session = await pods.registry.open_raw_session()
+    await session.attach()
+    await session.register(Entry(service="orders", ip="127.0.0.1", port=2, metadata={"version": "v1"}))
+    await pods.register(1)
+    registry = await pods.replace()
+    await until(lambda: len(probes) > 6, timeout=60)
+    assert registered_ports(registry) == {1, 2}
+
+
+async def test_an_http_client_has_extra_time_only_until_it_returns(pods):
+    for service in ("orders", "missing"):
+        await pods.register(1, service=service)
+    catalog = (await pods.replace(heartbeat_interval=0.5, unhealthy_after=2, nacos_reconnection=600)).catalog
+    await pods.register(1, service="missing")
+    await until(lambda: not catalog.get_service(MISSING).healthy, timeout=60)
+    assert catalog.get_service(ORDERS).healthy == 1
 
 
 @pytest.mark.parametrize("name", ["snapshot", "a/b/c", "a/..", "A/b", "a/b?c"])
