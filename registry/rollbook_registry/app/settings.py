@@ -62,8 +62,6 @@ class RegistrySettings(DiscoverySettings, ApiSettings, StorageSettings, BackupSe
         parse_dashboard_links(self.dashboard_links, "--dashboard-links")
         if self.snapshot_secret and not re.fullmatch(r"[a-z0-9-]+/[a-z0-9][a-z0-9.-]*", self.snapshot_secret):
             raise bad_value("--snapshot-secret", self.snapshot_secret, "a Secret in the form NAMESPACE/NAME")
-        if self.snapshot_secret and len(self.peer_addresses) > 1:
-            raise bad_value("--snapshot-secret", self.snapshot_secret, "empty if there are several replicas")
         if self.auth == "auto" and not self.needs_identity and not self.is_loopback_only:
             raise bad_value(
                 "--host",
