@@ -94,7 +94,9 @@ class NamingRequestHandlers:
         """Remove an instance that the application registered before its sidecar or the registry restarted."""
         if instance is None:
             return
-        ref = parse_existing_ref(key, instance.ip or "", instance.port or 0, instance.cluster_name or "")
+        ref = None
+        with contextlib.suppress(Problem):  # No instance can have an invalid port or cluster name.
+            ref = parse_existing_ref(key, instance.ip or "", instance.port or 0, instance.cluster_name or "")
         if ref is None:
             return
         if pod is None:

@@ -168,16 +168,18 @@ async def test_five_thousand_pods_fit_into_the_secret(pods):
 
 
 async def test_a_client_can_deregister_an_instance_before_it_has_registered_it_again(pods):
-    async def deregister():
+    async def deregister(port=1):
         async with connected(pods.registry.server.grpc_port) as other:
-            instance = {"ip": "127.0.0.1", "port": 1}
-            await other.about("InstanceRequest", type="deregisterInstance", instance=instance)
+            instance = {"ip": "127.0.0.1", "port": port}
+            _, response = await other.about("InstanceRequest", type="deregisterInstance", instance=instance)
+            assert response["success"]
         return registered_ports(pods.registry)
 
     async with connected(pods.registry.server.grpc_port) as provider:
         await provider.register(1, ip="127.0.0.1")
         assert await deregister() == {1}  # The instance still belongs to an open connection.
         assert registered_ports(await pods.replace()) == {1}
+    assert await deregister(-1) == {1}
     assert await deregister() == set()
 
 
