@@ -129,7 +129,7 @@ async def test_a_publish_is_sent_as_signed_json(receiver, start, logged):
 
 
 async def test_changes_on_every_api_are_sent_in_order(receiver, start):
-    registry = await start(nacos_grpc=True, **receiver.settings)
+    registry = await start(nacos_grpc=True, grpc_port=0, **receiver.settings)
     await write(registry, "PUT /namespaces/shop", "{}")  # not selected by default
     await write(registry, "POST /nacos/v1/cs/configs?dataId=app.yaml&group=DEFAULT_GROUP&content=hunter2", "")
     async with connected(registry.server.grpc_port) as client:
@@ -153,7 +153,7 @@ async def test_changes_on_every_api_are_sent_in_order(receiver, start):
 
 
 async def test_requests_that_change_nothing_are_not_sent(receiver, start, logged):
-    registry = await start(nacos_grpc=True, notify_actions=("*",), **receiver.settings)
+    registry = await start(nacos_grpc=True, grpc_port=0, notify_actions=("*",), **receiver.settings)
     query = "dataId=app.yaml&group=DEFAULT_GROUP&groupName=DEFAULT_GROUP"
     await write(registry, content="a")
     requests = [
