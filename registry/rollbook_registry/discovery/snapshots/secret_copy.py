@@ -31,6 +31,7 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     encode_snapshot,
 )
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, ServiceChanged
+from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 
 if TYPE_CHECKING:
@@ -107,6 +108,11 @@ class SnapshotCopy:
             log.warning("snapshot_copy_outdated", secret=self._secret, age=round(age))
             return None
         self.is_loaded, self.incomplete_services = True, incomplete
+        if incomplete is None:
+            # After a crash, the copy may show a pod as unhealthy although it has since become ready. Omit the
+            # sessions, so that callers keep their newer state until the sidecars and the operator reconnect.
+            kinds = {LeaseKind.CONNECTION, LeaseKind.HTTP}
+            return snapshot._replace(leases=[piece for piece in snapshot.leases if piece[1].kind in kinds])
         return snapshot
 
     async def _read_secret(self) -> dict[str, str]:

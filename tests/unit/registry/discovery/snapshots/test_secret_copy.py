@@ -75,6 +75,9 @@ async def test_the_copy_is_updated_while_the_registry_runs(pods):
 
 
 async def test_after_a_crash_only_the_lists_that_the_copy_lacks_are_withheld(pods):
+    sidecar = await pods.registry.open_raw_session()
+    await sidecar.attach()
+    await sidecar.register(Entry(service="missing", ip="127.0.0.1", port=2))  # Its health may be outdated.
     await pods.register(1)
     await until(lambda: b"orders" in read_copy(pods))
     before_crash = pods.secret
