@@ -102,7 +102,7 @@ networkPolicy:
   apiServerPorts: [443, 6443]
   # -- Ports on which the cluster's DNS servers listen. Policies apply to the target port of the DNS Service, so add 5353 on OpenShift.
   dnsPorts: [53]
-  # -- Egress rules for the registry's health checks. Use `[{}]` to allow all destinations. The registry checks persistent instances, instances that it has restored from its Secret, and, while the operator is down, pods that have no sidecar. If empty, the checks are blocked, so any persistent instance that has a health check becomes unhealthy.
+  # -- Egress rules for the registry's health checks. Use `[{}]` to allow all destinations. The registry checks persistent instances, instances that it keeps in its Secret, and, while the operator is down, pods that have no sidecar. If empty, the checks are blocked, so any persistent instance that has a health check becomes unhealthy.
   checks: []
 
 registry:

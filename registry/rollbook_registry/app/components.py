@@ -176,7 +176,7 @@ class RegistryComponents:
         self.outage_file = OutageFile(
             settings.data_dir, self.registry.outages, timeout=settings.store_timeout
         )
-        self.snapshot_copy = _make_snapshot_copy(self.registry, settings)
+        self.snapshot_copy: SnapshotCopy | None = None
         self.reserved_time = ReservedTimeRange(settings.data_dir)
         self.prober = Prober(
             settings.check_address_filter,
@@ -262,15 +262,6 @@ class RegistryComponents:
 
     def is_healthy(self) -> bool:
         return self.supervisor.failure is None
-
-
-def _make_snapshot_copy(registry: Registry, settings: RegistrySettings) -> SnapshotCopy | None:
-    # Several replicas would overwrite each other's copies, and they get the instances from their peers.
-    if not settings.snapshot_secret or len(settings.peer_addresses) > 1:
-        return None
-    from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy  # noqa: PLC0415  # optional feature
-
-    return SnapshotCopy(registry, settings.snapshot_secret)
 
 
 def _make_backup_monitor(settings: RegistrySettings) -> BackupMonitor | None:

@@ -9,8 +9,7 @@ after all, its client registers it again.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
@@ -18,41 +17,41 @@ from rollbook.model.identifiers import NO_PORT
 from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
-from rollbook_registry.discovery.checks.core.verdict import INCONCLUSIVE_OUTCOMES, ProbeOutcome, ProbeTarget
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.model.leases import LeaseKind, Registration
+from rollbook_registry.naming.model.leases import Registration
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rollbook.model import Instance
-    from rollbook.model.identifiers import ServiceKey
-    from rollbook_registry.discovery.checks.checker import ProbeFunction
+    from rollbook.model.identifiers import LeaseId, ServiceKey
+    from rollbook_registry.discovery.checks.provider_observer import Address, ProviderObserver
     from rollbook_registry.discovery.registry import Registry
     from rollbook_registry.naming.model.leases import LeaseEntry
 
 log = structlog.get_logger("rollbook.checks")
 
 PROBE_INTERVAL: Final = 1.0
-PROBE_TIMEOUT: Final = 1.0
-CONCURRENT_PROBES: Final = 100
-
-ROUND_TIMEOUT: Final = 3.0
-"""Maximum seconds for one round of probes. Later rounds skip the services whose clients have reconnected."""
 
 RECONNECT_SPREAD: Final = 4.0
-"""Seconds to wait for more providers after the first has returned, so that it does not receive every call."""
+"""Seconds to wait for more providers after the first has returned, if probes cannot reach any of them."""
 
-Address = tuple[str, int]
+
+class _Findings(NamedTuple):
+    """The results of one round. See `Observation` for their meaning."""
+
+    reachable: dict[Address, bool]
+    closed: set[Address]
+    reconnected: set[LeaseId]
 
 
 class RestoredInstanceChecker:
     """Checks the instances of Nacos and HTTP clients. Create it before any client can connect."""
 
-    def __init__(self, registry: Registry, probe: ProbeFunction) -> None:
+    def __init__(self, registry: Registry, observer: ProviderObserver) -> None:
         self._registry = registry
         self._catalog = registry.catalog
-        self._probe = probe
+        self._observer = observer
         self._catalog.restoration.extend_http_timeouts()
         self._first_returns: dict[ServiceKey, float] = {}
         # Entries whose clients have not reconnected, with their heartbeat times at startup.
@@ -67,40 +66,43 @@ class RestoredInstanceChecker:
     async def remove_dead_instances(self) -> None:
         registry = self._registry
         deadline = registry.now() + registry.settings.unhealthy_after + registry.settings.nacos_reconnection
+        failed_before: set[Address] = set()
         while self._waiting and registry.now() < deadline:
             reachable = await self._probe_services()
+            failed = {address for address, is_reachable in reachable.items() if not is_reachable}
+            closed = failed & failed_before & self._observer.previous.reachable
+            findings = _Findings(reachable, closed, self._observer.list_reconnected_leases())
             async for key in paced(list(self._waiting)):
-                self._check_service(key, reachable)
+                self._check_service(key, findings)
+            failed_before = failed
             await asyncio.sleep(PROBE_INTERVAL)
 
     async def _probe_services(self) -> dict[Address, bool]:
-        """Return which addresses accept connections. Addresses without a conclusive result are omitted."""
         addresses: dict[Address, None] = {}
         async for key in paced(self._waiting):
             instances = self._list_serving_instances(key)
             if len(instances) > 1:
                 addresses.update({(i.ip, i.port): None for i in instances})
-        queue, reachable = iter(addresses), {}
+        return await self._observer.probe_addresses(addresses)
 
-        async def probe_next_addresses() -> None:
-            for address in queue:
-                result = await self._probe(ProbeTarget("tcp", *address), timeout=PROBE_TIMEOUT)
-                if result.outcome not in INCONCLUSIVE_OUTCOMES | {ProbeOutcome.FORBIDDEN}:
-                    reachable[address] = result.outcome is ProbeOutcome.PASSED
-
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ROUND_TIMEOUT):
-                workers = [probe_next_addresses() for _ in range(CONCURRENT_PROBES)]
-                await asyncio.gather(*workers, return_exceptions=True)
-        return reachable
-
-    def _check_service(self, key: ServiceKey, reachable: dict[Address, bool]) -> None:
+    def _check_service(self, key: ServiceKey, findings: _Findings) -> None:
         service, now = self._catalog.get_service(key), self._registry.now()
         waiting = [entry for entry, time in self._waiting[key].items() if self._is_waiting(entry, time)]
         if service is None or not _list_removable(waiting):
             del self._waiting[key]
             return
         unconfirmed = {(entry.ref.ip, entry.ref.port) for entry in waiting}
+        # Clients have evidently been able to reach this pod since the first of them returned.
+        silence = now - self._first_returns.get(key, now)
+        expected = {
+            (entry.ref.ip, entry.ref.port)
+            for entry in waiting
+            if (
+                silence < entry.unhealthy_after
+                if entry.kind.is_http
+                else entry.lease not in findings.reconnected
+            )
+        }
         split = self._catalog.durable_records.subscriber_settings(key).balancing.split or ()
         stable = find_fallback(split, [True] * (len(split) + 1))
         seen = [
@@ -108,7 +110,9 @@ class RestoredInstanceChecker:
                 i,
                 is_stable=find_subset(split, i) == stable,
                 is_confirmed=(i.ip, i.port) not in unconfirmed,
-                is_reachable=reachable.get((i.ip, i.port)),
+                is_reachable=findings.reachable.get((i.ip, i.port)),
+                has_closed=(i.ip, i.port) in findings.closed,
+                is_expected=(i.ip, i.port) in expected,
             )
             for i in self._list_serving_instances(key)
         ]
@@ -141,5 +145,4 @@ class RestoredInstanceChecker:
 
 def _list_removable(entries: Iterable[LeaseEntry]) -> list[Registration]:
     """Omit the entries of sessions, which reconnect quickly and whose pods the operator watches."""
-    kinds = {LeaseKind.CONNECTION, LeaseKind.HTTP}
-    return [Registration(e.lease, e.ref, e.first_order) for e in entries if e.kind in kinds]
+    return [Registration(e.lease, e.ref, e.first_order) for e in entries if e.kind.is_nacos_or_http]

@@ -22,8 +22,10 @@ import structlog
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.files.envelope import UnusableFileError
+from rollbook_common.kubernetes.nacos_pods import STATE_KEY, ReportedState, is_pod_report
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.auth.api_server_client import ApiServerClient, ApiServerError
+from rollbook_registry.discovery.checks.provider_observer import ProviderBaseline, ProviderObserver
 from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     DecodedSnapshot,
     SnapshotHeader,
@@ -31,7 +33,6 @@ from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     encode_snapshot,
 )
 from rollbook_registry.naming.model.events import LeaseWritten, PodsEnded, ServiceChanged
-from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ log = structlog.get_logger("rollbook.registry")
 
 SNAPSHOT_KEY: Final = "snapshot.xz"
 INCOMPLETE_KEY: Final = "incomplete-services.json"
+BASELINE_KEY: Final = "providers.json.xz"
 
 MAX_SECRET_BYTES: Final = 1024 * 1024
 """The limit that Kubernetes sets for the data of a Secret."""
@@ -78,12 +80,13 @@ class SnapshotCopy:
         failure: Why the last save failed, or an empty string if it succeeded.
     """
 
-    def __init__(self, registry: Registry, secret: str) -> None:
+    def __init__(self, registry: Registry, secret: str, observer: ProviderObserver) -> None:
         namespace, _, name = secret.partition("/")
         self._registry = registry
         self._secret = secret
         self._path = f"/api/v1/namespaces/{namespace}/secrets/{name}"
         self._changed = asyncio.Event()
+        self.observer = observer
         self.is_loaded = False
         self.incomplete_services: set[ServiceKey] | None = None
         self.failure = ""
@@ -98,8 +101,10 @@ class SnapshotCopy:
             incomplete = msgspec.json.decode(
                 base64.b64decode(data[INCOMPLETE_KEY]), type=set[ServiceKey] | None
             )
-            compressed = base64.b64decode(data[SNAPSHOT_KEY])
-            snapshot = decode_snapshot(lzma.LZMADecompressor().decompress(compressed, MAX_SNAPSHOT_BYTES))
+            snapshot = decode_snapshot(_decompress(data[SNAPSHOT_KEY]))
+            baseline = msgspec.json.decode(
+                _decompress(data.get(BASELINE_KEY, "")) or b"{}", type=ProviderBaseline
+            )
         except (*_API_ERRORS, msgspec.DecodeError, lzma.LZMAError, UnusableFileError) as error:
             log.warning("snapshot_copy_unreadable", secret=self._secret, detail=_describe_error(error))
             return None
@@ -108,12 +113,8 @@ class SnapshotCopy:
             log.warning("snapshot_copy_outdated", secret=self._secret, age=round(age))
             return None
         self.is_loaded, self.incomplete_services = True, incomplete
-        if incomplete is None:
-            # After a crash, the copy may show a pod as unhealthy although it has since become ready. Omit the
-            # sessions, so that callers keep their newer state until the sidecars and the operator reconnect.
-            kinds = {LeaseKind.CONNECTION, LeaseKind.HTTP}
-            return snapshot._replace(leases=[piece for piece in snapshot.leases if piece[1].kind in kinds])
-        return snapshot
+        self.observer.previous = baseline
+        return _keep_serving_instances(snapshot) if incomplete is None else snapshot
 
     async def _read_secret(self) -> dict[str, str]:
         async with ApiServerClient.in_cluster() as api:
@@ -145,6 +146,7 @@ class SnapshotCopy:
         pause = MIN_PAUSE
         while True:
             self._changed.clear()
+            await self.observer.probe_new_instances()
             # If the pod crashes, any service may have changed since this copy was saved.
             size = await self._save_copy(incomplete_services=None)
             backoff = min(2 * pause, MAX_BACKOFF) if self.failure else MIN_PAUSE
@@ -161,11 +163,13 @@ class SnapshotCopy:
             data, size = None, MAX_SECRET_BYTES
             failure = f"the instances do not fit into the Secret {self._secret}"
         else:
-            data, size = (
-                {SNAPSHOT_KEY: compressed, INCOMPLETE_KEY: incomplete},
-                len(compressed) + len(incomplete),
-            )
-            failure = ""
+            # The baseline is optional, so it must not take the space that the instances need.
+            baseline = msgspec.json.encode(self.observer.record_baseline())
+            baseline = await asyncio.to_thread(lzma.compress, baseline, preset=0)
+            if len(compressed) + len(incomplete) + len(baseline) > MAX_SECRET_BYTES:
+                baseline = b""
+            data = {SNAPSHOT_KEY: compressed, INCOMPLETE_KEY: incomplete, BASELINE_KEY: baseline}
+            size, failure = sum(map(len, data.values())), ""
         try:
             async with asyncio.timeout(API_TIMEOUT), ApiServerClient.in_cluster() as api:
                 await api.patch(self._path, {"data": data})
@@ -204,6 +208,27 @@ class SnapshotCopy:
             compressed += await asyncio.to_thread(compressor.compress, part)
         compressed += compressor.flush()
         return compressed if len(compressed) <= limit else None
+
+
+def _decompress(encoded: str) -> bytes:
+    return lzma.LZMADecompressor().decompress(base64.b64decode(encoded), MAX_SNAPSHOT_BYTES)
+
+
+def _keep_serving_instances(snapshot: DecodedSnapshot) -> DecodedSnapshot:
+    """Reduce a copy that may be outdated to the healthy instances of Nacos and HTTP clients.
+
+    Callers may have newer information, which they keep for any instance that is omitted. Sidecars and the
+    operator reconnect quickly, so none of their entries are restored. That includes their pod reports, so the
+    instances of unready or draining pods must be omitted too, or they would receive calls.
+    """
+    entries = (record.entry for _, lease in snapshot.leases for record in lease.put)
+    unready = {e.ip for e in entries if is_pod_report(e) and e.metadata.get(STATE_KEY) != ReportedState.READY}
+    leases = []
+    for origin, lease in snapshot.leases:
+        if lease.kind.is_nacos_or_http:
+            serving = [r for r in lease.put if not (r.down or r.silent or r.entry.ip in unready)]
+            leases.append((origin, msgspec.structs.replace(lease, put=serving)))
+    return snapshot._replace(leases=leases)
 
 
 def _describe_error(error: Exception) -> str:

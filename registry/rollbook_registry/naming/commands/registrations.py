@@ -154,8 +154,7 @@ class RegistrationCommands:
             self._leases.commit_command(now)
 
     def _is_waiting(self, lease: Lease) -> bool:
-        is_nacos = lease.kind in {LeaseKind.HTTP, LeaseKind.CONNECTION}
-        return is_nacos and lease.origin == self._leases.ordinal and lease.holder is None
+        return lease.kind.is_nacos_or_http and lease.origin == self._leases.ordinal and lease.holder is None
 
     def release_lease(self, id_: LeaseId, now: float, reason: EventReason = EventReason.RELEASED) -> None:
         lease = self._leases.by_id.get(id_)

@@ -71,6 +71,7 @@ class LeaseKind(StrEnum):
     def __init__(self, code: str) -> None:
         self.is_publisher = code in {"session", "connection", "http"}
         self.has_connection = code in {"session", "connection"}
+        self.is_nacos_or_http = code in {"connection", "http"}
         self.is_http = code == "http"
         self.is_operator = code == "operator"
         self.is_checker = code == "checker"

@@ -285,6 +285,12 @@ class NacosConnection:
         )
 
     @property
+    def lasting_name(self) -> str:
+        """Identifies the client across reconnections, as far as that is possible."""
+        peer = self.peer
+        return f"{peer.ip} {peer.reported_ip} {peer.app} {peer.user_agent}"
+
+    @property
     def age(self) -> float:
         return self._clock() - self._connected_at
 

@@ -224,9 +224,7 @@ class NacosStream:
 
     @property
     def lasting_name(self) -> Hashable:
-        """Identifies the client across reconnections, as far as that is possible."""
-        peer = self.connection.peer if self.connection is not None else None
-        return peer and (peer.ip, peer.reported_ip, peer.app, peer.user_agent)
+        return self.connection and self.connection.lasting_name
 
     @property
     def is_movable(self) -> bool:

@@ -2,7 +2,7 @@
 
 No single sign is reliable. A healthy Nacos client can take 30 seconds to register again, a NetworkPolicy can
 block a probe, and another application can take over an address. During the initial sync, instances are
-therefore removed only after a client of the stable version has reconnected and can take their calls.
+therefore removed only after another provider has reconnected and can take their calls.
 """
 
 from __future__ import annotations
@@ -26,18 +26,23 @@ class Observation(NamedTuple):
         is_stable: Whether it is in the fallback subset of the traffic split, or there is no split.
         is_confirmed: Whether its publisher has reconnected.
         is_reachable: The result of a TCP probe, or ``None`` if there is no conclusive result.
+        has_closed: Whether it was reachable before the restart, but has failed the last two probes.
+        is_expected: Whether its client may still register it again. A client that has reconnected without
+            doing so probably tried to deregister it during the outage, and Nacos clients never retry that.
     """
 
     instance: Instance
     is_stable: bool
     is_confirmed: bool
     is_reachable: bool | None
+    has_closed: bool = False
+    is_expected: bool = True
 
     @property
     def routing_key(self) -> Hashable:
         """Instances with the same key are interchangeable, no matter how their callers select instances."""
         metadata = frozenset(pair for pair in self.instance.metadata.items() if pair[0] not in _PROCESS_KEYS)
-        return self.instance.cluster, metadata
+        return self.instance.cluster, self.instance.weight, metadata
 
 
 def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled: bool) -> list[Instance]:
@@ -47,17 +52,25 @@ def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled
         is_overdue: Whether the first stable instance was confirmed long enough ago for most others to follow.
         is_settled: Whether the initial sync has ended. Even a canary can take over the calls after that.
     """
-    has_reachable_substitute = any(
-        o.is_reachable and o.is_confirmed and (o.is_stable or is_settled) for o in seen
-    )
-    confirmed = Counter(o.routing_key for o in seen if o.is_confirmed)
+    returned = [o for o in seen if o.is_confirmed]
+    substitutes = [o for o in returned if o.is_stable or is_settled]
+    has_reachable_peer = any(o.is_reachable for o in returned)
+    has_reachable_substitute = any(o.is_reachable for o in substitutes)
+    confirmed = Counter(o.routing_key for o in returned)
     unconfirmed = Counter(o.routing_key for o in seen if not o.is_confirmed)
 
     def has_departed(o: Observation) -> bool:
+        # An open port does not prove that calls succeed. Take no risk if identical peers can serve the calls
+        # at no more than twice their usual load.
+        if confirmed[o.routing_key] >= unconfirmed[o.routing_key]:
+            return True
+        if not o.is_expected and (substitutes or is_settled):
+            return True
         if o.is_reachable:
-            # It may only be slow, so keep it unless its peers can take its calls at no more than twice their
-            # usual load.
-            return is_overdue and confirmed[o.routing_key] >= unconfirmed[o.routing_key]
+            return False
+        # This is the only evidence that is strong enough to send the calls to a canary right away.
+        if o.has_closed and has_reachable_peer:
+            return True
         return is_overdue or (o.is_reachable is False and has_reachable_substitute)
 
     return [o.instance for o in seen if not o.is_confirmed and has_departed(o)]

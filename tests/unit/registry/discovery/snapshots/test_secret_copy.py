@@ -6,6 +6,7 @@ import lzma
 import random
 import socket
 import uuid
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -17,8 +18,9 @@ from rollbook.errors import Problem
 from rollbook.model import Entry, Instance
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
+from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.discovery.checks import restored_instances
+from rollbook_registry.discovery.checks import provider_observer, restored_instances
 from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
 from rollbook_registry.discovery.checks.probes import Prober
@@ -51,6 +53,34 @@ def read_copy(pods):
     return lzma.decompress(base64.b64decode(pods.secret["snapshot.xz"])) if pods.secret else b""
 
 
+async def crash(pods):
+    """Replace the registry with one that loads a recent periodic copy instead of the final copy."""
+    for service in ("first-marker", "second-marker"):
+        await pods.register(1, service=service)
+        await until(lambda: service.encode() in read_copy(pods), timeout=60)  # noqa: B023
+    before_crash = pods.secret
+    await pods.stop()
+    pods.secret = before_crash
+    return await pods.replace()
+
+
+@pytest.fixture
+def network(monkeypatch):
+    """Simulate probes, which pass for ``open_ports``."""
+
+    async def probe(_, target, *, timeout):
+        probed.append(target.port)
+        return ProbeResult(ProbeOutcome.PASSED if target.port in open_ports else ProbeOutcome.REFUSED)
+
+    async def wait_for_rounds():
+        probed.clear()
+        await until(lambda: probed.count(1) > 3, timeout=60)
+
+    probed, open_ports = [], {1, 2}
+    monkeypatch.setattr(Prober, "probe_target", probe)
+    return SimpleNamespace(probed=probed, open_ports=open_ports, wait_for_rounds=wait_for_rounds)
+
+
 async def run_doctor(registry):
     return (await asyncio.to_thread(CliRunner().invoke, main, ["--at", registry.url, "doctor"])).stdout
 
@@ -79,11 +109,7 @@ async def test_after_a_crash_only_the_lists_that_the_copy_lacks_are_withheld(pod
     await sidecar.attach()
     await sidecar.register(Entry(service="missing", ip="127.0.0.1", port=2))  # Its health may be outdated.
     await pods.register(1)
-    await until(lambda: b"orders" in read_copy(pods))
-    before_crash = pods.secret
-    await pods.stop()
-    pods.secret = before_crash
-    lists = (await pods.replace()).core.withheld_lists
+    lists = (await crash(pods)).core.withheld_lists
     assert lists.withhold(ORDERS) is None
     assert lists.withhold(MISSING) is not None
 
@@ -202,7 +228,8 @@ async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
     [
         ({}, True, True, "early"),
         ({}, True, False, "never"),
-        ({}, False, True, "late"),
+        ({}, False, True, "early"),
+        ({"cluster": "remote"}, False, True, "late"),
         ({}, False, False, "never"),
         ({"enabled": False}, True, True, "never"),
         ({"version": "v2"}, True, True, "settled"),
@@ -243,8 +270,7 @@ async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_c
     assert not await is_removed()
 
 
-async def test_an_open_port_does_not_keep_an_instance_whose_client_stays_away(pods, monkeypatch):
-    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
+async def test_an_open_port_does_not_keep_an_instance_whose_client_stays_away(pods):
     with socket.create_server(("127.0.0.1", 0)) as other_application:
         await pods.register(other_application.getsockname()[1])
         client = await (await pods.replace()).client()
@@ -261,6 +287,7 @@ async def test_an_open_port_does_not_keep_an_instance_whose_client_stays_away(po
     [
         ({"metadata": {"pid": "7"}}, 1, True),
         ({}, 2, False),
+        ({"weight": 100}, 1, False),
         ({"cluster": "remote"}, 1, False),
         ({"metadata": {"dubbo.tag": "blue"}}, 1, False),
     ],
@@ -274,22 +301,80 @@ def test_reachable_instances_are_kept_unless_enough_equal_peers_have_returned(fi
     assert bool(find_departures(seen, is_overdue=True, is_settled=False)) == is_removed
 
 
-async def test_a_restored_session_does_not_count_as_a_provider_that_has_returned(pods, monkeypatch):
-    probes = []
-
-    async def probe(_, target, *, timeout):
-        probes.append(target)
-        return ProbeResult(ProbeOutcome.PASSED)
-
-    monkeypatch.setattr(Prober, "probe_target", probe)
+async def test_a_restored_session_does_not_count_as_a_provider_that_has_returned(network, pods, monkeypatch):
     monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
     session = await pods.registry.open_raw_session()
     await session.attach()
     await session.register(Entry(service="orders", ip="127.0.0.1", port=2, metadata={"version": "v1"}))
     await pods.register(1)
     registry = await pods.replace()
-    await until(lambda: len(probes) > 6, timeout=60)
+    await network.wait_for_rounds()
     assert registered_ports(registry) == {1, 2}
+
+
+@pytest.mark.parametrize("ending", ["shutdown", "crash", "two shutdowns"])
+async def test_an_instance_is_removed_if_its_client_returns_without_it(network, pods, monkeypatch, ending):
+    def connect(version="Nacos-Java-Client:v2.5.1"):
+        return connected(pods.registry.server.grpc_port, clientVersion=version)
+
+    async def is_kept():
+        await network.wait_for_rounds()
+        return registered_ports(pods.registry) == {1, 2}
+
+    monkeypatch.setattr(provider_observer, "REGISTRATION_TIME", 0)
+    async with connect(), connect() as provider:
+        await provider.register(1, ip="127.0.0.1")
+        await (crash(pods) if ending == "crash" else pods.replace())
+    if ending == "two shutdowns":
+        await pods.replace()
+    await pods.register(2, cluster="remote")
+    async with connect(), connect("Nacos-Go-Client:v2.3.5"):
+        assert await is_kept()  # These may be other processes on the provider's host.
+        monkeypatch.setattr(provider_observer, "REGISTRATION_TIME", 600)
+        async with connect():
+            assert await is_kept()
+            monkeypatch.setattr(provider_observer, "REGISTRATION_TIME", 0)
+            await until(lambda: registered_ports(pods.registry) == {2}, timeout=60)
+
+
+async def test_an_http_client_has_no_extra_time_once_another_provider_has_returned(network, pods):
+    await pods.register(1)
+    registry = await pods.replace(heartbeat_interval=0.5, unhealthy_after=2, nacos_reconnection=600)
+    async with asyncio.timeout(60):
+        while 1 in registered_ports(registry):
+            await pods.register(2, cluster="remote")
+    assert registered_ports(registry) == {2}
+
+
+async def test_a_canary_takes_over_from_a_stable_version_that_used_to_be_reachable(network, pods):
+    await pods.register(1)
+    registry = await crash(pods)
+    assert network.probed == [1]  # Instances are probed only once, and only if their service has a split.
+    network.open_ports.clear()
+    await pods.register(2, "v2")
+    await network.wait_for_rounds()
+    assert registered_ports(registry) == {1, 2}  # All of the new pod's probes may be blocked.
+    network.open_ports.add(2)
+    await until(lambda: registered_ports(registry) == {2}, timeout=60)
+
+
+async def test_a_copy_without_a_baseline_is_restored(pods):
+    await pods.register(1)
+    await pods.stop()
+    del pods.secret["providers.json.xz"]
+    assert registered_ports(await pods.replace()) == {1}
+
+
+async def test_after_a_crash_only_the_instances_that_were_serving_are_restored(pods):
+    commands, now = pods.registry.catalog.registrations, pods.registry.core.now()
+    commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
+    states = dict(enumerate(ReportedState, start=2))
+    for port, state in states.items():
+        await pods.register(port, ip=f"127.0.0.{port}")
+        commands.register_entries("operator", [make_pod_report(f"pod-{port}", f"127.0.0.{port}", state)], now)
+    async with connected(pods.registry.server.grpc_port) as provider:
+        await provider.register(1, ip="127.0.0.1", healthy=False)
+        assert [states.get(port) for port in registered_ports(await crash(pods))] == [ReportedState.READY]
 
 
 async def test_an_http_client_has_extra_time_only_until_it_returns(pods):
