@@ -101,7 +101,7 @@ class ProviderObserver:
         return {lease for lease, (name, count) in self.previous.clients.items() if counts[name] >= count}
 
     async def probe_new_instances(self) -> None:
-        """Probe each instance of a service with a traffic split once. Other services need no baseline."""
+        """Probe the instances that have no result yet, but only in services that have a traffic split."""
         catalog = self._registry.catalog
         addresses: set[Address] = set()
         async for lease in paced(list(catalog.leases.by_id.values())):

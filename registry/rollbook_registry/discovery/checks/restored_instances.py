@@ -34,7 +34,7 @@ log = structlog.get_logger("rollbook.checks")
 PROBE_INTERVAL: Final = 1.0
 
 RECONNECT_SPREAD: Final = 4.0
-"""Seconds to wait for more providers after the first has returned, if probes cannot reach any of them."""
+"""Seconds to wait after the first stable provider reconnects, if probes cannot show which have stopped."""
 
 
 class _Findings(NamedTuple):
@@ -92,7 +92,7 @@ class RestoredInstanceChecker:
             del self._waiting[key]
             return
         unconfirmed = {(entry.ref.ip, entry.ref.port) for entry in waiting}
-        # Clients have evidently been able to reach this pod since the first of them returned.
+        # Start the timeout when the first stable provider reconnects, which shows that this pod is reachable.
         silence = now - self._first_returns.get(key, now)
         expected = {
             (entry.ref.ip, entry.ref.port)

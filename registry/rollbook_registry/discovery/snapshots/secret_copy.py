@@ -215,11 +215,11 @@ def _decompress(encoded: str) -> bytes:
 
 
 def _keep_serving_instances(snapshot: DecodedSnapshot) -> DecodedSnapshot:
-    """Reduce a copy that may be outdated to the healthy instances of Nacos and HTTP clients.
+    """Keep only the healthy instances of Nacos and HTTP clients from a possibly outdated copy.
 
     Callers may have newer information, which they keep for any instance that is omitted. Sidecars and the
-    operator reconnect quickly, so none of their entries are restored. That includes their pod reports, so the
-    instances of unready or draining pods must be omitted too, or they would receive calls.
+    operator reconnect quickly, so none of their entries are restored. Without their pod reports, nothing
+    would stop calls to unready or draining pods, so the instances of those pods are omitted too.
     """
     entries = (record.entry for _, lease in snapshot.leases for record in lease.put)
     unready = {e.ip for e in entries if is_pod_report(e) and e.metadata.get(STATE_KEY) != ReportedState.READY}

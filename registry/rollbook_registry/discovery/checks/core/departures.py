@@ -27,8 +27,9 @@ class Observation(NamedTuple):
         is_confirmed: Whether its publisher has reconnected.
         is_reachable: The result of a TCP probe, or ``None`` if there is no conclusive result.
         has_closed: Whether it was reachable before the restart, but has failed the last two probes.
-        is_expected: Whether its client may still register it again. A client that has reconnected without
-            doing so probably tried to deregister it during the outage, and Nacos clients never retry that.
+        is_expected: Whether the client is still expected to register the instance again. A client that
+            reconnects without doing so probably tried to deregister the instance during the outage. Nacos
+            clients do not repeat that request after reconnecting.
     """
 
     instance: Instance
@@ -60,15 +61,15 @@ def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled
     unconfirmed = Counter(o.routing_key for o in seen if not o.is_confirmed)
 
     def has_departed(o: Observation) -> bool:
-        # An open port does not prove that calls succeed. Take no risk if identical peers can serve the calls
-        # at no more than twice their usual load.
+        # An open port does not prove that calls succeed, so remove even a reachable instance if identical
+        # peers can serve its calls at no more than twice their usual load.
         if confirmed[o.routing_key] >= unconfirmed[o.routing_key]:
             return True
         if not o.is_expected and (substitutes or is_settled):
             return True
         if o.is_reachable:
             return False
-        # This is the only evidence that is strong enough to send the calls to a canary right away.
+        # Fail over to a canary immediately only if this instance used to be reachable.
         if o.has_closed and has_reachable_peer:
             return True
         return is_overdue or (o.is_reachable is False and has_reachable_substitute)
