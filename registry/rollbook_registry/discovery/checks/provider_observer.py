@@ -28,9 +28,6 @@ PROBE_TIMEOUT: Final = 1.0
 ROUND_TIMEOUT: Final = 3.0
 """Maximum seconds for one round of probes."""
 
-REGISTRATION_TIME: Final = 5.0
-"""Seconds within which a client registers again after reconnecting. The Java client uses a 3-second timer."""
-
 Address = tuple[str, int]
 
 
@@ -43,7 +40,7 @@ class Connection(Protocol):
     def lasting_name(self) -> str: ...
 
     @property
-    def age(self) -> float: ...
+    def has_restored_instances(self) -> bool: ...
 
 
 class ProviderBaseline(msgspec.Struct):
@@ -97,7 +94,7 @@ class ProviderObserver:
 
         Connections with the same name cannot be told apart, so all of them must be back.
         """
-        counts = Counter(c.lasting_name for c in self._list_connections() if c.age >= REGISTRATION_TIME)
+        counts = Counter(c.lasting_name for c in self._list_connections() if c.has_restored_instances)
         return {lease for lease, (name, count) in self.previous.clients.items() if counts[name] >= count}
 
     async def probe_new_instances(self) -> None:

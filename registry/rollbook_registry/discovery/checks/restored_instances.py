@@ -18,12 +18,12 @@ from rollbook.model.traffic_split import find_fallback, find_subset
 from rollbook_common.program.pacing import paced
 from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
 from rollbook_registry.naming.model.events import EventReason
-from rollbook_registry.naming.model.leases import Registration
+from rollbook_registry.naming.model.leases import CONNECTION_LEASE_PREFIX, LeaseKind, Registration
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from rollbook.model import Instance
+    from rollbook.model import EntryRef, Instance
     from rollbook.model.identifiers import LeaseId, ServiceKey
     from rollbook_registry.discovery.checks.provider_observer import Address, ProviderObserver
     from rollbook_registry.discovery.registry import Registry
@@ -41,7 +41,7 @@ class _Findings(NamedTuple):
     """The results of one round. See `Observation` for their meaning."""
 
     reachable: dict[Address, bool]
-    closed: set[Address]
+    failed_twice: set[Address]
     reconnected: set[LeaseId]
 
 
@@ -56,7 +56,13 @@ class RestoredInstanceChecker:
         self._first_returns: dict[ServiceKey, float] = {}
         # Entries whose clients have not reconnected, with their heartbeat times at startup.
         self._waiting: dict[ServiceKey, dict[LeaseEntry, float]] = {}
+        # The instances of each gRPC client that has several, and how many of them it has registered again.
+        self._client_refs: dict[LeaseId, list[EntryRef]] = {}
+        self._progress: dict[LeaseId, int] = {}
+        self._restored_leases = set(self._catalog.leases.by_id)
         for lease in self._catalog.leases.by_id.values():
+            if lease.kind is LeaseKind.CONNECTION and len(lease.entries) > 1:
+                self._client_refs[lease.id] = list(lease.entries)
             if not lease.kind.expires:
                 continue
             for ref, entry in lease.entries.items():
@@ -70,12 +76,32 @@ class RestoredInstanceChecker:
         while self._waiting and registry.now() < deadline:
             reachable = await self._probe_services()
             failed = {address for address, is_reachable in reachable.items() if not is_reachable}
-            closed = failed & failed_before & self._observer.previous.reachable
-            findings = _Findings(reachable, closed, self._observer.list_reconnected_leases())
+            reconnected = self._observer.list_reconnected_leases() | await self._find_finished_clients()
+            findings = _Findings(reachable, failed & failed_before, reconnected)
             async for key in paced(list(self._waiting)):
                 self._check_service(key, findings)
             failed_before = failed
             await asyncio.sleep(PROBE_INTERVAL)
+
+    async def _find_finished_clients(self) -> set[LeaseId]:
+        """Return the leases whose clients have registered some instances again, but none in this round.
+
+        Clients restore their instances in one burst, so the remaining instances are not coming back.
+        """
+        finished = set()
+        async for lease, refs in paced(self._client_refs.items()):
+            if self._catalog.get_lease(lease) is None:
+                continue
+            count = sum([self._is_registered_again(ref) async for ref in paced(refs)])
+            if count and count == self._progress.get(lease):
+                finished.add(lease)
+            self._progress[lease] = count
+        return finished
+
+    def _is_registered_again(self, ref: EntryRef) -> bool:
+        found = self._catalog.registrations.find_registrations(ref, include_operators=False)
+        new_leases = {each.lease for each in found} - self._restored_leases
+        return any(lease.startswith(CONNECTION_LEASE_PREFIX) for lease in new_leases)
 
     async def _probe_services(self) -> dict[Address, bool]:
         addresses: dict[Address, None] = {}
@@ -92,13 +118,14 @@ class RestoredInstanceChecker:
             del self._waiting[key]
             return
         unconfirmed = {(entry.ref.ip, entry.ref.port) for entry in waiting}
-        # Start the timeout when the first stable provider reconnects, which shows that this pod is reachable.
+        # The first stable provider to return shows that this pod is reachable. An HTTP client sends three
+        # heartbeats per timeout, so it follows within half of its timeout.
         silence = now - self._first_returns.get(key, now)
         expected = {
             (entry.ref.ip, entry.ref.port)
             for entry in waiting
             if (
-                silence < entry.unhealthy_after
+                silence < entry.unhealthy_after / 2
                 if entry.kind.is_http
                 else entry.lease not in findings.reconnected
             )
@@ -111,7 +138,8 @@ class RestoredInstanceChecker:
                 is_stable=find_subset(split, i) == stable,
                 is_confirmed=(i.ip, i.port) not in unconfirmed,
                 is_reachable=findings.reachable.get((i.ip, i.port)),
-                has_closed=(i.ip, i.port) in findings.closed,
+                has_failed_twice=(i.ip, i.port) in findings.failed_twice,
+                was_reachable=(i.ip, i.port) in self._observer.previous.reachable,
                 is_expected=(i.ip, i.port) in expected,
             )
             for i in self._list_serving_instances(key)

@@ -58,6 +58,9 @@ MAX_BACKOFF: Final = 15.0
 BYTES_PER_SECOND: Final = 20_000
 """Larger copies are saved less often, because the cluster's etcd stores every revision for a while."""
 
+MAX_ADVANCE: Final = 30.0
+"""Seconds by which a burst of removals can move saves ahead of their schedule."""
+
 REFRESH_INTERVAL: Final = 120.0
 """Seconds after which an unchanged copy is saved again, to show that it is still current."""
 
@@ -86,6 +89,7 @@ class SnapshotCopy:
         self._secret = secret
         self._path = f"/api/v1/namespaces/{namespace}/secrets/{name}"
         self._changed = asyncio.Event()
+        self._removed = asyncio.Event()
         self.observer = observer
         self.is_loaded = False
         self.incomplete_services: set[ServiceKey] | None = None
@@ -135,6 +139,7 @@ class SnapshotCopy:
         """Save the copy after changes, and once more on exit, after all clients have been disconnected."""
         for event_type in (LeaseWritten, PodsEnded, ServiceChanged):
             self._registry.listeners[event_type].append(lambda _: self._changed.set())
+        self._registry.listeners[ServiceChanged].append(self._note_removals)
         task = start_essential_task(self._save_after_changes(), "snapshot copy")
         try:
             yield
@@ -142,18 +147,31 @@ class SnapshotCopy:
             await stop_task(task)
             await self._save_copy(self._list_incomplete_services())
 
+    def _note_removals(self, change: ServiceChanged) -> None:
+        if change.drop or not all(i.healthy and i.enabled and i.weight > 0 for i in change.put):
+            self._removed.set()
+
     async def _save_after_changes(self) -> None:
-        pause = MIN_PAUSE
+        pause, due_at = MIN_PAUSE, 0.0
         while True:
-            self._changed.clear()
-            await self.observer.probe_new_instances()
+            if not self._removed.is_set():  # Otherwise, leave the probes to the next save.
+                self._changed.clear()
+                await self.observer.probe_new_instances()
+            self._removed.clear()
             # If the pod crashes, any service may have changed since this copy was saved.
             size = await self._save_copy(incomplete_services=None)
             backoff = min(2 * pause, MAX_BACKOFF) if self.failure else MIN_PAUSE
             pause = max(backoff, size / BYTES_PER_SECOND)
-            await asyncio.sleep(pause)
-            if not self.failure:
-                await wait_for_event(self._changed, REFRESH_INTERVAL - pause)
+            if self.failure:
+                await asyncio.sleep(pause)
+                continue
+            # A crash would undo any unsaved deregistration, so a removal ends the pause early. On average,
+            # saves are still limited to twice their usual rate.
+            now = self._registry.now()
+            due_at = max(due_at, now) + pause / 2
+            await asyncio.sleep(max(0.0, due_at - now - MAX_ADVANCE))
+            await wait_for_event(self._removed, pause)
+            await wait_for_event(self._changed, REFRESH_INTERVAL - pause)
 
     async def _save_copy(self, incomplete_services: set[ServiceKey] | None) -> int:
         """Save the copy and return its size. If it does not fit, remove the outdated copy instead."""
@@ -215,11 +233,11 @@ def _decompress(encoded: str) -> bytes:
 
 
 def _keep_serving_instances(snapshot: DecodedSnapshot) -> DecodedSnapshot:
-    """Keep only the healthy instances of Nacos and HTTP clients from a possibly outdated copy.
+    """Keep only the healthy instances without a sidecar from a possibly outdated copy.
 
-    Callers may have newer information, which they keep for any instance that is omitted. Sidecars and the
-    operator reconnect quickly, so none of their entries are restored. Without their pod reports, nothing
-    would stop calls to unready or draining pods, so the instances of those pods are omitted too.
+    Callers may have newer information, which they keep for any instance that is omitted. Sidecars reconnect
+    quickly, whereas the operator may have failed along with the registry. Its pod reports are not restored,
+    so the instances of unready or draining pods are omitted too, or nothing would stop calls to them.
     """
     entries = (record.entry for _, lease in snapshot.leases for record in lease.put)
     unready = {e.ip for e in entries if is_pod_report(e) and e.metadata.get(STATE_KEY) != ReportedState.READY}
@@ -227,7 +245,11 @@ def _keep_serving_instances(snapshot: DecodedSnapshot) -> DecodedSnapshot:
     for origin, lease in snapshot.leases:
         if lease.kind.is_nacos_or_http:
             serving = [r for r in lease.put if not (r.down or r.silent or r.entry.ip in unready)]
-            leases.append((origin, msgspec.structs.replace(lease, put=serving)))
+        elif lease.kind.is_operator:
+            serving = [r for r in lease.put if r.entry.ready and not r.entry.beats_required]
+        else:
+            continue
+        leases.append((origin, msgspec.structs.replace(lease, put=serving, synced=False)))
     return snapshot._replace(leases=leases)
 
 

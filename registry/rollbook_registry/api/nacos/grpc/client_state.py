@@ -25,6 +25,7 @@ from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT
 from rollbook_common.nacos.messages import (
     BRIDGE_USER_AGENT,
+    GO_USER_AGENT,
     JAVA_USER_AGENT,
     NotifySubscriber,
     encode_message,
@@ -65,6 +66,9 @@ log = structlog.get_logger("rollbook.nacos")
 
 MIN_RENEWAL_INTERVAL = 1.0
 """Minimum number of seconds between lease renewals, regardless of how many messages the client sends."""
+
+RESTORE_TIME = 4.0
+"""Seconds that a Java or Go client needs to restore its state. The Java client uses a 3-second timer."""
 
 MAX_CLUSTER_FILTERS = 32
 """Maximum number of distinct cluster filters per connection. Each filter needs its own encoded lists."""
@@ -289,6 +293,12 @@ class NacosConnection:
         """Identifies the client across reconnections, as far as that is possible."""
         peer = self.peer
         return f"{peer.ip} {peer.reported_ip} {peer.app} {peer.user_agent}"
+
+    @property
+    def has_restored_instances(self) -> bool:
+        """Whether the client has had time to register its instances again. Python can take 30 seconds."""
+        is_prompt = self.peer.is_java or self.peer.user_agent.startswith(GO_USER_AGENT)
+        return is_prompt and self.age >= RESTORE_TIME
 
     @property
     def age(self) -> float:

@@ -16,15 +16,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook_common.nacos import messages
+from rollbook_registry.api.nacos.grpc.client_state import RESTORE_TIME
 from rollbook_registry.api.nacos.grpc.errors import BARE_RESPONSES
 
 if TYPE_CHECKING:
     from rollbook.model.identifiers import ServiceKey
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
     from rollbook_registry.discovery.registry import Registry
-
-RESTORE_TIME: Final = 4.0
-"""Seconds that a Java client needs to restore its state. A request waits half as long to avoid a timeout."""
 
 MAX_WAITING: Final = 2
 """A starting client has at most two requests for a service in flight: the application's and the timer's."""
@@ -80,7 +78,7 @@ class DelayedRequests:
         waiter = connection, key
         if self._waiting[waiter] >= MAX_WAITING:
             return _make_error(key, should_retry=False)
-        delay = min(remaining, RESTORE_TIME / 2)
+        delay = min(remaining, RESTORE_TIME / 2)  # A longer wait would exceed the client's timeout.
         self._waiting[waiter] += 1
         try:
             await asyncio.wait([release], timeout=delay)

@@ -2,7 +2,7 @@
 
 No single sign is reliable. A healthy Nacos client can take 30 seconds to register again, a NetworkPolicy can
 block a probe, and another application can take over an address. During the initial sync, instances are
-therefore removed only after another provider has reconnected and can take their calls.
+therefore removed only if there is evidence that another provider can take their calls.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class Observation(NamedTuple):
         is_stable: Whether it is in the fallback subset of the traffic split, or there is no split.
         is_confirmed: Whether its publisher has reconnected.
         is_reachable: The result of a TCP probe, or ``None`` if there is no conclusive result.
-        has_closed: Whether it was reachable before the restart, but has failed the last two probes.
+        has_failed_twice: Whether it has failed the last two probes.
+        was_reachable: Whether it is known to have passed a probe before the restart.
         is_expected: Whether the client is still expected to register the instance again. A client that
             reconnects without doing so probably tried to deregister the instance during the outage. Nacos
             clients do not repeat that request after reconnecting.
@@ -36,7 +37,8 @@ class Observation(NamedTuple):
     is_stable: bool
     is_confirmed: bool
     is_reachable: bool | None
-    has_closed: bool = False
+    has_failed_twice: bool = False
+    was_reachable: bool = False
     is_expected: bool = True
 
     @property
@@ -55,7 +57,8 @@ def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled
     """
     returned = [o for o in seen if o.is_confirmed]
     substitutes = [o for o in returned if o.is_stable or is_settled]
-    has_reachable_peer = any(o.is_reachable for o in returned)
+    has_reachable_peer = any(o.is_reachable and (o.is_confirmed or o.is_stable) for o in seen)
+    reachable_keys = {o.routing_key for o in seen if o.is_reachable}
     has_reachable_substitute = any(o.is_reachable for o in substitutes)
     confirmed = Counter(o.routing_key for o in returned)
     unconfirmed = Counter(o.routing_key for o in seen if not o.is_confirmed)
@@ -70,7 +73,10 @@ def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled
         if o.is_reachable:
             return False
         # Fail over to a canary immediately only if this instance used to be reachable.
-        if o.has_closed and has_reachable_peer:
+        if o.has_failed_twice and o.was_reachable and has_reachable_peer:
+            return True
+        # Identical providers usually belong to one workload, so a NetworkPolicy would block all of them.
+        if o.has_failed_twice and o.routing_key in reachable_keys:
             return True
         return is_overdue or (o.is_reachable is False and has_reachable_substitute)
 

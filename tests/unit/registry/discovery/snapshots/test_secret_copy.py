@@ -19,8 +19,9 @@ from rollbook.model import Entry, Instance
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
 from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
+from rollbook_registry.api.nacos.grpc import client_state
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.discovery.checks import provider_observer, restored_instances
+from rollbook_registry.discovery.checks import restored_instances
 from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
 from rollbook_registry.discovery.checks.probes import Prober
@@ -227,7 +228,8 @@ async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
     ("other", "is_reachable", "has_returned", "removal"),
     [
         ({}, True, True, "early"),
-        ({}, True, False, "never"),
+        ({}, True, False, "early"),
+        ({"cluster": "remote"}, True, False, "never"),
         ({}, False, True, "early"),
         ({"cluster": "remote"}, False, True, "late"),
         ({}, False, False, "never"),
@@ -321,7 +323,7 @@ async def test_an_instance_is_removed_if_its_client_returns_without_it(network, 
         await network.wait_for_rounds()
         return registered_ports(pods.registry) == {1, 2}
 
-    monkeypatch.setattr(provider_observer, "REGISTRATION_TIME", 0)
+    monkeypatch.setattr(client_state, "RESTORE_TIME", 0)
     async with connect(), connect() as provider:
         await provider.register(1, ip="127.0.0.1")
         await (crash(pods) if ending == "crash" else pods.replace())
@@ -330,11 +332,64 @@ async def test_an_instance_is_removed_if_its_client_returns_without_it(network, 
     await pods.register(2, cluster="remote")
     async with connect(), connect("Nacos-Go-Client:v2.3.5"):
         assert await is_kept()  # These may be other processes on the provider's host.
-        monkeypatch.setattr(provider_observer, "REGISTRATION_TIME", 600)
+        monkeypatch.setattr(client_state, "RESTORE_TIME", 600)
         async with connect():
             assert await is_kept()
-            monkeypatch.setattr(provider_observer, "REGISTRATION_TIME", 0)
+            monkeypatch.setattr(client_state, "RESTORE_TIME", 0)
             await until(lambda: registered_ports(pods.registry) == {2}, timeout=60)
+
+
+async def test_a_python_client_keeps_its_instances_until_it_has_restored_some(network, pods, monkeypatch):
+    def connect():
+        return connected(pods.registry.server.grpc_port, clientVersion="Nacos-Python-Client:v3.2.0")
+
+    monkeypatch.setattr(client_state, "RESTORE_TIME", 0)
+    async with connect() as provider:
+        for service in ("orders", "other"):
+            await provider.register(1, ip="127.0.0.1", service=service)
+        registry = await pods.replace()
+    await pods.register(2, cluster="remote")
+    registry.core.complete_initial_sync()
+    async with connect() as provider:
+        await network.wait_for_rounds()
+        assert registered_ports(registry) == {1, 2}
+        await provider.register(1, ip="127.0.0.1", service="other")
+        await until(lambda: registered_ports(registry) == {2}, timeout=60)
+
+
+async def test_removals_are_saved_immediately_up_to_a_limit(pods, monkeypatch):
+    monkeypatch.setattr(secret_copy, "MIN_PAUSE", 2000)
+    monkeypatch.setattr(secret_copy, "MAX_ADVANCE", 3000)
+    await pods.stop()
+    pods.secret = {}
+    registry = await pods.replace()
+    await until(lambda: pods.secret, timeout=60)
+    async with connected(registry.server.grpc_port) as provider:
+        for service in ("first", "second", "third"):
+            await provider.register(1, ip="127.0.0.1", service=service)
+        await provider.deregister(1, service="first")
+        await until(lambda: b"second" in read_copy(pods), timeout=60)
+        await provider.deregister(1, service="second")
+        await until(lambda: b"second" not in read_copy(pods), timeout=60)
+        await provider.register(1, ip="127.0.0.1", service="third", enabled=False)
+        await until(lambda: b"enabled" in read_copy(pods), timeout=60)
+        for _ in range(50):
+            await provider.register(1, ip="127.0.0.1", service="third")
+            await provider.deregister(1, service="third")
+        assert b"enabled" in read_copy(pods)
+
+
+async def test_after_a_crash_ready_pods_without_a_sidecar_do_not_wait_for_the_operator(pods):
+    commands, now = pods.registry.catalog.registrations, pods.registry.core.now()
+    commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
+    for port, fields in enumerate(
+        [{"ready": True}, {"ready": False}, {"ready": True, "beats_required": True}], 1
+    ):
+        entry = Entry(service="orders", ip="127.0.0.1", port=port, owner=f"pod-{port}", **fields)
+        commands.register_entries("operator", [entry], now)
+    registry = await crash(pods)
+    assert registered_ports(registry) == {1}
+    assert registry.catalog.get_service(ORDERS).healthy == 1
 
 
 async def test_an_http_client_has_no_extra_time_once_another_provider_has_returned(network, pods):
