@@ -50,7 +50,7 @@ from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPre
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Awaitable, Callable, Collection
     from typing import Protocol
 
     from rollbook.model import Entry, EntryRef
@@ -232,6 +232,7 @@ class Registry:
             self.listeners[LeaseChanged].append(self._log_lease_change)
         self.other_replicas: OtherReplicas | None = None
         self.commit_listeners: list[Callable[[], None]] = []
+        self.wait_for_copy: Callable[[ServiceKey], Awaitable[None]] | None = None
         """Callbacks that run after a command's events are dispatched and before its response is sent."""
 
     def now(self) -> float:
@@ -301,6 +302,8 @@ class Registry:
         The removal is not journaled until :meth:`commit`, so that the removals of one event loop iteration
         share a write. The HTTP fast path commits before it sends any response.
         """
+        if self.wait_for_copy is not None:
+            return False  # The fast path cannot wait for `wait_for_saved_removals`.
         if not self.catalog.single_entries.deregister_single_entry(lease, ref, self.now()):
             return False
         self._dispatch_events(commit=False)
@@ -309,6 +312,11 @@ class Registry:
     def commit(self) -> None:
         for flush in self.commit_listeners:
             flush()
+
+    async def wait_for_saved_removals(self, key: ServiceKey) -> None:
+        """Call this before confirming a deregistration, because the next pod may not have the journal."""
+        if self.wait_for_copy is not None:
+            await self.wait_for_copy(key)
 
     async def deregister_everywhere(
         self, ref: EntryRef, *, include_operators: bool, reason: EventReason = EventReason.DEREGISTERED

@@ -61,6 +61,9 @@ BYTES_PER_SECOND: Final = 20_000
 MAX_ADVANCE: Final = 30.0
 """Seconds by which a burst of removals can move saves ahead of their schedule."""
 
+MAX_RESPONSE_DELAY: Final = 0.25
+"""Seconds that a deregistration waits to be saved. It must succeed even if the API server is down."""
+
 REFRESH_INTERVAL: Final = 120.0
 """Seconds after which an unchanged copy is saved again, to show that it is still current."""
 
@@ -90,6 +93,10 @@ class SnapshotCopy:
         self._path = f"/api/v1/namespaces/{namespace}/secrets/{name}"
         self._changed = asyncio.Event()
         self._removed = asyncio.Event()
+        # The services with unsaved removals, each with an event that is set after the next save.
+        self._unsaved: dict[ServiceKey, asyncio.Event] = {}
+        self._saving: dict[ServiceKey, asyncio.Event] = {}
+        self._skip_waits_until = 0.0
         self.observer = observer
         self.is_loaded = False
         self.incomplete_services: set[ServiceKey] | None = None
@@ -140,6 +147,7 @@ class SnapshotCopy:
         for event_type in (LeaseWritten, PodsEnded, ServiceChanged):
             self._registry.listeners[event_type].append(lambda _: self._changed.set())
         self._registry.listeners[ServiceChanged].append(self._note_removals)
+        self._registry.wait_for_copy = self._wait_for_save
         task = start_essential_task(self._save_after_changes(), "snapshot copy")
         try:
             yield
@@ -150,6 +158,16 @@ class SnapshotCopy:
     def _note_removals(self, change: ServiceChanged) -> None:
         if change.drop or not all(i.healthy and i.enabled and i.weight > 0 for i in change.put):
             self._removed.set()
+            self._unsaved.setdefault(change.service, asyncio.Event())
+
+    async def _wait_for_save(self, key: ServiceKey) -> None:
+        saved = self._unsaved.get(key) or self._saving.get(key)
+        if saved is None or self._registry.now() < self._skip_waits_until:
+            return
+        await wait_for_event(saved, MAX_RESPONSE_DELAY)
+        if not saved.is_set():
+            # A stopping Dubbo provider deregisters its interfaces one by one, so the delays must not add up.
+            self._skip_waits_until = self._registry.now() + MAX_ADVANCE
 
     async def _save_after_changes(self) -> None:
         pause, due_at = MIN_PAUSE, 0.0
@@ -158,8 +176,11 @@ class SnapshotCopy:
                 self._changed.clear()
                 await self.observer.probe_new_instances()
             self._removed.clear()
+            self._saving, self._unsaved = self._unsaved, {}
             # If the pod crashes, any service may have changed since this copy was saved.
             size = await self._save_copy(incomplete_services=None)
+            while self._saving:
+                self._saving.popitem()[1].set()
             backoff = min(2 * pause, MAX_BACKOFF) if self.failure else MIN_PAUSE
             pause = max(backoff, size / BYTES_PER_SECOND)
             if self.failure:

@@ -82,6 +82,7 @@ class NamingRequestHandlers:
         elif key not in connection.published_entries:
             await self._deregister_earlier_instance(connection.peer.pod, identity, key, request.instance)
         await connection.publish_service_entries(key, entries)
+        await self._context.registry.wait_for_saved_removals(key)
         return messages.InstanceResponse(type=request.type or "")
 
     async def _deregister_earlier_instance(
@@ -151,6 +152,7 @@ class NamingRequestHandlers:
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
         await connection.publish_service_entries(key, entries)
+        await self._context.registry.wait_for_saved_removals(key)
         return messages.BatchInstanceResponse(type=request.type)
 
     async def handle_service_query(

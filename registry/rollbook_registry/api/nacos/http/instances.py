@@ -205,6 +205,7 @@ class InstanceHandlers:
             audit_as("instance.remove")
             note_effect()
             self._registry.record_author(ref.service_key, registered.key, EventReason.DEREGISTERED)
+        await self._registry.wait_for_saved_removals(key)
 
     # --- heartbeats ------------------------------------------------------------------------------------
 

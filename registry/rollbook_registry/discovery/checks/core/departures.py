@@ -57,8 +57,8 @@ def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled
     """
     returned = [o for o in seen if o.is_confirmed]
     substitutes = [o for o in returned if o.is_stable or is_settled]
-    has_reachable_peer = any(o.is_reachable and (o.is_confirmed or o.is_stable) for o in seen)
-    reachable_keys = {o.routing_key for o in seen if o.is_reachable}
+    has_reachable_peer = any(o.is_reachable for o in returned)
+    has_reachable_stable = any(o.is_reachable and o.is_stable for o in seen)
     has_reachable_substitute = any(o.is_reachable for o in substitutes)
     confirmed = Counter(o.routing_key for o in returned)
     unconfirmed = Counter(o.routing_key for o in seen if not o.is_confirmed)
@@ -75,8 +75,8 @@ def find_departures(seen: Sequence[Observation], *, is_overdue: bool, is_settled
         # Fail over to a canary immediately only if this instance used to be reachable.
         if o.has_failed_twice and o.was_reachable and has_reachable_peer:
             return True
-        # Identical providers usually belong to one workload, so a NetworkPolicy would block all of them.
-        if o.has_failed_twice and o.routing_key in reachable_keys:
+        # A NetworkPolicy usually blocks all of a service's stable providers or none of them.
+        if o.has_failed_twice and has_reachable_stable:
             return True
         return is_overdue or (o.is_reachable is False and has_reachable_substitute)
 

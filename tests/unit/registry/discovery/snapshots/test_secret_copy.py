@@ -8,6 +8,7 @@ import socket
 import uuid
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import connected, ports
@@ -229,7 +230,8 @@ async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
     [
         ({}, True, True, "early"),
         ({}, True, False, "early"),
-        ({"cluster": "remote"}, True, False, "never"),
+        ({"cluster": "remote"}, True, False, "early"),
+        ({"version": "v2"}, True, False, "never"),
         ({}, False, True, "early"),
         ({"cluster": "remote"}, False, True, "late"),
         ({}, False, False, "never"),
@@ -357,6 +359,20 @@ async def test_a_python_client_keeps_its_instances_until_it_has_restored_some(ne
         await until(lambda: registered_ports(registry) == {2}, timeout=60)
 
 
+@pytest.mark.parametrize("api", ["grpc", "nacos", "native"])
+async def test_a_deregistration_is_saved_before_it_is_confirmed(pods, monkeypatch, api):
+    monkeypatch.setattr(secret_copy, "MAX_RESPONSE_DELAY", 600)
+    paths = {
+        "nacos": "/nacos/v1/ns/instance?serviceName=orders&ip=127.0.0.1&port=1",
+        "native": "/services/orders/instances/127.0.0.1:1",
+    }
+    async with connected(pods.registry.server.grpc_port) as provider, aiohttp.ClientSession() as http:
+        await (provider.register(1, ip="127.0.0.1") if api == "grpc" else pods.register(1))
+        await until(lambda: b"orders" in read_copy(pods), timeout=60)
+        await (provider.deregister(1) if api == "grpc" else http.delete(pods.registry.url + paths[api]))
+        assert b"orders" not in read_copy(pods)
+
+
 async def test_removals_are_saved_immediately_up_to_a_limit(pods, monkeypatch):
     monkeypatch.setattr(secret_copy, "MIN_PAUSE", 2000)
     monkeypatch.setattr(secret_copy, "MAX_ADVANCE", 3000)
@@ -376,6 +392,7 @@ async def test_removals_are_saved_immediately_up_to_a_limit(pods, monkeypatch):
         for _ in range(50):
             await provider.register(1, ip="127.0.0.1", service="third")
             await provider.deregister(1, service="third")
+            monkeypatch.setattr(secret_copy, "MAX_RESPONSE_DELAY", 2000)  # Later requests must not wait.
         assert b"enabled" in read_copy(pods)
 
 
