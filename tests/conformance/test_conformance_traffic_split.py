@@ -324,7 +324,7 @@ async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(
 async def test_a_deregistration_that_fails_during_a_replacement_still_takes_effect(
     start_registry, tmp_path, monkeypatch, kind
 ):
-    """Nothing else can cause the removal: the port stays open, the peer differs, and timeouts are long."""
+    """The port stays open and the peer is in another cluster, so only the reconnection causes removal."""
 
     async def list_ports():
         service = json.loads(await pods.registry.text("/services/stock"))

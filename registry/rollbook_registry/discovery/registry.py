@@ -314,7 +314,7 @@ class Registry:
             flush()
 
     async def wait_for_saved_removals(self, key: ServiceKey) -> None:
-        """Call this before confirming a deregistration, because the next pod may not have the journal."""
+        """Wait briefly for a service's removals to reach the snapshot Secret, if one is configured."""
         if self.wait_for_copy is not None:
             await self.wait_for_copy(key)
 

@@ -86,7 +86,7 @@ class ProviderObserver:
         return ProviderBaseline(clients, {address for address, ok in self._probe_results.items() if ok})
 
     def freeze_baseline(self) -> None:
-        """Call this at shutdown, before the clients are disconnected."""
+        """Record the final baseline. This must run at shutdown, before the clients are disconnected."""
         self._final = self.record_baseline()
 
     def list_reconnected_leases(self) -> set[LeaseId]:

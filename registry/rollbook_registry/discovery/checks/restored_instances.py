@@ -34,7 +34,7 @@ log = structlog.get_logger("rollbook.checks")
 PROBE_INTERVAL: Final = 1.0
 
 RECONNECT_SPREAD: Final = 4.0
-"""Seconds to wait after the first stable provider reconnects, if probes cannot show which have stopped."""
+"""Grace period in seconds for unreachable providers, which starts when a stable provider reconnects."""
 
 
 class _Findings(NamedTuple):
@@ -84,9 +84,9 @@ class RestoredInstanceChecker:
             await asyncio.sleep(PROBE_INTERVAL)
 
     async def _find_finished_clients(self) -> set[LeaseId]:
-        """Return the leases whose clients have registered some instances again, but none in this round.
+        """Return the leases whose clients appear to have finished registering their instances again.
 
-        Clients restore their instances in one burst, so the remaining instances are not coming back.
+        Clients register in one burst, so a client that has started is done when a round shows no progress.
         """
         finished = set()
         async for lease, refs in paced(self._client_refs.items()):

@@ -254,7 +254,7 @@ def _decompress(encoded: str) -> bytes:
 
 
 def _keep_serving_instances(snapshot: DecodedSnapshot) -> DecodedSnapshot:
-    """Keep only the healthy instances without a sidecar from a possibly outdated copy.
+    """Remove unhealthy instances and sidecar registrations from a copy that may be outdated.
 
     Callers may have newer information, which they keep for any instance that is omitted. Sidecars reconnect
     quickly, whereas the operator may have failed along with the registry. Its pod reports are not restored,
