@@ -318,34 +318,3 @@ async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(
             await check_callers()
         clients += [await pool.start_client(kind) for kind in kinds]
         await check_callers()
-
-
-@pytest.mark.parametrize("kind", ["java", "java3", "go"])
-async def test_a_deregistration_that_fails_during_a_replacement_still_takes_effect(
-    start_registry, tmp_path, monkeypatch, kind
-):
-    """The port stays open and the peer is in another cluster, so only the reconnection causes removal."""
-
-    async def list_ports():
-        service = json.loads(await pods.registry.text("/services/stock"))
-        return [instance["port"] for instance in service["instances"]]
-
-    registry, pool = await start_registry()
-    await registry.stop()
-    port = registry.http_port
-    async with (
-        Backend(answer(b"leaving")) as leaving,
-        Backend(answer(b"staying")) as staying,
-        replaceable_registry(
-            tmp_path, monkeypatch, "stock", http_port=port, grpc_port=port + GRPC_PORT_OFFSET
-        ) as pods,
-    ):
-        provider, instance = await pool.start_client(kind), entry(leaving.port, ip="127.0.0.1")
-        await provider.register("stock", instance)
-        await pods.stop()
-        with pytest.raises(SdkError):
-            await provider.deregister("stock", instance)
-        await pods.replace()
-        assert await list_ports() == [leaving.port]
-        await pods.register(staying.port, cluster="remote")
-        await until(list_ports, lambda ports: ports == [staying.port], timeout=120)

@@ -26,8 +26,6 @@ from rollbook_registry.app.store_guard import StoreGuard
 from rollbook_registry.auth.audit import forward_audit_events
 from rollbook_registry.auth.authenticator_factory import open_authenticator
 from rollbook_registry.auth.nacos_authenticator import NacosAuthenticator
-from rollbook_registry.discovery.checks.provider_observer import ProviderObserver
-from rollbook_registry.discovery.checks.restored_instances import RestoredInstanceChecker
 from rollbook_registry.discovery.outage_subscriber_counts import OutageMonitor
 from rollbook_registry.discovery.saved_splits import use_saved_splits
 from rollbook_registry.discovery.snapshots.save_and_load import SnapshotManager
@@ -129,13 +127,7 @@ class RegistryServer(RegistryComponents):
         if settings.snapshot_secret and len(settings.peer_addresses) <= 1:
             from rollbook_registry.discovery.snapshots.secret_copy import SnapshotCopy  # noqa: PLC0415  # optional feature
 
-            observer = ProviderObserver(
-                registry,
-                self.prober.probe_target,
-                lambda: self.nacos_grpc or (),
-                concurrency=settings.check_concurrency,
-            )
-            self.snapshot_copy = SnapshotCopy(registry, settings.snapshot_secret, observer)
+            self.snapshot_copy = SnapshotCopy(registry, settings.snapshot_secret)
 
     async def __aenter__(self) -> Self:
         try:
@@ -178,8 +170,6 @@ class RegistryServer(RegistryComponents):
         if settings.serves_nacos_http or settings.serves_nacos_grpc:
             self._start_task(self.reserved_time.keep_time_reserved(highest_time), "reserved time")
         await self._serve(authenticator, ref_times)
-        if self.snapshot_copy is not None:
-            self._stack.callback(self.snapshot_copy.observer.freeze_baseline)
         self._log_start(authenticator)
 
     async def _start_notifications(self) -> AuditListener | None:
@@ -199,9 +189,6 @@ class RegistryServer(RegistryComponents):
         self._start_task(self.registry.run_background_tasks(), "expiry")
         self._start_task(self.checker.run_checks(), "checks")
         self._start_task(self.unverified_checker.run_unverified_checks(), "unverified")
-        if self.snapshot_copy is not None and self.snapshot_copy.is_loaded:
-            restored = RestoredInstanceChecker(self.registry, self.snapshot_copy.observer)
-            self._start_task(restored.remove_dead_instances(), "restored instances")
         self._start_task(self.connection_monitor.run_timeouts(), "connection timeouts")
         self._start_task(self.sessions.run_session_checks(), "session checks")
         if not self.configs.access.is_open:
@@ -274,6 +261,8 @@ class RegistryServer(RegistryComponents):
             self._peers = replication_setup.connect_replicas(self, self.replication)
         else:
             registry.apply(lambda c, now: c.restoration.restore_leases(saved.writes, saved.pods, now))
+            if self.snapshot_copy is not None and self.snapshot_copy.is_loaded:
+                registry.catalog.restoration.extend_http_timeouts()
         for event_type in (LeaseWritten, PodsEnded):
             registry.listeners[event_type].append(snapshots.record_catalog_event)
         # Snapshots also include leases owned by other replicas, and changes to those leases do not produce

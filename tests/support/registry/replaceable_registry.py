@@ -28,7 +28,13 @@ class RegistryPods:
         if request.method == "PATCH":
             if self.is_read_only:
                 raise web.HTTPForbidden
-            data = (await request.json()).get("data", self.secret) or {}
+            data = (await request.json()).get("data", self.secret)
+            # As in a JSON merge patch, null deletes a key and other keys remain.
+            data = (
+                {key: value for key, value in (self.secret | data).items() if value is not None}
+                if data
+                else {}
+            )
             assert sum(len(base64.b64decode(value)) for value in data.values()) <= 1 << 20
             self.secret = data
         return web.json_response({"data": self.secret})

@@ -25,7 +25,6 @@ from rollbook_common.files.envelope import UnusableFileError
 from rollbook_common.kubernetes.nacos_pods import STATE_KEY, ReportedState, is_pod_report
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.auth.api_server_client import ApiServerClient, ApiServerError
-from rollbook_registry.discovery.checks.provider_observer import ProviderBaseline, ProviderObserver
 from rollbook_registry.discovery.snapshots.core.snapshot_format import (
     DecodedSnapshot,
     SnapshotHeader,
@@ -44,7 +43,8 @@ log = structlog.get_logger("rollbook.registry")
 
 SNAPSHOT_KEY: Final = "snapshot.xz"
 INCOMPLETE_KEY: Final = "incomplete-services.json"
-BASELINE_KEY: Final = "providers.json.xz"
+_OBSOLETE_KEY: Final = "providers.json.xz"
+"""Older registries use this key if it exists, so each save deletes it before it can become outdated."""
 
 MAX_SECRET_BYTES: Final = 1024 * 1024
 """The limit that Kubernetes sets for the data of a Secret."""
@@ -86,7 +86,7 @@ class SnapshotCopy:
         failure: Why the last save failed, or an empty string if it succeeded.
     """
 
-    def __init__(self, registry: Registry, secret: str, observer: ProviderObserver) -> None:
+    def __init__(self, registry: Registry, secret: str) -> None:
         namespace, _, name = secret.partition("/")
         self._registry = registry
         self._secret = secret
@@ -97,7 +97,6 @@ class SnapshotCopy:
         self._unsaved: dict[ServiceKey, asyncio.Event] = {}
         self._saving: dict[ServiceKey, asyncio.Event] = {}
         self._skip_waits_until = 0.0
-        self.observer = observer
         self.is_loaded = False
         self.incomplete_services: set[ServiceKey] | None = None
         self.failure = ""
@@ -113,9 +112,6 @@ class SnapshotCopy:
                 base64.b64decode(data[INCOMPLETE_KEY]), type=set[ServiceKey] | None
             )
             snapshot = decode_snapshot(_decompress(data[SNAPSHOT_KEY]))
-            baseline = msgspec.json.decode(
-                _decompress(data.get(BASELINE_KEY, "")) or b"{}", type=ProviderBaseline
-            )
         except (*_API_ERRORS, msgspec.DecodeError, lzma.LZMAError, UnusableFileError) as error:
             log.warning("snapshot_copy_unreadable", secret=self._secret, detail=_describe_error(error))
             return None
@@ -124,7 +120,6 @@ class SnapshotCopy:
             log.warning("snapshot_copy_outdated", secret=self._secret, age=round(age))
             return None
         self.is_loaded, self.incomplete_services = True, incomplete
-        self.observer.previous = baseline
         return _keep_serving_instances(snapshot) if incomplete is None else snapshot
 
     async def _read_secret(self) -> dict[str, str]:
@@ -172,9 +167,7 @@ class SnapshotCopy:
     async def _save_after_changes(self) -> None:
         pause, due_at = MIN_PAUSE, 0.0
         while True:
-            if not self._removed.is_set():  # Otherwise, leave the probes to the next save.
-                self._changed.clear()
-                await self.observer.probe_new_instances()
+            self._changed.clear()
             self._removed.clear()
             self._saving, self._unsaved = self._unsaved, {}
             # If the pod crashes, any service may have changed since this copy was saved.
@@ -202,13 +195,8 @@ class SnapshotCopy:
             data, size = None, MAX_SECRET_BYTES
             failure = f"the instances do not fit into the Secret {self._secret}"
         else:
-            # The baseline is optional, so it must not take the space that the instances need.
-            baseline = msgspec.json.encode(self.observer.record_baseline())
-            baseline = await asyncio.to_thread(lzma.compress, baseline, preset=0)
-            if len(compressed) + len(incomplete) + len(baseline) > MAX_SECRET_BYTES:
-                baseline = b""
-            data = {SNAPSHOT_KEY: compressed, INCOMPLETE_KEY: incomplete, BASELINE_KEY: baseline}
-            size, failure = sum(map(len, data.values())), ""
+            data = {SNAPSHOT_KEY: compressed, INCOMPLETE_KEY: incomplete, _OBSOLETE_KEY: None}
+            size, failure = len(compressed) + len(incomplete), ""
         try:
             async with asyncio.timeout(API_TIMEOUT), ApiServerClient.in_cluster() as api:
                 await api.patch(self._path, {"data": data})

@@ -179,11 +179,6 @@ class Service(msgspec.Struct, gc=False, eq=False):
             if is_new:
                 self._log_change(self._change_log, 0, self.instances)
 
-    def clear_change_log(self) -> None:
-        """Make every subscriber that is not up to date receive the full list instead of a delta."""
-        if self._change_log is not None:
-            self._change_log, self._change_count = bytearray(), 0
-
     def _log_change(self, log: bytearray, base_version: int, keys: Collection[InstanceKey]) -> None:
         log += f"\n{base_version} {' '.join(keys)}".encode()
         if self._change_count < MAX_LOGGED_CHANGES:

@@ -25,7 +25,6 @@ from rollbook.model.identifiers import LeaseId, ServiceKey
 from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT
 from rollbook_common.nacos.messages import (
     BRIDGE_USER_AGENT,
-    GO_USER_AGENT,
     JAVA_USER_AGENT,
     NotifySubscriber,
     encode_message,
@@ -293,12 +292,6 @@ class NacosConnection:
         """Identifies the client across reconnections, as far as that is possible."""
         peer = self.peer
         return f"{peer.ip} {peer.reported_ip} {peer.app} {peer.user_agent}"
-
-    @property
-    def has_restored_instances(self) -> bool:
-        """Whether the client has had time to register its instances again. Python can take 30 seconds."""
-        is_prompt = self.peer.is_java or self.peer.user_agent.startswith(GO_USER_AGENT)
-        return is_prompt and self.age >= RESTORE_TIME
 
     @property
     def age(self) -> float:

@@ -4,9 +4,7 @@ import asyncio
 import base64
 import lzma
 import random
-import socket
 import uuid
-from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -16,16 +14,11 @@ from tests.support.registry.replaceable_registry import replaceable_registry
 from tests.support.registry.servers import until
 
 from rollbook.errors import Problem
-from rollbook.model import Entry, Instance
+from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
 from rollbook_cli.commands import main
 from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
-from rollbook_registry.api.nacos.grpc import client_state
 from rollbook_registry.app.settings import RegistrySettings
-from rollbook_registry.discovery.checks import restored_instances
-from rollbook_registry.discovery.checks.core.departures import Observation, find_departures
-from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome, ProbeResult
-from rollbook_registry.discovery.checks.probes import Prober
 from rollbook_registry.discovery.snapshots import secret_copy
 from rollbook_registry.naming.model.leases import LeaseKind
 
@@ -40,8 +33,6 @@ async def pods(tmp_path, monkeypatch):
     for name in ("MIN_PAUSE", "MAX_BACKOFF", "RETRY_PAUSE"):
         monkeypatch.setattr(secret_copy, name, 0.01)
     monkeypatch.setattr(secret_copy, "API_TIMEOUT", 600)
-    monkeypatch.setattr(restored_instances, "PROBE_INTERVAL", 0.01)
-    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 600)
     async with replaceable_registry(tmp_path, monkeypatch, "orders") as pods:
         yield pods
 
@@ -64,23 +55,6 @@ async def crash(pods):
     await pods.stop()
     pods.secret = before_crash
     return await pods.replace()
-
-
-@pytest.fixture
-def network(monkeypatch):
-    """Simulate probes, which pass for ``open_ports``."""
-
-    async def probe(_, target, *, timeout):
-        probed.append(target.port)
-        return ProbeResult(ProbeOutcome.PASSED if target.port in open_ports else ProbeOutcome.REFUSED)
-
-    async def wait_for_rounds():
-        probed.clear()
-        await until(lambda: probed.count(1) > 3, timeout=60)
-
-    probed, open_ports = [], {1, 2}
-    monkeypatch.setattr(Prober, "probe_target", probe)
-    return SimpleNamespace(probed=probed, open_ports=open_ports, wait_for_rounds=wait_for_rounds)
 
 
 async def run_doctor(registry):
@@ -214,151 +188,6 @@ async def test_a_client_can_deregister_an_instance_before_it_has_registered_it_a
     assert await deregister() == set()
 
 
-async def test_a_provider_that_stopped_with_the_registry_is_removed(pods):
-    with socket.create_server(("127.0.0.1", 0)) as running:
-        port = running.getsockname()[1]
-        await pods.register(port)
-        async with connected(pods.registry.server.grpc_port) as provider:
-            await provider.register(1, ip="127.0.0.1")
-            registry = await pods.replace()
-        await pods.register(port)
-        await until(lambda: registered_ports(registry) == {port}, timeout=60)
-
-
-@pytest.mark.parametrize(
-    ("other", "is_reachable", "has_returned", "removal"),
-    [
-        ({}, True, True, "early"),
-        ({}, True, False, "early"),
-        ({"cluster": "remote"}, True, False, "early"),
-        ({"version": "v2"}, True, False, "never"),
-        ({}, False, True, "early"),
-        ({"cluster": "remote"}, False, True, "late"),
-        ({}, False, False, "never"),
-        ({"enabled": False}, True, True, "never"),
-        ({"version": "v2"}, True, True, "settled"),
-        ({"version": "v2"}, False, True, "never"),
-        ({"cluster": "remote"}, True, True, "early"),
-    ],
-)
-async def test_an_unreachable_instance_is_removed_only_if_another_can_take_its_calls(
-    pods, monkeypatch, other, is_reachable, has_returned, removal
-):
-    rounds = []
-
-    async def probe(_, target, *, timeout):
-        if target.port == 3:
-            rounds.append(target)
-        return ProbeResult(ProbeOutcome.PASSED if is_reachable and target.port == 2 else ProbeOutcome.REFUSED)
-
-    async def is_removed():
-        rounds.clear()
-        await until(lambda: len(rounds) > 2, timeout=60)
-        return 1 not in registered_ports(pods.registry)
-
-    monkeypatch.setattr(Prober, "probe_target", probe)
-    await pods.register(1)
-    await pods.register(2, **other)
-    for port in (3, 4):
-        await pods.register(port, service="marker")
-    await pods.replace()
-    if has_returned:
-        await pods.register(2, **other)
-    assert await is_removed() == (removal == "early")
-    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
-    assert await is_removed() == (removal in {"early", "late"})
-    pods.registry.core.complete_initial_sync()
-    assert await is_removed() == (removal != "never")
-    assert 2 in registered_ports(pods.registry)
-    await pods.register(1)
-    assert not await is_removed()
-
-
-async def test_an_open_port_does_not_keep_an_instance_whose_client_stays_away(pods):
-    with socket.create_server(("127.0.0.1", 0)) as other_application:
-        await pods.register(other_application.getsockname()[1])
-        client = await (await pods.replace()).client()
-        watch = await client.subscribe("orders")
-        await pods.register(1)
-        await until(lambda: registered_ports(pods.registry) == {1}, timeout=60)
-        await pods.register(2)
-        await until(lambda: any(instance.port == 2 for instance in watch.instances))
-        assert len(watch.instances) == 3  # The SDK and sidecars retain it, in case it is only slow.
-
-
-@pytest.mark.parametrize(
-    ("fields", "count", "is_removed"),
-    [
-        ({"metadata": {"pid": "7"}}, 1, True),
-        ({}, 2, False),
-        ({"weight": 100}, 1, False),
-        ({"cluster": "remote"}, 1, False),
-        ({"metadata": {"dubbo.tag": "blue"}}, 1, False),
-    ],
-)
-def test_reachable_instances_are_kept_unless_enough_equal_peers_have_returned(fields, count, is_removed):
-    def observe(port, **fields):
-        instance = Instance(key=str(port), ip="127.0.0.1", port=port, **fields)
-        return Observation(instance, is_stable=True, is_confirmed=port == 1, is_reachable=True)
-
-    seen = [observe(1), *(observe(2 + n, **fields) for n in range(count))]
-    assert bool(find_departures(seen, is_overdue=True, is_settled=False)) == is_removed
-
-
-async def test_a_restored_session_does_not_count_as_a_provider_that_has_returned(network, pods, monkeypatch):
-    monkeypatch.setattr(restored_instances, "RECONNECT_SPREAD", 0)
-    session = await pods.registry.open_raw_session()
-    await session.attach()
-    await session.register(Entry(service="orders", ip="127.0.0.1", port=2, metadata={"version": "v1"}))
-    await pods.register(1)
-    registry = await pods.replace()
-    await network.wait_for_rounds()
-    assert registered_ports(registry) == {1, 2}
-
-
-@pytest.mark.parametrize("ending", ["shutdown", "crash", "two shutdowns"])
-async def test_an_instance_is_removed_if_its_client_returns_without_it(network, pods, monkeypatch, ending):
-    def connect(version="Nacos-Java-Client:v2.5.1"):
-        return connected(pods.registry.server.grpc_port, clientVersion=version)
-
-    async def is_kept():
-        await network.wait_for_rounds()
-        return registered_ports(pods.registry) == {1, 2}
-
-    monkeypatch.setattr(client_state, "RESTORE_TIME", 0)
-    async with connect(), connect() as provider:
-        await provider.register(1, ip="127.0.0.1")
-        await (crash(pods) if ending == "crash" else pods.replace())
-    if ending == "two shutdowns":
-        await pods.replace()
-    await pods.register(2, cluster="remote")
-    async with connect(), connect("Nacos-Go-Client:v2.3.5"):
-        assert await is_kept()  # These may be other processes on the provider's host.
-        monkeypatch.setattr(client_state, "RESTORE_TIME", 600)
-        async with connect():
-            assert await is_kept()
-            monkeypatch.setattr(client_state, "RESTORE_TIME", 0)
-            await until(lambda: registered_ports(pods.registry) == {2}, timeout=60)
-
-
-async def test_a_python_client_keeps_its_instances_until_it_has_restored_some(network, pods, monkeypatch):
-    def connect():
-        return connected(pods.registry.server.grpc_port, clientVersion="Nacos-Python-Client:v3.2.0")
-
-    monkeypatch.setattr(client_state, "RESTORE_TIME", 0)
-    async with connect() as provider:
-        for service in ("orders", "other"):
-            await provider.register(1, ip="127.0.0.1", service=service)
-        registry = await pods.replace()
-    await pods.register(2, cluster="remote")
-    registry.core.complete_initial_sync()
-    async with connect() as provider:
-        await network.wait_for_rounds()
-        assert registered_ports(registry) == {1, 2}
-        await provider.register(1, ip="127.0.0.1", service="other")
-        await until(lambda: registered_ports(registry) == {2}, timeout=60)
-
-
 @pytest.mark.parametrize("api", ["grpc", "nacos", "native"])
 async def test_a_deregistration_is_saved_before_it_is_confirmed(pods, monkeypatch, api):
     monkeypatch.setattr(secret_copy, "MAX_RESPONSE_DELAY", 600)
@@ -409,32 +238,25 @@ async def test_after_a_crash_ready_pods_without_a_sidecar_do_not_wait_for_the_op
     assert registry.catalog.get_service(ORDERS).healthy == 1
 
 
-async def test_an_http_client_has_no_extra_time_once_another_provider_has_returned(network, pods):
-    await pods.register(1)
-    registry = await pods.replace(heartbeat_interval=0.5, unhealthy_after=2, nacos_reconnection=600)
-    async with asyncio.timeout(60):
-        while 1 in registered_ports(registry):
-            await pods.register(2, cluster="remote")
-    assert registered_ports(registry) == {2}
-
-
-async def test_a_canary_takes_over_from_a_stable_version_that_used_to_be_reachable(network, pods):
-    await pods.register(1)
-    registry = await crash(pods)
-    assert network.probed == [1]  # Instances are probed only once, and only if their service has a split.
-    network.open_ports.clear()
-    await pods.register(2, "v2")
-    await network.wait_for_rounds()
-    assert registered_ports(registry) == {1, 2}  # All of the new pod's probes may be blocked.
-    network.open_ports.add(2)
-    await until(lambda: registered_ports(registry) == {2}, timeout=60)
-
-
-async def test_a_copy_without_a_baseline_is_restored(pods):
+async def test_the_provider_baseline_of_an_older_registry_is_ignored_and_deleted(pods):
     await pods.register(1)
     await pods.stop()
-    del pods.secret["providers.json.xz"]
+    pods.secret["providers.json.xz"] = base64.b64encode(lzma.compress(b"{}")).decode()
     assert registered_ports(await pods.replace()) == {1}
+    await until(lambda: "providers.json.xz" not in pods.secret, timeout=60)
+
+
+async def test_a_restored_instance_stays_until_its_timeout_although_its_peers_have_returned(pods):
+    async with connected(pods.registry.server.grpc_port) as provider:
+        await provider.register(1, ip="127.0.0.1")
+        registry = await pods.replace(
+            heartbeat_interval=0.5, unhealthy_after=2, remove_after=3, nacos_reconnection=1
+        )
+    restored_at = registry.catalog.leases.by_id[next(iter(registry.catalog.leases.by_id))].last_heartbeat
+    async with connected(registry.server.grpc_port) as peer:
+        await peer.register(2, ip="127.0.0.1")
+        await until(lambda: 1 not in registered_ports(registry), timeout=60)
+    assert registry.core.now() >= restored_at + 3
 
 
 async def test_after_a_crash_only_the_instances_that_were_serving_are_restored(pods):
