@@ -40,10 +40,6 @@ MAX_CONNECTIONS: Final = 128
 TOKEN_CHECK_INTERVAL: Final = 5.0
 """Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
 
-CONNECT_ATTEMPTS: Final = 5
-"""Attempts for each registry address, because a Service can route to a replica that is stopping."""
-RETRY_DELAY: Final = 0.1
-
 _TLS_HANDSHAKE_START: Final = b"\x16\x03"
 
 _OLD_REGISTRY: Final = (
@@ -147,11 +143,12 @@ class NacosRelay:
         return make_authorization_header(token) if token else ""
 
     async def _connect(self, subprotocol: str, authorization: str) -> ClientWebSocket:
+        """Try each address once. Nacos clients retry by themselves, and more attempts worsen an overload."""
         headers = {CLIENT_HEADER: f"{self._description}&uptime={time.monotonic() - self._started_at:.3f}"}
         if authorization:
             headers["Authorization"] = authorization
         # Start at a random address, which spreads the connections and avoids one that never responds.
-        urls = random.sample(self._urls, len(self._urls)) * CONNECT_ATTEMPTS
+        urls = random.sample(self._urls, len(self._urls))
         while True:
             try:
                 return await websocket.connect_websocket(
@@ -165,7 +162,6 @@ class NacosRelay:
             except OSError:
                 if not urls:
                     raise
-            await asyncio.sleep(RETRY_DELAY)
 
     async def _copy_to_registry(self, reader: asyncio.StreamReader, registry: ClientWebSocket) -> None:
         data = await _read_chunk(reader)

@@ -99,6 +99,10 @@ CASES = {
         {"rollbook_protection_active{%s}": "1x20"},
         {"rollbook_protection_active{%s}": "0x20"},
     ),
+    "RollbookOverloaded": (
+        {"rollbook_overloaded{%s}": "1 1 1 0 1x20"},
+        {"rollbook_overloaded{%s}": "0x4 1 1 1 0x20"},
+    ),
     "RollbookDisagreement": (
         {'rollbook_disagreements{%s,kind="zombie"}': "1x90"},
         {'rollbook_disagreements{%s,kind="zombie"}': "0 0 1x8 0x80"},

@@ -476,6 +476,24 @@ async def test_disabled_api_is_named_in_the_error(scene):
     assert (status, "--nacos-http" in text) == (503, True)
 
 
+async def test_relay_makes_one_attempt_for_each_attempt_of_the_application(scene, launcher):
+    async def turn_away(reader, writer):
+        attempts.append(await reader.readline())
+        writer.close()
+
+    attempts = []
+    async with await asyncio.start_server(turn_away, "127.0.0.1", 0) as overloaded:
+        address = f"127.0.0.1:{overloaded.sockets[0].getsockname()[1]}"
+        sidecar = await launcher.sidecar_at(address, NACOS_PORT=str(scene.port))
+        await sidecar.wait_for_log_event("serving")
+        for _ in range(3):
+            reader, writer = await asyncio.open_connection("127.0.0.1", scene.port + 1000)
+            assert await reader.read() == b""
+            writer.close()
+        await sidecar.end()
+    assert sum(line.startswith(b"GET /relay ") for line in attempts) == 3
+
+
 async def test_older_registry_and_a_client_with_tls_are_explained(scene, launcher):
     async with TestServer(web.Application()) as older:
         sidecar = await launcher.sidecar_at(f"127.0.0.1:{older.port}", NACOS_PORT=str(scene.port))

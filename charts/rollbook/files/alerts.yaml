@@ -137,6 +137,14 @@ groups:
         annotations:
           summary: Self-preservation is active
           description: Many instances missed their heartbeats at the same time, so the registry is keeping most of them registered as unhealthy. Check the network first, and then the affected pods.
+      - alert: RollbookOverloaded
+        expr: avg_over_time(rollbook_overloaded{job="rollbook"}[5m]) > 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A registry replica keeps turning new connections away
+          description: The replica {{ $labels.instance }} cannot serve new connections as fast as they arrive. New pods may fail to register, and the instances of disconnected clients do not expire. Give the replica a full CPU core, add replicas, or look for a client that reconnects in a loop.
       - alert: RollbookDisagreement
         expr: rollbook_disagreements{job="rollbook"} > 0
         for: 10m

@@ -164,6 +164,7 @@ class RegistryComponents:
             serves_grpc=settings.serves_nacos_grpc,
             count_refusal=self.api.metrics.count_refusal,
             record_rejection=self.api.metrics.rejections.record_rejection,
+            note_overload=self.registry.note_overload,
         )
         self.certificates = (
             ServerCertificateFiles(settings.tls_certificate_file, settings.tls_key_file)
@@ -230,6 +231,11 @@ class RegistryComponents:
             "Number of open connections, by kind",
             "kind",
             lambda: {kind.value: count for kind, count in monitor.limiter.counts.items()},
+        )
+        metrics.add_gauge(
+            "rollbook_overloaded",
+            "1 if the registry is turning new connections away because it cannot serve them in time",
+            lambda: self.registry.catalog.overloads.is_overloaded(self.registry.now()),
         )
         metrics.add_gauge("rollbook_sessions", "Number of open sessions", lambda: len(self.sessions))
         if self.certificates is not None:

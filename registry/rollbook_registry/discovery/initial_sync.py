@@ -1,7 +1,8 @@
 """The initial sync, which is the period after a restart in which clients may not have registered again yet.
 
 During this period, instance lists say ``settled: false``, so subscribers keep the instances that are missing
-from them. It ends after ``--remove-after``, or when a replica has copied the data of a settled peer.
+from them. It ends after ``--remove-after``, not counting overloads, or when a replica has copied the data of
+a settled peer.
 
 If the registry started without its records, the list of a service without settings also says
 ``settings_unknown: true``, so subscribers keep their settings until someone writes or deletes them.
@@ -53,7 +54,8 @@ class InitialSync:
         self.recently_ended_pods: dict[str, None] = {}
 
     def complete_if_due(self, now: float) -> None:
-        if self.ends_by_time and now - self._started >= self._duration:
+        elapsed = self._catalog.overloads.count_available_seconds(self._started, now)
+        if self.ends_by_time and elapsed >= self._duration:
             self.complete()
 
     def complete(self) -> None:

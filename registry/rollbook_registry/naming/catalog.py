@@ -20,6 +20,7 @@ from rollbook_registry.naming.expiry import ExpiryCommands
 from rollbook_registry.naming.model.events import Event, InstanceRegistered
 from rollbook_registry.naming.model.fencing import EndedPods
 from rollbook_registry.naming.model.merge import group_key, make_instance, separate_instance_key
+from rollbook_registry.naming.model.overloads import OverloadHistory
 from rollbook_registry.naming.model.services import ServiceIndex
 from rollbook_registry.naming.quotas import QuotaChecks, Quotas
 from rollbook_registry.naming.state.durable_records import DurableRecords
@@ -77,6 +78,7 @@ class Catalog:
         self.services = ServiceIndex()
         self.groups = EntryGroups(self.services.totals)
         self.pods = EndedPods()
+        self.overloads = OverloadHistory()
         self.durable_records = DurableRecords()
         self.ended_leases = EndedLeases(has_replicas=has_replicas)
         pending_writes = PendingWrites(ordinal, events)
@@ -127,7 +129,7 @@ class Catalog:
             self.superseded,
             self.single_entries,
         )
-        self.expiry = ExpiryCommands(timings, events, entries, self.leases)
+        self.expiry = ExpiryCommands(timings, events, entries, self.leases, self.overloads)
         self.replicated_writes = ReplicatedWriteCommands(
             events,
             self.groups,

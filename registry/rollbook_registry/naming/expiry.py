@@ -20,6 +20,7 @@ from rollbook_registry.naming.model.events import (
     LeaseChanged,
     LeaseDeadline,
 )
+from rollbook_registry.naming.model.leases import LeaseKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from rollbook_registry.naming.containers.timer_wheel import TimerWheel
     from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings
     from rollbook_registry.naming.model.leases import Lease
+    from rollbook_registry.naming.model.overloads import OverloadHistory
     from rollbook_registry.naming.self_preservation import SelfPreservation
     from rollbook_registry.naming.state.entry_table import EntryTable
     from rollbook_registry.naming.state.lease_table import LeaseTable
@@ -37,8 +39,14 @@ class ExpiryCommands:
     """Catalog commands that handle missed heartbeats."""
 
     def __init__(
-        self, timings: ExpiryTimings, events: list[Event], entries: EntryTable, leases: LeaseTable
+        self,
+        timings: ExpiryTimings,
+        events: list[Event],
+        entries: EntryTable,
+        leases: LeaseTable,
+        overloads: OverloadHistory,
     ) -> None:
+        self._overloads = overloads
         self._timings = timings
         self._events = events
         self._entries = entries
@@ -62,14 +70,16 @@ class ExpiryCommands:
             if lease is None:
                 continue
             silence_factor = self._silence_factor_of(lease)
+            excused = self._count_excused_seconds(lease, now)
             deadline = lease.next_deadline(lease.entries.values(), silence_factor)
-            if deadline is not None and now < deadline:
+            if deadline is not None and now - excused < deadline:
                 # This is the common case: the lease was renewed after its timer was set.
+                deadline += excused
                 lease.protected = False
                 # An extended timeout can be revoked at any time, so keep checking at the normal interval.
                 next_check = deadline if silence_factor == 1.0 else now + self._timings.unhealthy_after
                 self._events.append(LeaseDeadline(id_, min(deadline, next_check)))
-            elif lease.has_overdue_entry(now, silence_factor):
+            elif lease.has_overdue_entry(now - excused, silence_factor):
                 overdue.append(id_)
             else:
                 self._expire_lease(lease, now, remove=False)
@@ -86,7 +96,9 @@ class ExpiryCommands:
 
     def is_lease_overdue(self, id_: LeaseId, now: float) -> bool:
         lease = self._leases.by_id.get(id_)
-        return lease is not None and lease.origin == self._leases.ordinal and lease.has_overdue_entry(now)
+        if lease is None or lease.origin != self._leases.ordinal:
+            return False
+        return lease.has_overdue_entry(now - self._count_excused_seconds(lease, now))
 
     def count_expirable_leases(self) -> int:
         own = self._leases.ordinal
@@ -103,11 +115,22 @@ class ExpiryCommands:
     def _silence_factor_of(self, lease: Lease) -> float:
         return self._http_silence_factor if lease.kind.is_http else 1.0
 
+    def _count_excused_seconds(self, lease: Lease, now: float) -> float:
+        """Return for how much of its silence a client without a connection may have been turned away."""
+        if not self._overloads or lease.holder is not None:
+            return 0.0
+        since = min(map(lease.last_heartbeat_of, lease.entries.values()), default=now)
+        if lease.kind is LeaseKind.CONNECTION:
+            # The grace period for reconnecting is added to the last heartbeat, and it must be paused too.
+            since -= self._timings.reconnection_grace
+        return self._overloads.count_overloaded_seconds(since, now)
+
     def _expire_lease(self, lease: Lease, now: float, *, remove: bool) -> None:
         rest = []
         silence_factor = self._silence_factor_of(lease)
+        excused = self._count_excused_seconds(lease, now)
         for lease_entry in list(lease.entries.values()):
-            silence = (now - lease.last_heartbeat_of(lease_entry)) / silence_factor
+            silence = (now - excused - lease.last_heartbeat_of(lease_entry)) / silence_factor
             overdue = silence >= lease_entry.remove_after
             if overdue and remove:
                 self._entries.remove_lease_entry(lease, lease_entry, EventReason.EXPIRED, now)

@@ -18,6 +18,8 @@ from rollbook.clock import StallAwareClock
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem
 from rollbook_common.program.system_resources import raise_descriptor_limit
 from rollbook_registry.transport import sockets
+from rollbook_registry.transport.admission_gate import AdmissionGate
+from rollbook_registry.transport.core.admission import MAX_WAITING
 from rollbook_registry.transport.core.connection_limits import (
     ConnectionCloseReason,
     ConnectionLimiter,
@@ -39,6 +41,11 @@ log = structlog.get_logger("rollbook.connections")
 
 MAX_HEADERS: Final = 128
 
+OVERLOADED: Final = "overloaded"
+
+MIN_WAITING: Final = 16
+"""How many connections can wait for admission even if they have to use the spare file descriptors."""
+
 MAX_UNSENT_TLS_BYTES: Final = 64 * 1024
 """Write buffer limit for TLS. It matches the plaintext limit, whereas the default is eight times larger."""
 
@@ -59,6 +66,7 @@ class ConnectionMonitor:
         serves_grpc: bool,
         count_refusal: Callable[[str], None],
         record_rejection: Callable[[Problem, str], None],
+        note_overload: Callable[[], None],
     ) -> None:
         self._metrics = metrics
         self._count_refusal = count_refusal
@@ -67,7 +75,7 @@ class ConnectionMonitor:
         self.proxies = TrustedProxies(settings.trusted_proxies)
         self.has_proxies = bool(self.proxies)  # saves a method call for each request
         grpc_connections = settings.max_nacos_connections if serves_grpc else 0
-        descriptors = raise_descriptor_limit(settings.max_connections + grpc_connections)
+        descriptors = raise_descriptor_limit(settings.max_connections + grpc_connections + MAX_WAITING)
         max_connections = min(settings.max_connections, descriptors)
         self.limiter: ConnectionLimiter[MonitoredConnection] = ConnectionLimiter(
             ConnectionLimits(
@@ -82,6 +90,17 @@ class ConnectionMonitor:
                 write_timeout=settings.write_timeout,
             ),
             self.proxies,
+        )
+        count_overloaded = metrics.connections_refused.labels(OVERLOADED).inc
+
+        def note_turned_away() -> None:
+            count_overloaded()
+            note_overload()
+
+        self.gate = AdmissionGate(
+            is_peer=lambda address: address in self.limiter.unlimited_addresses,
+            count_free_slots=lambda: max(MIN_WAITING, descriptors - len(self.limiter)),
+            on_turned_away=note_turned_away,
         )
         self.interval = min(1.0, settings.request_timeout / 4, settings.write_timeout / 4)
         # Exclude stalls of this process, so that they don't cause clients to time out.

@@ -39,6 +39,8 @@ log = structlog.get_logger("rollbook.connections")
 PROBE_PATHS: Final = frozenset({"/healthz", "/readyz", "/metrics"})
 """Paths that are served even at the connection limit, so that Kubernetes does not restart a busy registry."""
 
+_PROBE_LINES: Final = frozenset(b"GET %b HTTP/1.1" % path.encode() for path in PROBE_PATHS)
+
 MAX_BATCHED_RESPONSE: Final = 16 * 1024
 """Responses larger than this many bytes are sent immediately, so that they don't accumulate in memory."""
 
@@ -132,9 +134,14 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         if response is not None:
             self._last_response_at = self._loop.time()
             if self._head_expected:
-                self._head_expected = False
-                self.monitor.limiter.note_request_received(self)
+                self._note_request(is_probe=request.request_line in _PROBE_LINES)
         return response
+
+    def _note_request(self, *, is_probe: bool) -> None:
+        self._head_expected = False
+        self.monitor.limiter.note_request_received(self)
+        if is_probe:
+            self.monitor.gate.note_probe(self.peer)
 
     def write_response(self, transport: asyncio.Transport, response: bytes) -> None:
         if len(response) <= MAX_BATCHED_RESPONSE:
@@ -183,8 +190,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         """
         self._is_idle = False
         if self._head_expected:
-            self._head_expected = False
-            self.monitor.limiter.note_request_received(self)
+            self._note_request(is_probe=request.path in PROBE_PATHS)
         error = self.refusal_error
         if error is None and self.monitor.has_proxies and self.peer in self.monitor.proxies:
             self._is_borrowed = True

@@ -20,13 +20,14 @@ from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
 from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
-from rollbook_registry.transport.tls import HTTP_1, TlsAcceptor
+from rollbook_registry.transport.tls import HTTP_1, HTTP_2, TlsAcceptor
 
 if TYPE_CHECKING:
     import socket
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from rollbook_common.net.http_fast_path import FastPathRequest
+    from rollbook_registry.transport.admission_gate import AdmissionGate
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor, MonitoredConnection
     from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
     from rollbook_registry.transport.settings import TransportSettings
@@ -70,7 +71,13 @@ class HttpPorts:
             listeners = await open_listeners(host, port, LISTEN_BACKLOG)
         number = int(listeners[0].getsockname()[1])
         await serve_listeners(
-            listeners, make_connection, HTTP_1, self._settings, self._certificates, self._stack
+            listeners,
+            make_connection,
+            port_kind=port_kind,
+            gate=self._monitor.gate,
+            settings=self._settings,
+            certificates=self._certificates,
+            stack=self._stack,
         )
         return number
 
@@ -167,32 +174,36 @@ def _handle_forwarded_request(
 async def serve_listeners(
     listeners: Sequence[socket.socket],
     make_connection: Callable[[], MonitoredConnection],
-    protocols: tuple[str, ...],
+    *,
+    port_kind: HttpPortKind,
+    gate: AdmissionGate,
     settings: TransportSettings,
     certificates: ServerCertificateFiles | None,
     stack: contextlib.AsyncExitStack,
 ) -> None:
-    """Accept connections until ``stack`` is closed.
-
-    Args:
-        protocols: The application protocols to offer to TLS clients through ALPN.
-    """
-    if certificates is None:
+    """Accept connections until ``stack`` is closed."""
+    loop = asyncio.get_running_loop()
+    if certificates is None and port_kind is HttpPortKind.HTTP:
+        # Serving a plaintext HTTP request costs about as much as turning it away, so this port has no gate.
         for listener in listeners:
-            server = await asyncio.get_running_loop().create_server(
-                make_connection, sock=listener, backlog=LISTEN_BACKLOG
-            )
+            server = await loop.create_server(make_connection, sock=listener, backlog=LISTEN_BACKLOG)
             stack.callback(server.close)
         return
-    tls = TlsAcceptor(
+
+    async def accept_plaintext(accepted: socket.socket, _: object) -> None:
+        await loop.connect_accepted_socket(make_connection, accepted)
+
+    tls = certificates and TlsAcceptor(
         make_connection,
         certificates=certificates,
-        protocols=protocols,
+        protocols=HTTP_2 if port_kind is HttpPortKind.GRPC else HTTP_1,
         tls_required=settings.tls_required,
         handshake_timeout=2 * settings.request_timeout,
         shutdown_timeout=settings.write_timeout,
     )
-    stack.push_async_callback(SocketAcceptor(listeners, tls.accept_client).close)
+    admit = functools.partial(gate.admit_connection, port_kind)
+    acceptor = SocketAcceptor(listeners, tls.accept_client if tls else accept_plaintext, admit)
+    stack.push_async_callback(acceptor.close)
 
 
 @contextlib.contextmanager

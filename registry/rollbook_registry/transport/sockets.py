@@ -1,13 +1,15 @@
 """Low-level socket handling: listening, accepting, TLS detection, and TCP keepalive.
 
-asyncio must be told whether a server uses TLS before it accepts a connection. To serve TLS and plaintext on
-the same port, this module accepts connections itself and peeks at their first byte.
+asyncio must be told whether a server uses TLS before it accepts a connection, and it starts every connection
+immediately. This module accepts connections itself, so that they can wait for admission, and so that their
+first byte can decide between TLS and plaintext.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import socket
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,8 +23,8 @@ log = structlog.get_logger("rollbook.connections")
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of a TLS connection (RFC 8446, section 5.1). No HTTP/1 or HTTP/2 request starts with it."""
 
-MAX_ACCEPTS_PER_EVENT: Final = 64
-"""Batch size. Keeps a burst of new connections from starving the event loop."""
+MAX_ACCEPTS_PER_EVENT: Final = 512
+"""The batch is large because time in the listen backlog is hidden from the admission queue."""
 
 ACCEPT_RETRY_DELAY: Final = 1.0
 """Seconds to wait before accepting again after an error, such as running out of file descriptors."""
@@ -75,13 +77,19 @@ async def detect_tls(accepted: socket.socket) -> bool:
 
 
 class SocketAcceptor:
-    """Accepts connections and passes each to a coroutine, which takes ownership of the socket."""
+    """Accepts connections and passes each admitted one to a coroutine, which takes ownership of the socket.
+
+    Args:
+        admit: Receives a socket, its peer's address, and a function to call if the connection is admitted.
+    """
 
     def __init__(
         self,
         listeners: Sequence[socket.socket],
         handle_client: Callable[[socket.socket, tuple[Any, ...]], Coroutine[Any, Any, None]],
+        admit: Callable[[socket.socket, str, Callable[[], None]], None],
     ) -> None:
+        self._admit = admit
         self._listeners = listeners
         self._handle_client = handle_client
         self._loop = asyncio.get_running_loop()
@@ -115,10 +123,16 @@ class SocketAcceptor:
                 self._loop.remove_reader(listener)
                 self._loop.call_later(ACCEPT_RETRY_DELAY, self._resume_accepting, listener)
                 return
-            accepted.setblocking(False)  # noqa: FBT003  # the argument is positional-only
-            task = self._loop.create_task(self._run_client_handler(accepted, address))
-            self._handshakes.add(task)
-            task.add_done_callback(self._handshakes.discard)
+            self._admit(accepted, str(address[0]), functools.partial(self._start_client, accepted, address))
+
+    def _start_client(self, accepted: socket.socket, address: tuple[Any, ...]) -> None:
+        if self._closed:
+            accepted.close()
+            return
+        accepted.setblocking(False)  # noqa: FBT003  # the argument is positional-only
+        task = self._loop.create_task(self._run_client_handler(accepted, address))
+        self._handshakes.add(task)
+        task.add_done_callback(self._handshakes.discard)
 
     async def _run_client_handler(self, accepted: socket.socket, address: tuple[Any, ...]) -> None:
         try:

@@ -232,7 +232,10 @@ class Bootstrap:
 
     def _try_to_become_ready(self, now: float) -> None:
         """Become ready once clients have had time to reconnect, or sooner by copying a ready peer."""
-        if now - self._ready_since >= self._config.reconnect_time:
+        if (
+            self._catalog.overloads.count_available_seconds(self._ready_since, now)
+            >= self._config.reconnect_time
+        ):
             self._change_rank(ReplicaRank.READY, ReadinessReason.SETTLED, now)
             return
         for peer in self._get_linked_peers(now):

@@ -154,13 +154,15 @@ class OrphanedLeases:
         """Hide orphans whose time has run out. Operator leases are taken over instead of being hidden.
 
         The timer restarts when a quorum is regained, because a replica that was isolated needs time to hear
-        from all its peers before it gives up on their leases.
+        from all its peers before it gives up on their leases. It is paused while this replica is overloaded,
+        because the lost replica's clients may be among those that it turns away.
         """
         after, since = self._config.orphan_ttl, self._majority_since or 0.0
+        count_seconds = self._catalog.overloads.count_available_seconds
         due = [
             s
             for s in self._anti_entropy.streams.values()
-            if s.orphaned_at is not None and now - max(since, s.orphaned_at) >= after
+            if s.orphaned_at is not None and count_seconds(max(since, s.orphaned_at), now) >= after
         ]
         if not due:
             return

@@ -1,7 +1,7 @@
 """Listens for gRPC clients, and closes their connections at shutdown.
 
-The protocol libraries use 5 MiB of memory, and many registries never see a gRPC client. They are therefore
-imported only when the first client connects. That client waits in the listen backlog until they are loaded.
+The protocol libraries use several MiB of memory, and many registries never see a gRPC client. They are
+therefore imported only when the first client connects, which waits in the listen backlog in the meantime.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ import structlog
 
 from rollbook_common.program.waiting import wait_for_event
 from rollbook_registry.runtime.essential_tasks import start_essential_task, stop_task
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
 from rollbook_registry.transport.http_ports import LISTEN_BACKLOG, serve_listeners
 from rollbook_registry.transport.sockets import ACCEPT_RETRY_DELAY, open_listeners, wait_until_readable
-from rollbook_registry.transport.tls import HTTP_2
 
 if TYPE_CHECKING:
     import socket
@@ -89,7 +89,15 @@ class GrpcPort:
     ) -> None:
         await wait_until_readable(listeners)
         make_connection = await self.load_connection_factory()
-        await serve_listeners(listeners, make_connection, HTTP_2, self._settings, certificates, self._stack)
+        await serve_listeners(
+            listeners,
+            make_connection,
+            port_kind=HttpPortKind.GRPC,
+            gate=self._monitor.gate,
+            settings=self._settings,
+            certificates=certificates,
+            stack=self._stack,
+        )
 
     async def load_connection_factory(self) -> Callable[[], GrpcServerConnection]:
         if self._make_connection is None:

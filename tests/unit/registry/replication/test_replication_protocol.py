@@ -417,6 +417,21 @@ def test_a_quorum_hides_orphans_after_60_seconds(cluster):
 
 
 @pytest.mark.slow
+def test_an_overloaded_replica_keeps_the_orphans_whose_clients_it_turns_away(cluster):
+    cluster.replicas[0].register("a", an_entry())
+    cluster.deliver()
+    cluster.kill(0)
+    cluster.run(10.0)
+    for _ in range(20):
+        cluster.replicas[1].catalog.overloads.record_rejection(cluster.now)
+        cluster.run(5.0)
+    cluster.run(50.0)
+    assert 8080 in cluster.replicas[1].instances
+    cluster.run(5.0)
+    assert cluster.replicas[1].instances == {}
+
+
+@pytest.mark.slow
 def test_entries_of_operators_survive_a_lost_replica(cluster):
     """A node failure can take down the operator and its replica together."""
     cluster.replicas[0].register("a", an_entry(1))
@@ -668,6 +683,17 @@ def test_bootstrap_proceeds_as_soon_as_all_replicas_are_connected(net):
 def test_a_single_replica_is_provisional_until_clients_could_reconnect(net):
     alone = net.start(0, members=[0])
     assert alone.distro.readiness(net.now) == (True, ReadinessReason.ALONE)
+    net.run(20.0)
+    assert alone.distro.rank is ReplicaRank.PROVISIONAL
+    net.run(20.0)
+    assert alone.distro.rank is ReplicaRank.READY
+
+
+def test_a_replica_stays_provisional_while_it_turns_clients_away(net):
+    alone = net.start(0, members=[0])
+    for _ in range(8):
+        alone.catalog.overloads.record_rejection(net.now)
+        net.run(5.0)
     net.run(20.0)
     assert alone.distro.rank is ReplicaRank.PROVISIONAL
     net.run(20.0)

@@ -1,0 +1,83 @@
+"""Runs the admission queue (see `core.admission`) on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rollbook.model.identifiers import unmap_ipv4
+from rollbook_registry.transport.core.admission import AdmissionQueue
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable
+
+MAX_PROBE_ADDRESSES: Final = 16
+
+
+class _Waiting(NamedTuple):
+    accepted: socket.socket
+    start: Callable[[], None]
+
+
+class AdmissionGate:
+    """Starts each new connection when its turn has come, or closes it without reading anything.
+
+    Other replicas and health probes never wait. Before the TLS handshake, a probe can be recognized only by
+    its address. The kubelet's address is known in time, because no client is routed to a pod until it has
+    passed a probe.
+
+    Args:
+        is_peer: Returns whether an address belongs to another replica.
+        count_free_slots: See `AdmissionQueue`.
+        on_turned_away: Called for each connection that is closed because the registry is overloaded.
+    """
+
+    def __init__(
+        self,
+        *,
+        is_peer: Callable[[str], bool],
+        count_free_slots: Callable[[], int],
+        on_turned_away: Callable[[], None],
+    ) -> None:
+        self._is_peer = is_peer
+        self._on_turned_away = on_turned_away
+        self._queue: AdmissionQueue[_Waiting] = AdmissionQueue(count_free_slots)
+        self._probe_addresses: dict[str, None] = {}  # The latest one is last.
+
+    def note_probe(self, address: str) -> None:
+        self._probe_addresses.pop(address, None)
+        self._probe_addresses[address] = None
+        if len(self._probe_addresses) > MAX_PROBE_ADDRESSES:
+            del self._probe_addresses[next(iter(self._probe_addresses))]
+
+    def admit_connection(
+        self, port_kind: HttpPortKind, accepted: socket.socket, address: str, start: Callable[[], None]
+    ) -> None:
+        """Take ownership of a socket, and pass it on by calling ``start`` unless it is turned away."""
+        if self._has_priority(address, port_kind):
+            start()
+        elif not self._queue.add_connection(_Waiting(accepted, start), port_kind, time.monotonic()):
+            self._turn_away(accepted)
+        elif len(self._queue) == 1:
+            asyncio.get_running_loop().call_soon(self._take_turn)
+
+    def _has_priority(self, address: str, port_kind: HttpPortKind) -> bool:
+        if port_kind is HttpPortKind.HTTP:
+            return address in self._probe_addresses
+        return port_kind is HttpPortKind.SESSION and self._is_peer(unmap_ipv4(address))
+
+    def _take_turn(self) -> None:
+        turn = self._queue.take_turn(time.monotonic())
+        if self._queue:
+            asyncio.get_running_loop().call_soon(self._take_turn)
+        for waiting in turn.turned_away:
+            self._turn_away(waiting.accepted)
+        for waiting in turn.admitted:
+            waiting.start()
+
+    def _turn_away(self, accepted: socket.socket) -> None:
+        accepted.close()
+        self._on_turned_away()

@@ -1,0 +1,82 @@
+"""Decides when new connections are admitted, so that useful work does not fall as more clients arrive.
+
+After a restart, all clients connect at once. If the registry started every handshake immediately, it would
+finish none of them before the clients gave up and tried again, and it would never recover.
+
+New connections therefore wait in a queue, where they cost almost nothing. Each port admits a few of them per
+event loop iteration. Established connections are served in every iteration, so the more work they cause, the
+longer an iteration takes and the fewer connections are admitted per second. This adapts to any CPU and any
+workload without a setting. A connection that has waited too long is turned away, and its client retries.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+
+from rollbook_registry.transport.core.connection_limits import HttpPortKind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+ADMITTED_PER_TURN: Final = 2
+
+MAX_WAIT: Final = 1.5
+"""Seconds that a connection can wait. This leaves half of a Nacos client's timeout for its handshakes."""
+
+MAX_LAG: Final = 0.2
+"""Nothing is admitted after an iteration that took longer than this many seconds.
+
+A new client needs about six iterations to connect, so it would time out anyway.
+"""
+
+MAX_WAITING: Final = 4096
+
+T = TypeVar("T")
+
+
+class Turn(NamedTuple, Generic[T]):
+    admitted: list[T]
+    turned_away: list[T]
+
+
+class AdmissionQueue(Generic[T]):
+    """The connections that are waiting on each port, in order of arrival.
+
+    Args:
+        count_free_slots: Returns how many connections can wait without exhausting the file descriptors.
+    """
+
+    def __init__(self, count_free_slots: Callable[[], int]) -> None:
+        self._count_free_slots = count_free_slots
+        self._queues: dict[HttpPortKind, deque[tuple[float, T]]] = {kind: deque() for kind in HttpPortKind}
+        self._length = 0
+        self._iteration_started_at = 0.0
+
+    def __len__(self) -> int:
+        return self._length
+
+    def add_connection(self, connection: T, port_kind: HttpPortKind, now: float) -> bool:
+        """Queue a connection, or return false if it must be turned away because the queue is full."""
+        queue = self._queues[port_kind]
+        # Each port has a few slots of its own, so that a flood on one port cannot block the others.
+        if len(queue) >= ADMITTED_PER_TURN and self._length >= min(MAX_WAITING, self._count_free_slots()):
+            return False
+        if not self._length:
+            self._iteration_started_at = now
+        queue.append((now, connection))
+        self._length += 1
+        return True
+
+    def take_turn(self, now: float) -> Turn[T]:
+        """Remove the connections that have to leave the queue. Call this once per event loop iteration."""
+        has_capacity = now - self._iteration_started_at <= MAX_LAG
+        self._iteration_started_at = now
+        turn: Turn[T] = Turn([], [])
+        for queue in self._queues.values():
+            while queue and now - queue[0][0] > MAX_WAIT:
+                turn.turned_away.append(queue.popleft()[1])
+            if has_capacity:
+                turn.admitted.extend(queue.popleft()[1] for _ in range(min(ADMITTED_PER_TURN, len(queue))))
+        self._length -= len(turn.admitted) + len(turn.turned_away)
+        return turn
