@@ -136,7 +136,7 @@ FROM base AS operator
 LABEL org.opencontainers.image.title="rollbook-operator" \
       org.opencontainers.image.description="Rollbook operator and admission webhook"
 COPY --from=operator-build /opt/rollbook /opt/rollbook
-# Skip the modules that need h2 or protobuf, which this image does not include.
+# Skip the modules that need hpack or protobuf, which this image does not include.
 RUN PYTHONDONTWRITEBYTECODE='' python -c "import importlib, pkgutil; \
 [importlib.import_module(m.name) for p in ('rollbook', 'rollbook_common', 'rollbook_cli', 'rollbook_operator') \
 for m in pkgutil.walk_packages(importlib.import_module(p).__path__, p + '.') if not m.name.endswith('__main__') \

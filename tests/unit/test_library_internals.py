@@ -1,4 +1,4 @@
-"""Tests that undocumented aiohttp, h2, and kopf APIs are used in only one module per library."""
+"""Tests that undocumented aiohttp and kopf APIs are used in only one module per library."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ SOURCES = {
 
 INTERNALS = {
     "aiohttp": "rollbook_common.net.aiohttp_internals",
-    "h2": "rollbook_common.grpc.http2",
     "kopf": "rollbook_operator.kopf_runtime.internals",
 }
 
@@ -28,10 +27,6 @@ UNDOCUMENTED = {
     "aiohttp": (
         r"(?:from|import) aiohttp\.(?!web\b)\w+|\b(?:aiohttp|web)\._\w+|\bEMPTY_PAYLOAD\b"
         r"|\bweb\.RequestHandler\b|\b(?:request|http)\.(?:_\w+|(?:message|protocol|task|writer)\b)"
-    ),
-    "h2": (
-        r"(?:from|import) (?:h2\.(?!errors|events|exceptions)\w+|hpack|hyperframe)"
-        r"|\b_http2\.(?:_\w+|streams|\w+coder|\w+_buffer|state_machine)\b"
     ),
     "kopf": r"\bkopf\._\w+|from kopf import _\w+",
 }

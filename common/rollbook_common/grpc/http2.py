@@ -1,120 +1,380 @@
-"""HTTP/2, based on the h2 library, with fast paths for the most common frames.
+"""The parts of HTTP/2 (RFC 9113) that gRPC needs, without I/O.
 
-This module contains every use of an undocumented h2 API. Review it before changing the supported h2 version.
+Server push and priorities are omitted. Headers are not validated either, because they are never forwarded.
+Any violation of the protocol closes the whole connection, which the RFC allows in place of a stream error.
+The tests compare this module with the h2 library.
 """
 
 from __future__ import annotations
 
+import enum
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final, Generic, TypeVar
 
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.events import ConnectionTerminated
-from h2.settings import SettingCodes
-from h2.stream import StreamInputs
+from rollbook_common.grpc.header_compression import (
+    DISABLE_TABLE,
+    MAX_HEADER_BYTES,
+    MAX_TABLE_BYTES,
+    HeaderDecoder,
+    InvalidHeadersError,
+)
 
 if TYPE_CHECKING:
-    from h2.events import Event
-    from hyperframe.frame import Frame, GoAwayFrame
+    from rollbook_common.grpc.header_compression import Header
 
-MAX_HEADER_BYTES: Final = 16 * 1024
+MAX_STREAMS: Final = 1000
+"""Maximum number of concurrent streams that a client can open."""
+
+MAX_CONTROL_FRAMES: Final = 5000
+"""Maximum number of consecutive frames that do not complete a message in either direction.
+
+A legitimate client sends up to 2,600 such frames while it receives a 10 MiB message.
+"""
 
 DEFAULT_WINDOW: Final = 65_535
-"""The initial HTTP/2 flow control window for streams and connections, in bytes."""
+"""The initial flow control window for streams and connections, in bytes."""
 
-_FRAME_HEAD: Final = struct.Struct(">HBBBI")  # length (in two fields), type, flags, stream ID
-FRAME_HEAD_SIZE: Final = _FRAME_HEAD.size
-_DATA: Final = 0
-_HEADERS: Final = 1
-_END_STREAM: Final = 1
-_END_HEADERS: Final = 4
-_WINDOW_UPDATE: Final = 8
+MAX_FRAME_BYTES: Final = 16_384
+"""The largest payload of a frame in either direction. Every peer must accept this size."""
+
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
+_CONNECTION_WINDOW: Final = 1024 * 1024
+_MAX_31_BITS: Final = 2**31 - 1
+
+_FRAME_HEAD: Final = struct.Struct(">IBI")  # the length and the type in one field, flags, and stream ID
+_HEAD_SIZE: Final = _FRAME_HEAD.size
+_SETTING: Final = struct.Struct(">HI")
+
+# Frame types, flags, and settings are plain integers, because enum lookups are slow in Python 3.11.
+_DATA, _HEADERS, _PRIORITY, _RST_STREAM, _SETTINGS, _PUSH_PROMISE, _PING, _GOAWAY = range(8)
+_WINDOW_UPDATE, _CONTINUATION = 8, 9
+_END_STREAM, _ACK, _END_HEADERS, _PADDED, _HAS_PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
+_TABLE_SIZE, _ENABLE_PUSH, _MAX_CONCURRENT, _INITIAL_WINDOW, _MAX_FRAME_SIZE, _MAX_HEADER_LIST = range(1, 7)
+
+_PRIORITY_BYTES: Final = 5
+_PAYLOAD_SIZES: Final = {_PRIORITY: _PRIORITY_BYTES, _RST_STREAM: 4, _PING: 8, _WINDOW_UPDATE: 4}
 
 
-class Http2Connection(H2Connection):
-    """The HTTP/2 state of one connection.
+class ErrorCode(enum.IntEnum):
+    NO_ERROR = 0
+    PROTOCOL_ERROR = 1
+    FLOW_CONTROL_ERROR = 3
+    STREAM_CLOSED = 5
+    FRAME_SIZE_ERROR = 6
+    REFUSED_STREAM = 7
+    CANCEL = 8
+    COMPRESSION_ERROR = 9
+    ENHANCE_YOUR_CALM = 11
 
-    Args:
-        max_streams: The maximum number of concurrent streams.
-        window: The connection's receive window in bytes.
+
+class Http2Error(Exception):
+    def __init__(self, message: str, code: ErrorCode = ErrorCode.PROTOCOL_ERROR) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Http2Stream:
+    """The flow control state of a stream.
+
+    Attributes:
+        send_credit: The peer's window updates minus the bytes sent. Adding the peer's initial window gives
+            the stream's window, so a change of that setting does not have to visit every stream.
+        receive_window: How many more bytes the peer can send.
+        is_paused: Whether ``receive_window`` is left to run out, which makes the peer wait.
+        peer_ended: Whether the peer has finished sending.
     """
 
-    # h2 keeps 100 bytes for each closed stream, which adds up on connections that last for months.
-    MAX_CLOSED_STREAMS = 64
-    DEFAULT_MAX_HEADER_LIST_SIZE = MAX_HEADER_BYTES
+    __slots__ = ("is_paused", "peer_ended", "receive_window", "send_credit", "stream_id")
 
-    def __init__(self, *, max_streams: int, window: int, client_side: bool = False) -> None:
-        super().__init__(
-            H2Configuration(
-                client_side=client_side,
-                header_encoding=None,
-                validate_outbound_headers=False,
-                normalize_outbound_headers=False,
-            )
-        )
-        settings = self.local_settings
-        # The Nacos module for nginx disconnects if it receives a setting that it does not know.
-        del settings[SettingCodes.ENABLE_CONNECT_PROTOCOL]
-        settings[SettingCodes.MAX_CONCURRENT_STREAMS] = max_streams
-        settings.acknowledge()
-        self.initiate_connection()
-        self.increment_flow_control_window(window - DEFAULT_WINDOW)
+    def __init__(self, stream_id: int) -> None:
+        self.stream_id = stream_id
+        self.send_credit = 0
+        self.receive_window = DEFAULT_WINDOW
+        self.is_paused = False
+        self.peer_ended = False
 
-    def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
-        """Let in-flight calls continue after the peer sends GOAWAY. By default, h2 would end them."""
-        event = ConnectionTerminated()
-        event.error_code = frame.error_code
-        return [], [event]
+
+StreamT = TypeVar("StreamT", bound=Http2Stream)
+
+
+class Http2Connection(Generic[StreamT]):
+    """Parses and builds the frames of one connection, and enforces its limits and flow control.
+
+    A subclass implements the ``_on_*`` methods, and removes a stream from ``streams`` when it is done with
+    it. Closed streams take no memory, because stream IDs only increase: an unknown ID below the latest one
+    must belong to a closed stream, and its frames are ignored.
+
+    Attributes:
+        streams: The open streams, by ID.
+        is_leaving: Whether the peer has sent GOAWAY. Its open streams can still finish.
+        is_closed: Whether the connection can no longer send or receive.
+    """
+
+    _is_client: ClassVar[bool] = False
+
+    def __init__(self) -> None:
+        self.streams: dict[int, StreamT] = {}
+        self.is_leaving = False
+        self.is_closed = False
+        self._missing_preface = b"" if self._is_client else PREFACE
+        self._unparsed = b""
+        self._decoder = HeaderDecoder()
+        self._unfinished_headers: tuple[int, int, bytearray] | None = None  # stream ID, flags, and block
+        self._latest_stream_id = 0
+        self._control_frames = 0
+        self._unacknowledged_bytes = 0
+        self._send_window = DEFAULT_WINDOW
+        self._windows_changed = False
+        self._first_peer_settings: bytes | None = None
+        self._peer_initial_window = DEFAULT_WINDOW
+        self._peer_max_streams = _MAX_31_BITS
+        self._header_prefix = b""
+        self._output = bytearray(PREFACE if self._is_client else b"")
+        # Send only standard settings, because the Nacos module for nginx disconnects on any other.
+        settings = {
+            _ENABLE_PUSH: 0,
+            _MAX_CONCURRENT: MAX_STREAMS,
+            _INITIAL_WINDOW: DEFAULT_WINDOW,
+            _MAX_FRAME_SIZE: MAX_FRAME_BYTES,
+            _MAX_HEADER_LIST: MAX_HEADER_BYTES,
+        }
+        self._write_frame(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*pair) for pair in settings.items()))
+        self._write_frame(_WINDOW_UPDATE, 0, 0, (_CONNECTION_WINDOW - DEFAULT_WINDOW).to_bytes(4))
 
     def has_remote_setting(self, code: int) -> bool:
-        return code in self.remote_settings
+        """Return whether the peer's first SETTINGS frame contained this setting."""
+        return code in dict(_SETTING.iter_unpack(self._first_peer_settings or b""))
 
-    def release_memory(self) -> None:
-        """Break h2's reference cycles instead of waiting for a garbage collection. The state is lost."""
-        vars(self).clear()
+    def _on_new_stream(self, stream_id: int, headers: list[Header]) -> None:
+        """Add the client's new stream to ``streams``."""
+        raise NotImplementedError
 
-    # The following methods bypass h2 for the most common frames: pushes, their acknowledgments, and the
-    # headers of successful calls. h2 takes up to ten times as long to process them.
+    def _on_headers(self, stream: StreamT, headers: list[Header]) -> None:
+        """Handle the headers of a response, or trailers."""
 
-    def encode_headers(self, stream_id: int, headers: bytes, *, end_stream: bool) -> bytes:
-        # If the client has resized its HPACK table, the next header block must start with a size update.
-        headers = self.encoder.encode(()) + headers
-        state = self.streams[stream_id].state_machine
-        state.process_input(StreamInputs.SEND_HEADERS)
-        if end_stream:
-            state.process_input(StreamInputs.SEND_END_STREAM)
-        flags = _END_HEADERS | (_END_STREAM if end_stream else 0)
-        return _FRAME_HEAD.pack(0, len(headers), _HEADERS, flags, stream_id) + headers
+    def _on_data(self, stream: StreamT, data: bytes) -> None:
+        raise NotImplementedError
 
-    def find_window(self, stream_id: int) -> int:
+    def _on_end(self, stream: StreamT) -> None:
+        raise NotImplementedError
+
+    def _on_reset(self, stream: StreamT) -> None:
+        raise NotImplementedError
+
+    # --- receiving --------------------------------------------------------------------------------------
+
+    def _receive_frames(self, data: bytes) -> None:
+        """Handle all complete frames, and keep the rest. Raises `Http2Error` for invalid input."""
+        if self._missing_preface:
+            data = self._skip_preface(data)
+        if self._unparsed:
+            data = self._unparsed + data
+        start, available = 0, len(data)
+        while available - start >= _HEAD_SIZE:
+            length_and_type, flags, stream_id = _FRAME_HEAD.unpack_from(data, start)
+            length, kind = length_and_type >> 8, length_and_type & 0xFF
+            if length > MAX_FRAME_BYTES:
+                raise Http2Error("a frame is too large", ErrorCode.FRAME_SIZE_ERROR)
+            end = start + _HEAD_SIZE + length
+            if end > available:
+                break
+            payload, start = data[start + _HEAD_SIZE : end], end
+            stream_id &= _MAX_31_BITS
+            self._control_frames += 1
+            if self._control_frames > MAX_CONTROL_FRAMES:
+                raise Http2Error("too many frames without a message", ErrorCode.ENHANCE_YOUR_CALM)
+            if self._unfinished_headers is not None:
+                self._continue_headers(self._unfinished_headers, kind, flags, stream_id, payload)
+            elif kind == _DATA:
+                self._receive_data(flags, stream_id, payload)
+            elif kind == _HEADERS:
+                self._start_headers(flags, stream_id, payload)
+            else:
+                self._receive_control_frame(kind, flags, stream_id, payload)
+        self._unparsed = data[start:]
+
+    def _skip_preface(self, data: bytes) -> bytes:
+        expected = self._missing_preface
+        if not expected.startswith(data[: len(expected)]):
+            raise Http2Error("the client did not send the HTTP/2 preface")
+        self._missing_preface = expected[len(data) :]
+        return data[len(expected) :]
+
+    def _find_stream(self, stream_id: int) -> StreamT | None:
+        """Return an open stream, or ``None`` for a closed one. Only clients open streams, with odd IDs."""
+        stream = self.streams.get(stream_id)
+        if stream is None and (stream_id > self._latest_stream_id or not stream_id & 1):
+            raise Http2Error("a frame refers to a stream that has not been opened")
+        return stream
+
+    def _receive_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        stream = self._find_stream(stream_id)
+        # The connection's window is always replenished, so that a paused stream cannot block the others.
+        self._unacknowledged_bytes += len(payload)
+        if self._unacknowledged_bytes >= _CONNECTION_WINDOW // 4:
+            self._write_frame(_WINDOW_UPDATE, 0, 0, self._unacknowledged_bytes.to_bytes(4))
+            self._unacknowledged_bytes = 0
+        if stream is None:
+            return
+        if stream.peer_ended:
+            raise Http2Error("data followed the end of a stream", ErrorCode.STREAM_CLOSED)
+        stream.receive_window -= len(payload)
+        if stream.receive_window < 0:
+            raise Http2Error("the flow control window was exceeded", ErrorCode.FLOW_CONTROL_ERROR)
+        stream.peer_ended = bool(flags & _END_STREAM)
+        if stream.receive_window <= DEFAULT_WINDOW // 2:
+            self.replenish_window(stream)
+        self._on_data(stream, _remove_padding(payload) if flags & _PADDED else payload)
+        if stream.peer_ended and stream_id in self.streams:
+            self._on_end(stream)
+
+    def _start_headers(self, flags: int, stream_id: int, block: bytes) -> None:
+        if flags & _PADDED:
+            block = _remove_padding(block)
+        if flags & _HAS_PRIORITY:
+            if len(block) < _PRIORITY_BYTES:
+                raise Http2Error("a HEADERS frame is truncated", ErrorCode.FRAME_SIZE_ERROR)
+            block = block[_PRIORITY_BYTES:]
+        if flags & _END_HEADERS:
+            self._receive_headers(flags, stream_id, block)
+        else:
+            self._unfinished_headers = stream_id, flags, bytearray(block)
+
+    def _continue_headers(
+        self, unfinished: tuple[int, int, bytearray], kind: int, flags: int, stream_id: int, payload: bytes
+    ) -> None:
+        expected_id, first_flags, block = unfinished
+        if kind != _CONTINUATION or stream_id != expected_id:
+            raise Http2Error("another frame interrupted a header block")
+        block += payload
+        if len(block) > MAX_HEADER_BYTES:
+            raise Http2Error("a header block is too large", ErrorCode.ENHANCE_YOUR_CALM)
+        if flags & _END_HEADERS:
+            self._unfinished_headers = None
+            self._receive_headers(first_flags, stream_id, bytes(block))
+
+    def _receive_headers(self, flags: int, stream_id: int, block: bytes) -> None:
+        try:
+            # Decode even the headers that will be ignored, because they can change the compression table.
+            headers = self._decoder.decode_headers(block)
+        except InvalidHeadersError as error:
+            raise Http2Error(str(error), ErrorCode.COMPRESSION_ERROR) from None
+        if stream_id > self._latest_stream_id and stream_id & 1 and not self._is_client:
+            self._latest_stream_id = stream_id
+            if len(self.streams) >= MAX_STREAMS:
+                self._write_reset(stream_id, ErrorCode.REFUSED_STREAM)
+                return
+            self._on_new_stream(stream_id, headers)
+        elif (stream := self._find_stream(stream_id)) is not None:
+            if stream.peer_ended:
+                raise Http2Error("headers followed the end of a stream", ErrorCode.STREAM_CLOSED)
+            self._on_headers(stream, headers)
+        if flags & _END_STREAM and (stream := self.streams.get(stream_id)) is not None:
+            stream.peer_ended = True
+            self._on_end(stream)
+
+    def _receive_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if len(payload) != _PAYLOAD_SIZES.get(kind, len(payload)):
+            raise Http2Error("a control frame has the wrong size", ErrorCode.FRAME_SIZE_ERROR)
+        if kind in (_PUSH_PROMISE, _CONTINUATION) or (stream_id and kind in (_SETTINGS, _PING, _GOAWAY)):
+            raise Http2Error("a frame is not allowed here")
+        if kind == _PING and not flags & _ACK:
+            self._write_frame(_PING, _ACK, 0, payload)
+        elif kind == _WINDOW_UPDATE:
+            self._enlarge_send_window(stream_id, int.from_bytes(payload) & _MAX_31_BITS)
+        elif kind == _RST_STREAM:
+            if (stream := self._find_stream(stream_id)) is not None:
+                self._on_reset(stream)
+        elif kind == _SETTINGS and not flags & _ACK:
+            self._apply_settings(payload)
+        elif kind == _GOAWAY:
+            self.is_leaving = True
+
+    def _enlarge_send_window(self, stream_id: int, increment: int) -> None:
+        if not increment:
+            raise Http2Error("a window update must not be zero")
+        window = 0
+        if not stream_id:
+            self._send_window += increment
+            window = self._send_window
+        elif (stream := self._find_stream(stream_id)) is not None:
+            stream.send_credit += increment
+            window = stream.send_credit + self._peer_initial_window
+        if window > _MAX_31_BITS:
+            raise Http2Error("a flow control window is too large", ErrorCode.FLOW_CONTROL_ERROR)
+        self._windows_changed = True
+
+    def _apply_settings(self, payload: bytes) -> None:
+        if len(payload) % _SETTING.size:
+            raise Http2Error("a SETTINGS frame is truncated", ErrorCode.FRAME_SIZE_ERROR)
+        if self._first_peer_settings is None:
+            self._first_peer_settings = payload
+        settings = dict(_SETTING.iter_unpack(payload))
+        self._peer_max_streams = settings.get(_MAX_CONCURRENT, self._peer_max_streams)
+        self._peer_initial_window = settings.get(_INITIAL_WINDOW, self._peer_initial_window)
+        if self._peer_initial_window > _MAX_31_BITS:
+            raise Http2Error("the initial window is too large", ErrorCode.FLOW_CONTROL_ERROR)
+        if settings.get(_TABLE_SIZE, MAX_TABLE_BYTES) < MAX_TABLE_BYTES:
+            # This side never uses the table, but the next header block must still confirm a smaller size.
+            self._header_prefix = DISABLE_TABLE
+        self._windows_changed = True
+        self._write_frame(_SETTINGS, _ACK, 0, b"")
+
+    # --- sending ----------------------------------------------------------------------------------------
+
+    def take_output(self) -> bytes:
+        output = bytes(self._output)
+        self._output.clear()
+        return output
+
+    def replenish_window(self, stream: Http2Stream) -> None:
+        increment = DEFAULT_WINDOW - stream.receive_window
+        if increment and not (stream.is_paused or stream.peer_ended):
+            stream.receive_window = DEFAULT_WINDOW
+            self._write_frame(_WINDOW_UPDATE, 0, stream.stream_id, increment.to_bytes(4))
+
+    def _allocate_stream_id(self) -> int:
+        """Return the ID for a client's next stream. Raises `Http2Error` if no stream is available."""
+        stream_id = (self._latest_stream_id + 1) | 1
+        if stream_id > _MAX_31_BITS or len(self.streams) >= self._peer_max_streams:
+            raise Http2Error("the connection has no more streams available")
+        self._latest_stream_id = stream_id
+        return stream_id
+
+    def _find_send_window(self, stream: Http2Stream) -> int:
         """Return the largest payload that can currently be sent on a stream in one frame."""
-        return min(
-            self.outbound_flow_control_window,
-            self.streams[stream_id].outbound_flow_control_window,
-            self.max_outbound_frame_size,
-        )
+        return min(self._send_window, stream.send_credit + self._peer_initial_window, MAX_FRAME_BYTES)
 
-    def encode_data(self, stream_id: int, data: bytes | memoryview) -> bytes:
-        size = len(data)
-        self.outbound_flow_control_window -= size
-        self.streams[stream_id].outbound_flow_control_window -= size
-        return b"".join((_FRAME_HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, stream_id), data))
+    def _write_frame(self, kind: int, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
+        output = self._output
+        output += _FRAME_HEAD.pack(len(payload) << 8 | kind, flags, stream_id)
+        output += payload
 
-    def decode_data(self, received: bytes) -> int:
-        """Return the stream ID if ``received`` is exactly one DATA frame without flags, or 0 otherwise."""
-        size = len(received) - FRAME_HEAD_SIZE
-        if not 0 <= size <= self.max_inbound_frame_size:
-            return 0
-        high, low, kind, flags, stream_id = _FRAME_HEAD.unpack_from(received)
-        if kind != _DATA or flags or (high << 8 | low) != size:
-            return 0
-        buffer = self.incoming_buffer
-        # If h2 has buffered input, these bytes continue another frame or interrupt a header block.
-        is_frame = not buffer._data and not buffer._headers_buffer  # noqa: SLF001
-        return stream_id if is_frame else 0
+    def _write_headers(self, stream: Http2Stream, block: bytes, *, end_stream: bool) -> None:
+        """Send a header block, which must fit into one frame."""
+        if self._header_prefix:
+            block, self._header_prefix = self._header_prefix + block, b""
+        self._write_frame(_HEADERS, _END_HEADERS | end_stream, stream.stream_id, block)
+
+    def _write_data(self, stream: Http2Stream, data: bytes | memoryview, *, end_stream: bool = False) -> None:
+        """Send data, which must fit into `_find_send_window`."""
+        self._send_window -= len(data)
+        stream.send_credit -= len(data)
+        self._write_frame(_DATA, end_stream, stream.stream_id, data)
+
+    def _write_reset(self, stream_id: int, code: ErrorCode) -> None:
+        self._write_frame(_RST_STREAM, 0, stream_id, code.to_bytes(4))
+
+    def _write_ping(self) -> None:
+        self._write_frame(_PING, 0, 0, bytes(8))
+
+    def _write_goaway(self, code: ErrorCode) -> None:
+        last_received = 0 if self._is_client else self._latest_stream_id
+        self._write_frame(_GOAWAY, 0, 0, last_received.to_bytes(4) + code.to_bytes(4))
 
 
-def encode_window_update(stream_id: int, size: int) -> bytes:
-    """Encode a WINDOW_UPDATE frame for a stream, or for the connection if ``stream_id`` is 0."""
-    return _FRAME_HEAD.pack(0, 4, _WINDOW_UPDATE, 0, stream_id) + size.to_bytes(4)
+def _remove_padding(payload: bytes) -> bytes:
+    if not payload or payload[0] >= len(payload):
+        raise Http2Error("the padding is longer than its frame")
+    return payload[1 : len(payload) - payload[0]]

@@ -1,4 +1,4 @@
-"""The gRPC status codes. They are separate from the framing, so that using them does not load h2."""
+"""The gRPC status codes. They are separate from the framing, so that using them does not load it."""
 
 from __future__ import annotations
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
-from h2.exceptions import ProtocolError
-
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
 from rollbook_common.grpc.framing import CallCancelled, MessageReceived, RequestEnded
+from rollbook_common.grpc.http2 import Http2Error
 from rollbook_common.nacos_client.grpc_framing import ClientFraming
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ class GrpcChannel(asyncio.Protocol):
         if not self.closed.is_set():
             try:
                 return self._framing.start_call(method, message, is_unary=is_unary)
-            except ProtocolError as error:
+            except Http2Error as error:
                 self.close(f"cannot start another call: {error}", hand_over=True)
         raise self.make_error()
 

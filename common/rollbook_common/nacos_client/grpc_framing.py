@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote
 
-from h2.errors import ErrorCodes
-from h2.events import ResponseReceived, TrailersReceived
-from h2.exceptions import ProtocolError
-
 from rollbook_common.grpc.framing import GrpcCall, GrpcFraming
+from rollbook_common.grpc.header_compression import encode_headers
+from rollbook_common.grpc.http2 import ErrorCode
 from rollbook_common.grpc.status import GrpcStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from h2.events import Event
-
-    from rollbook_common.grpc.framing import GrpcEvent
+    from rollbook_common.grpc.header_compression import Header
 
 
 class CallFailure(NamedTuple):
@@ -37,16 +32,27 @@ class ClientFraming(GrpcFraming):
 
     def __init__(self, on_output: Callable[[], object], *, scheme: str, authority: str) -> None:
         super().__init__(on_output)
-        self._headers = [(":method", "POST"), (":scheme", scheme), (":authority", authority)]
+        self._headers = [
+            (b":method", b"POST"),
+            (b":scheme", scheme.encode()),
+            (b":authority", authority.encode()),
+        ]
+        self._header_blocks: dict[str, bytes] = {}
         self._failures: dict[int, CallFailure] = {}
 
     def start_call(self, method: str, message: bytes, *, is_unary: bool) -> GrpcCall:
-        """Start a call with its first message. Raises ``ProtocolError`` if no stream is available."""
-        call = GrpcCall(self, self._http2.get_next_available_stream_id(), method)
-        headers = [(":path", method), ("content-type", "application/grpc"), ("te", "trailers")]
-        self._http2.send_headers(call.stream_id, self._headers + headers)
+        """Start a call with its first message. Raises ``Http2Error`` if no stream is available."""
+        call = GrpcCall(self, self._allocate_stream_id(), method)
+        if method not in self._header_blocks:
+            headers = [
+                (b":path", method.encode()),
+                (b"content-type", b"application/grpc"),
+                (b"te", b"trailers"),
+            ]
+            self._header_blocks[method] = encode_headers(self._headers + headers)
+        self._write_headers(call, self._header_blocks[method], end_stream=False)
         call.headers_sent = True
-        self.calls[call.stream_id] = call
+        self.streams[call.stream_id] = call
         call.send_message(message)
         if is_unary:
             super().finish_call(call, GrpcStatus.OK, "", drop_unsent=False)
@@ -66,27 +72,21 @@ class ClientFraming(GrpcFraming):
         self._forget_call(call)
 
     def _reset_stream(self, call: GrpcCall) -> None:
-        with contextlib.suppress(ProtocolError):  # the stream may already be closed
-            self._http2.reset_stream(call.stream_id, ErrorCodes.CANCEL)
+        if not self.is_closed:
+            self._write_reset(call.stream_id, ErrorCode.CANCEL)
 
     def _send_trailers(self, call: GrpcCall, status: GrpcStatus, text: str) -> None:  # noqa: ARG002
         """End the request. Unlike a response, it has no trailers."""
-        self._http2.end_stream(call.stream_id)
+        self._write_data(call, b"", end_stream=True)
 
-    def _read_status(self, event: ResponseReceived | TrailersReceived, _: list[GrpcEvent]) -> None:
-        headers = {name: value.decode("latin-1") for name, value in event.headers}
-        if (status := headers.get(b":status", "200")) != "200":
-            self._failures[event.stream_id] = CallFailure(f"HTTP status {status}")
-        elif (status := headers.get(b"grpc-status", "0")) != "0":
-            text = unquote(headers.get(b"grpc-message", ""))
+    def _on_headers(self, stream: GrpcCall, headers: list[Header]) -> None:
+        fields = {name: value.decode("latin-1") for name, value in headers}
+        if (status := fields.get(b":status", "200")) != "200":
+            self._failures[stream.stream_id] = CallFailure(f"HTTP status {status}")
+        elif (status := fields.get(b"grpc-status", "0")) != "0":
+            text = unquote(fields.get(b"grpc-message", ""))
             # Other servers have no common status for this. Rollbook's own limit is checked before sending.
             is_too_large = "too large" in text
-            self._failures[event.stream_id] = CallFailure(
+            self._failures[stream.stream_id] = CallFailure(
                 f"gRPC status {status} {text}".strip(), is_too_large
             )
-
-    _event_handlers: ClassVar[dict[type[Event], Callable[[Any, Any, list[GrpcEvent]], None]]] = {
-        **GrpcFraming._event_handlers,  # noqa: SLF001
-        ResponseReceived: _read_status,
-        TrailersReceived: _read_status,
-    }

@@ -156,7 +156,7 @@ class RemoteServer:
         on_config: Callable[[ConfigKey], object] | None = None,
     ) -> RemoteConnection:
         """Log in and open a gRPC connection, trying each address once."""
-        # Import lazily, because the CLI uses this module and may be installed without h2.
+        # Import lazily, because the CLI uses this module and may be installed without hpack.
         from rollbook_common.nacos_client.grpc_channel import GrpcChannel  # noqa: PLC0415
         from rollbook_common.nacos_client.grpc_requests import RemoteConnection  # noqa: PLC0415
 

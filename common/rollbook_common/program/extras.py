@@ -15,10 +15,18 @@ from rollbook import __version__
 _UVLOOP: Final = () if sys.platform == "win32" else ("uvloop",)
 
 REQUIRED_MODULES: Final = {
-    "registry": ("cryptography", "google.protobuf", "h2", "jwt", "prometheus_client", "pygments", *_UVLOOP),
-    "sidecar": ("h2", "prometheus_client"),
+    "registry": (
+        "cryptography",
+        "google.protobuf",
+        "hpack",
+        "jwt",
+        "prometheus_client",
+        "pygments",
+        *_UVLOOP,
+    ),
+    "sidecar": ("hpack", "prometheus_client"),
     "operator": ("cryptography", "kopf", "kubernetes", "prometheus_client", *_UVLOOP),
-    "bridge": ("google.protobuf", "h2", "prometheus_client", *_UVLOOP),
+    "bridge": ("google.protobuf", "hpack", "prometheus_client", *_UVLOOP),
 }
 
 

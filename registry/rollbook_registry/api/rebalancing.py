@@ -23,7 +23,8 @@ from rollbook_registry.replication.core.messages import LoadReport
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer, NacosStream
+    from rollbook_registry.api.nacos.grpc.server import NacosGrpcServer
+    from rollbook_registry.api.nacos.grpc.stream import NacosStream
     from rollbook_registry.api.sessions.connections import SessionConnection, SessionServer
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.listener import ConfigListener

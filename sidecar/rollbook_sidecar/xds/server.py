@@ -90,7 +90,7 @@ class XdsConnection(asyncio.Protocol):
         connections = self._server.connections
         evicted = None
         if len(connections) >= MAX_STREAMS:
-            evicted = next((each for each in connections if not each._framing.calls), self)  # noqa: SLF001
+            evicted = next((each for each in connections if not each._framing.streams), self)  # noqa: SLF001
         connections.add(self)
         if evicted is not None:
             self._server.watches.warn(

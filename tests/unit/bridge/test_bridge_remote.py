@@ -29,7 +29,7 @@ from rollbook_common.nacos_client import grpc_requests as connection
 from rollbook_common.nacos_client import http_and_login as http_api
 from rollbook_common.nacos_client.instance_catalog import list_all_instances
 from rollbook_common.nacos_client.listings import RemoteServer
-from rollbook_registry.api.nacos.grpc import server as grpc_server
+from rollbook_registry.api.nacos.grpc import request_dispatch
 from rollbook_registry.api.nacos.grpc.errors import make_error_response
 
 ORDERS = ServiceKey("public", "DEFAULT_GROUP", "orders")
@@ -90,7 +90,7 @@ async def remote(fake_nacos, open_remote):
 @pytest.mark.slow
 async def test_batches_replace_instances_and_reach_subscribers(open_rollbook, monkeypatch):
     # After a stall, the registry would keep the instances of a closed connection until they expire.
-    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.STALL_THRESHOLD", math.inf)
+    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.silent_clients.STALL_THRESHOLD", math.inf)
     remote, pushes = await open_rollbook(), []
     writer, reader = await remote.connect("naming"), await remote.connect("naming", on_service=pushes.append)
     await writer.set_instances(STOCK, instances(1, 2))
@@ -112,7 +112,7 @@ async def test_bridge_distinguishes_per_connection_limits_from_quotas(
     server,
 ):
     if server == "reworded":
-        monkeypatch.setattr(grpc_server, "make_error_response", make_reworded_response)
+        monkeypatch.setattr(request_dispatch, "make_error_response", make_reworded_response)
     else:
         monkeypatch.setattr(Problem, "details", lambda _: msgspec.UNSET)
     monkeypatch.setattr(connection, "RATE_LIMIT_DELAYS", (3600,))  # a fixed limit must not be retried

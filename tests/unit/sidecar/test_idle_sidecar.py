@@ -8,7 +8,7 @@ LOADED_ON_DEMAND = (
     "cryptography",
     "google.protobuf",
     "h11",
-    "h2",
+    "hpack",
     "kubernetes",
     "prometheus_client",
     "rollbook_common.configs",

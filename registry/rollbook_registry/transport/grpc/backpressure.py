@@ -69,9 +69,14 @@ class ResponseQueue:
         self._unsent_bytes = unsent_bytes
         self._turns: list[asyncio.Future[None]] = []
 
+    @property
+    def is_free(self) -> bool:
+        """Whether a response can be built without waiting."""
+        return not self._turns and self._unsent_bytes() <= MAX_UNSENT_BYTES
+
     async def wait_for_turn(self, schedule_flush: Callable[[], object]) -> None:
         """``schedule_flush`` must arrange for `admit_next` to be called after this task has yielded."""
-        if not self._turns and self._unsent_bytes() <= MAX_UNSENT_BYTES:
+        if self.is_free:
             return
         turn = asyncio.get_running_loop().create_future()
         self._turns.append(turn)

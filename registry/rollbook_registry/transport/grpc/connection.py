@@ -1,6 +1,6 @@
 """Connects the gRPC framing to an asyncio transport, and dispatches calls to their handlers.
 
-Each unary call runs in its own task, while streaming calls are handled synchronously as messages arrive.
+A unary call normally runs in its own task, while the messages of streaming calls are handled synchronously.
 Output is flushed once per event loop iteration. Calls with large messages take turns (see `backpressure`).
 """
 
@@ -16,7 +16,6 @@ from rollbook.model.limits import CONTENT_LIMIT, METADATA_LIMIT
 from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
-    CallUnblocked,
     GrpcCall,
     GrpcFraming,
     MessageIncomplete,
@@ -33,12 +32,13 @@ from rollbook_registry.transport.grpc.backpressure import ResponseQueue, UploadQ
 from rollbook_registry.transport.relay import RelayLostError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
     from rollbook_common.grpc.framing import GrpcEvent
+    from rollbook_common.grpc.header_compression import Header
     from rollbook_registry.transport.connection_monitor import ConnectionMonitor
     from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
-    from rollbook_registry.transport.grpc.methods import GrpcMethods
+    from rollbook_registry.transport.grpc.methods import GrpcMethods, UnaryHandler
 
 _FORWARDED_FOR: Final = FORWARDED_FOR.encode()
 
@@ -69,10 +69,18 @@ class _Port(Protocol):
 
 
 class _UnaryCall:
-    __slots__ = ("message", "respond", "task")
+    """The state of a unary call.
 
-    def __init__(self, respond: Callable[[GrpcServerConnection, GrpcCall, bytes], Awaitable[bytes]]) -> None:
-        self.respond = respond
+    Attributes:
+        is_tracked: Whether the request is subject to the limits for incomplete messages. Most requests arrive
+            in one piece and are handled right away, so they skip this bookkeeping.
+    """
+
+    __slots__ = ("is_tracked", "message", "method", "task")
+
+    def __init__(self, method: UnaryHandler[GrpcServerConnection], *, is_tracked: bool) -> None:
+        self.method = method
+        self.is_tracked = is_tracked
         self.message: bytes | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -92,7 +100,6 @@ class GrpcServerConnection(MonitoredConnection):
     __slots__ = (
         "_cancel_handshake",
         "_close_reason",
-        "_flush_handle",
         "_framing",
         "_has_request",
         "_incomplete_messages",
@@ -106,6 +113,7 @@ class GrpcServerConnection(MonitoredConnection):
         "_responses",
         "_uploads",
         "_was_blocked",
+        "_will_flush",
         "has_lost_relay",
         "idle_since",
         "last_received_at",
@@ -132,7 +140,7 @@ class GrpcServerConnection(MonitoredConnection):
         self._framing = GrpcFraming(self._schedule_flush, size_advice=_SIZE_ADVICE)
         self._uploads = UploadQueue()
         self._responses = ResponseQueue(self._framing.count_unsent_responses)
-        self._flush_handle: asyncio.Handle | None = None
+        self._will_flush = False
         self._linger_timer: asyncio.TimerHandle | None = None
         self._was_blocked = False
         self._has_request = False
@@ -165,6 +173,7 @@ class GrpcServerConnection(MonitoredConnection):
         framing = self._framing
         self.last_received_at = self.monitor.now
         # Work in slices, so that a flood of tiny frames is detected early.
+        self._will_flush = True
         for start in range(0, len(data), BYTES_PER_STEP):
             self._handle_events(framing.receive_bytes(data[start : start + BYTES_PER_STEP]))
         self._flush()
@@ -190,9 +199,8 @@ class GrpcServerConnection(MonitoredConnection):
         self.transport = None
         self.end_connection()
         self._port.remove_connection(self)
-        for handle in (self._flush_handle, self._linger_timer):
-            if handle is not None:
-                handle.cancel()
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
         reason = self._close_reason
         if isinstance(exc, TimeoutError):
             reason = "the TCP connection timed out"
@@ -205,24 +213,21 @@ class GrpcServerConnection(MonitoredConnection):
     def _handle_events(self, events: list[GrpcEvent]) -> None:
         for event in events:
             call = event.call
-            match event:
-                case MessageReceived():
-                    self._receive_message(call, event.data)
-                case RequestEnded():
-                    self._end_request(call)
-                case CallStarted():
-                    self._start_call(call, event.headers)
-                case MessageIncomplete():
-                    if not call.is_finished:
-                        self._receive_fragment(call)
-                case CallUnblocked():
-                    if isinstance(call.handler, _UnaryCall) or call.handler is None:
-                        continue
-                    call.handler.handle_unblocked()
-                case CallCancelled():
-                    self._end_call(call, "")
+            if isinstance(event, MessageReceived):
+                self._receive_message(call, event.data)
+            elif isinstance(event, CallStarted):
+                self._start_call(call, event.headers)
+            elif isinstance(event, RequestEnded):
+                self._end_request(call)
+            elif isinstance(event, CallCancelled):
+                self._end_call(call, "")
+            elif isinstance(event, MessageIncomplete):
+                if not call.is_finished:
+                    self._receive_fragment(call)
+            elif call.handler is not None and not isinstance(call.handler, _UnaryCall):
+                call.handler.handle_unblocked()
 
-    def _start_call(self, call: GrpcCall, headers: Sequence[tuple[bytes, bytes]]) -> None:
+    def _start_call(self, call: GrpcCall, headers: Sequence[Header]) -> None:
         monitor, error = self.monitor, self.refusal_error
         call.client_ip = self.peer
         if monitor.has_proxies and self.peer in monitor.proxies:
@@ -234,8 +239,9 @@ class GrpcServerConnection(MonitoredConnection):
             monitor.record_rejection(error, call.client_ip)
             call.finish_call(GrpcStatus.UNAVAILABLE, error.detail)
         elif call.method in self._methods.unary:
-            call.handler = _UnaryCall(self._methods.unary[call.method])
-            self._incomplete_messages.add_message(call, self, self.monitor.now)
+            call.handler = _UnaryCall(self._methods.unary[call.method], is_tracked=not call.peer_ended)
+            if not call.peer_ended:
+                self._incomplete_messages.add_message(call, self, self.monitor.now)
         elif call.method in self._methods.streaming:
             call.handler = self._methods.streaming[call.method](self, call)
         else:
@@ -253,7 +259,8 @@ class GrpcServerConnection(MonitoredConnection):
             handler.handle_message(data)
         elif handler.message is None:
             handler.message = data
-            self._limit_message(call)
+            if handler.is_tracked:
+                self._limit_message(call)
         else:
             self._fail_call(call, GrpcStatus.INTERNAL, "a unary call must have one message, but has several")
 
@@ -271,13 +278,14 @@ class GrpcServerConnection(MonitoredConnection):
 
     def _release_upload(self, call: GrpcCall) -> None:
         for admitted in self._uploads.release(call):
-            if not admitted.is_finished and not admitted.client_ended:
+            if not admitted.is_finished and not admitted.peer_ended:
                 admitted.resume_receiving()
                 self._incomplete_messages.add_message(admitted, self, self.monitor.now)
 
     def _limit_message(self, call: GrpcCall) -> None:
         size = len(call.partial_message)
         if isinstance(call.handler, _UnaryCall):
+            call.handler.is_tracked = True
             size += len(call.handler.message or b"")  # buffered until the call's turn has come
         self._incomplete_messages.add_message(call, self, self.monitor.now)
         if not self._incomplete_messages.update_size(call, size):
@@ -299,9 +307,21 @@ class GrpcServerConnection(MonitoredConnection):
             call.finish_call(GrpcStatus.OK)
         elif handler.message is None:
             self._fail_call(call, GrpcStatus.INTERNAL, "a unary call must have one message, but has none")
+        elif self._responses.is_free and (response := self._try_immediately(call, handler, handler.message)):
+            call.send_response(response)
+            if handler.is_tracked:
+                self._end_call(call, "")
         else:
-            self._incomplete_messages.stop_timeout(call)
+            if handler.is_tracked:
+                self._incomplete_messages.stop_timeout(call)
             handler.task = self._loop.create_task(self._respond(call, handler, handler.message))
+
+    def _try_immediately(self, call: GrpcCall, handler: _UnaryCall, message: bytes) -> bytes | None:
+        try:
+            return handler.method.respond_immediately(self, call, message)
+        except Exception:
+            log.exception("call_failed", method=call.method)
+            return None
 
     async def wait_until_writable(self) -> None:
         """Wait until the client has read enough of the earlier responses for another one to be built.
@@ -312,20 +332,26 @@ class GrpcServerConnection(MonitoredConnection):
         await self._responses.wait_for_turn(self._schedule_flush)
 
     async def _respond(self, call: GrpcCall, handler: _UnaryCall, message: bytes) -> None:
-        await self.wait_until_writable()
-        self._incomplete_messages.remove_message(call)
+        if not self._responses.is_free:
+            self._limit_message(call)  # The request stays in memory while it waits.
+            if call.is_finished:
+                return
+            self._incomplete_messages.stop_timeout(call)
+            await self.wait_until_writable()
+        if handler.is_tracked:
+            self._incomplete_messages.remove_message(call)
         handler.message = b""  # the call object can outlive this task if the response is not read
         try:
-            response = await handler.respond(self, call, message)
+            response = await handler.method.respond(self, call, message)
         except Problem as problem:
             call.finish_call(GrpcStatus.UNAVAILABLE, problem.detail)
         except Exception:
             log.exception("call_failed", method=call.method)
             call.finish_call(GrpcStatus.INTERNAL, "internal error; see the registry log for details")
         else:
-            call.send_message(response)
-            call.finish_call(GrpcStatus.OK)
-        self._release_upload(call)
+            call.send_response(response)
+        if handler.is_tracked:
+            self._release_upload(call)
 
     def _end_call(self, call: GrpcCall, reason: str) -> None:
         self._incomplete_messages.remove_message(call)
@@ -341,15 +367,15 @@ class GrpcServerConnection(MonitoredConnection):
 
     def _schedule_flush(self) -> None:
         """Combine all output from this event loop iteration into a single write."""
-        if self._flush_handle is None:
-            self._flush_handle = self._loop.call_soon(self._flush)
+        if not self._will_flush:
+            self._will_flush = True
+            self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        if self._flush_handle is not None:
-            self._flush_handle.cancel()
-            self._flush_handle = None
-        output = self._framing.take_output()
-        if output and self.transport is not None:
+        self._will_flush = False
+        if self.transport is None:
+            return
+        if output := self._framing.take_output():
             self.transport.write(output)
         self._responses.admit_next()
         self._note_progress()
@@ -371,7 +397,7 @@ class GrpcServerConnection(MonitoredConnection):
     def check_liveness(self, now: float) -> None:
         """Close the connection if it is idle or unresponsive, and ping the client if it has been silent."""
         silence = now - self.last_received_at
-        if self._framing.calls:
+        if self._framing.streams:
             self.idle_since = now
         elif now - self.idle_since >= IDLE_TIMEOUT or self._framing.is_leaving:
             self.close_gracefully()
@@ -404,5 +430,5 @@ class GrpcServerConnection(MonitoredConnection):
             self.close_gracefully()
 
     def pending_responses(self) -> list[asyncio.Task[None]]:
-        handlers = (call.handler for call in self._framing.calls.values())
+        handlers = (call.handler for call in self._framing.streams.values())
         return [h.task for h in handlers if isinstance(h, _UnaryCall) and h.task is not None]

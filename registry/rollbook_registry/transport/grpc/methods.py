@@ -1,6 +1,6 @@
 """The types that an API uses to implement gRPC methods.
 
-This module must not import h2, which is loaded only when the first gRPC client connects.
+This module must not import the framing, which is loaded only when the first gRPC client connects.
 """
 
 from __future__ import annotations
@@ -8,11 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Callable, Mapping
 
     from rollbook_common.grpc.framing import GrpcCall
 
 ConnectionT = TypeVar("ConnectionT")
+ConnectionT_contra = TypeVar("ConnectionT_contra", contravariant=True)
 
 
 class StreamHandler(Protocol):
@@ -27,11 +28,18 @@ class StreamHandler(Protocol):
         """Called when the call ends. ``reason`` explains a failure, and is empty if the client ended it."""
 
 
+class UnaryHandler(Protocol[ConnectionT_contra]):
+    """The server side of a unary method."""
+
+    def respond_immediately(self, transport: ConnectionT_contra, call: GrpcCall, data: bytes) -> bytes | None:
+        """Return a small response that needs no task, or ``None`` to leave the call to `respond`."""
+
+    async def respond(self, transport: ConnectionT_contra, call: GrpcCall, data: bytes) -> bytes:
+        """Return the response. If this raises a ``Problem``, the call fails with ``UNAVAILABLE``."""
+
+
 class GrpcMethods(NamedTuple, Generic[ConnectionT]):
-    """Method handlers, keyed by a path such as ``/Request/request``.
+    """Method handlers, keyed by a path such as ``/Request/request``."""
 
-    If a unary handler raises a ``Problem``, the call fails with ``UNAVAILABLE``.
-    """
-
-    unary: Mapping[str, Callable[[ConnectionT, GrpcCall, bytes], Awaitable[bytes]]]
+    unary: Mapping[str, UnaryHandler[ConnectionT]]
     streaming: Mapping[str, Callable[[ConnectionT, GrpcCall], StreamHandler]]

@@ -96,7 +96,7 @@ def test_unary_call():
     pair.exchange()
     assert pair.body == prefixed(b"answer")
     assert pair.trailers() == {"grpc-status": "0"}
-    assert not pair.server.calls
+    assert not pair.server.streams
 
 
 @pytest.mark.slow
@@ -177,7 +177,7 @@ def test_dropping_a_partly_sent_message_resets_the_stream(size):
     call.finish_call(GrpcStatus.UNAVAILABLE, "gone", drop_unsent=True)
     pair.exchange()
     assert [event.error_code for event in pair.found(StreamReset)] == [ErrorCodes.CANCEL] * (size > 65_535)
-    assert not pair.server.calls
+    assert not pair.server.streams
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_invalid_call_receives_a_trailers_only_response(data, headers, status, t
     assert (trailers[":status"], trailers["grpc-status"]) == ("200", status)
     assert text in trailers["grpc-message"]
     assert trailers.get("grpc-accept-encoding") == ("identity" if status == "12" else None)
-    assert not pair.server.calls
+    assert not pair.server.streams
 
 
 def test_error_message_is_percent_encoded():
@@ -247,7 +247,7 @@ def test_server_sends_only_standard_http2_settings():
     settings = output[9 : 9 + int.from_bytes(output[:3])]
     numbers = dict(struct.iter_unpack(">HI", settings))
     assert numbers.keys() <= set(range(1, 7))
-    assert numbers[SettingCodes.MAX_CONCURRENT_STREAMS] == framing.MAX_CALLS
+    assert numbers[SettingCodes.MAX_CONCURRENT_STREAMS] == http2.MAX_STREAMS
 
 
 # --- resource limits ---------------------------------------------------------------------------------------
@@ -271,7 +271,7 @@ def frame(kind, payload=b"", flags=0, stream_id=0):
 def test_control_frame_flood_closes_the_connection(flood):
     pair = Pair()
     pair.call(end=False)
-    pair.server.receive_bytes(flood * framing.MAX_CONTROL_FRAMES)
+    pair.server.receive_bytes(flood * http2.MAX_CONTROL_FRAMES)
     assert pair.server.is_closed
     assert pair.server.receive_bytes(flood) == []
 
@@ -282,7 +282,7 @@ def test_control_frames_between_messages_are_not_treated_as_a_flood():
     pair.call(end=False)
     message = frame(0, prefixed(b"x"), stream_id=1)
     for _ in range(5):
-        pair.server.receive_bytes(frame(6, bytes(8)) * (framing.MAX_CONTROL_FRAMES // 2) + message)
+        pair.server.receive_bytes(frame(6, bytes(8)) * (http2.MAX_CONTROL_FRAMES // 2) + message)
     assert not pair.server.is_closed
 
 
@@ -307,10 +307,8 @@ def test_finished_calls_do_not_leak_state():
         call, _ = pair.call(prefixed(b"x"), 2 * number + 1)
         call.finish_call(GrpcStatus.OK)
         pair.exchange()
-    connection = pair.server._http2
-    assert not pair.server.calls
-    assert len(connection.streams) <= 1
-    assert len(connection._closed_streams) <= connection.MAX_CLOSED_STREAMS
+    assert not pair.server.streams
+    assert not pair.server._blocked
 
 
 def test_oversized_headers_close_the_connection():

@@ -324,7 +324,7 @@ async def test_every_grpc_write_is_audited(registry, trail):
         ),
         "BatchInstanceRequest": (batch, "instance.register", SERVICE, False),
     }
-    others = registry.server.nacos_grpc._request_handlers.keys() - writes.keys()
+    others = registry.server.nacos_grpc._dispatcher.handlers.keys() - writes.keys()
     assert [name for name in others if not re.search("Query|List|Subscribe|Watch", name)] == []
     async with connected(registry.server.grpc_port) as client:
         for kind, (body, action, target, is_audited) in writes.items():

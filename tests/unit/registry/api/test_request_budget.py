@@ -20,7 +20,7 @@ async def test_every_entry_point_has_a_case(start):
     entry_points = {
         *(f"{route.method} {route.path}" for route in server.routes()),
         *(call.replace(" ", " /nacos").replace("(?P<", "{").replace(">[^/]+)", "}") for call in calls),
-        *(f"grpc {name}" for name in server.nacos_grpc._request_handlers),
+        *(f"grpc {name}" for name in server.nacos_grpc._dispatcher.handlers),
         *(f"session {frame.__name__}" for frame in typing.get_args(protocol.ClientFrame)),
     }
     exempt = {name for names in MEASURED_ELSEWHERE.values() for name in names}

@@ -11,7 +11,7 @@ LIBRARIES_LOADED_ON_DEMAND = (
     "cryptography",
     "difflib",
     "google.protobuf",
-    "h2",
+    "hpack",
     "jinja2",
     "jwt",
     "kubernetes",

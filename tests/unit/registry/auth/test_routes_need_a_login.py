@@ -107,7 +107,7 @@ async def test_nacos_grpc_requests_require_a_login(registry):
     async with connected(registry.server.grpc_port) as raw:
         codes = {
             name: (await raw.ask(name, **body))[1]["errorCode"]
-            for name in registry.server.nacos_grpc._request_handlers
+            for name in registry.server.nacos_grpc._dispatcher.handlers
         }
     assert len(codes) > 10
     assert set(codes.values()) == {403}, codes

@@ -213,7 +213,7 @@ async def test_nacos_grpc_requests_enforce_service_roles(harness, user):
         "ServiceListRequest": "",
         "NamingFuzzyWatchRequest": "",
     }
-    kinds = [kind for kind in harness.server.nacos_grpc._request_handlers if not kind.startswith("Config")]
+    kinds = [kind for kind in harness.server.nacos_grpc._dispatcher.handlers if not kind.startswith("Config")]
     async with connected(harness.server.grpc_port) as raw:
         for kind, key in ((kind, key) for kind in kinds for key in ADDRESSES):
             for subscribe in (True, False):

@@ -209,7 +209,7 @@ async def test_nacos_udp_subscribers_count(registry):
 async def test_a_grpc_client_that_closes_its_channel_is_not_an_outage(start):
     registry = await start(nacos_grpc=True, grpc_port=0)
     # After a stall, which a busy machine can cause, the registry would keep the client's instance.
-    registry.server.nacos_grpc._recently_stalled = lambda: False
+    registry.server.nacos_grpc._streams.silence.has_recently_stalled = lambda: False
     async with connected(registry.server.grpc_port) as client:
         await client.register(8080)
     await until(lambda: not registry.catalog.get_service(ORDERS).instances)

@@ -19,7 +19,7 @@ from tests.support.storage.fake_etcd import ScriptedEtcd
 from rollbook import protocol
 from rollbook.client import Client
 from rollbook_registry.api import rebalancing
-from rollbook_registry.api.nacos.grpc import server as grpc_server
+from rollbook_registry.api.nacos.grpc.stream import NacosStream
 from rollbook_registry.api.sessions import connections
 from rollbook_registry.naming.model.events import ServiceChanged
 from rollbook_registry.replication.core import client_balance
@@ -41,7 +41,7 @@ def logged(monkeypatch):
     monkeypatch.setattr(rebalancing, "ARRIVAL_TIMEOUT", WAIT)
     monkeypatch.setattr(connections, "MIN_AGE_TO_MOVE", 0.0)
     monkeypatch.setattr(connections.SessionConnection, "resubscribe_time", 0.5)
-    monkeypatch.setattr(grpc_server.NacosStream, "resubscribe_time", 0.5)
+    monkeypatch.setattr(NacosStream, "resubscribe_time", 0.5)
     monkeypatch.setattr(client_balance, "MIN_SHARE", 1000)
     with structlog.testing.capture_logs() as logged:
         yield logged

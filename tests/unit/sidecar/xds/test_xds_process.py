@@ -44,14 +44,14 @@ async def test_xds_is_loaded_only_if_enabled_and_needs_less_than_8_mib(registry,
         modules = [
             name
             for name in sidecar.find_log_events("modules")[0]["names"]
-            if re.search("^h2$|grpc|xds", name)
+            if re.search("^hpack$|grpc|xds", name)
         ]
         return int(re.search(r"RssAnon:\s+(\d+)", status)[1]) / 1024, modules
 
     memory_off, modules_off = await measure(0)
     memory_on, modules_on = await measure(free_port())
     assert modules_off == []
-    assert "h2" in modules_on
+    assert "hpack" in modules_on
     assert memory_on - memory_off < 8
 
 

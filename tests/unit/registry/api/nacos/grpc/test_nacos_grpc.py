@@ -109,11 +109,11 @@ async def test_requests_may_follow_the_setup_immediately(connect):
 async def test_request_waits_for_a_pending_setup(registry, connect):
     raw = await connect(set_up=False)
     raw.call = await raw.stream()
-    await until(lambda: registry.server.nacos_grpc._pending_setups)
+    await until(lambda: registry.server.nacos_grpc._streams.pending_setups)
     asking = asyncio.create_task(raw.ask("HealthCheckRequest"))
     await raw.say("ConnectionSetupRequest", clientAbilities={})
     assert await asking == ("HealthCheckResponse", OK)
-    assert not registry.server.nacos_grpc._pending_setups
+    assert not registry.server.nacos_grpc._streams.pending_setups
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ async def test_stream_without_setup_request_is_terminated(registry, connect, fir
 
 
 async def test_silent_stream_is_terminated(registry, connect):
-    registry.server.nacos_grpc._setup_timeout = 0.05
+    registry.server.nacos_grpc._streams._setup_timeout = 0.05
     raw = await connect(set_up=False)
     raw.call = await raw.stream()
     assert await raw.over() is grpc.StatusCode.OK
@@ -738,10 +738,10 @@ async def clocked_registry(start):
     """A registry whose gRPC server reads the time from ``registry.now``."""
     registry = await start(nacos_grpc=True, grpc_port=0)
     registry.now = 1000.0
-    server = registry.server.nacos_grpc
-    server._clock = lambda: registry.now
+    streams = registry.server.nacos_grpc._streams
+    streams._clock = streams.silence._clock = lambda: registry.now
     # Reset the timestamps that were taken from the real clock.
-    server._last_check_at, server._stall_ended_at = registry.now, 0.0
+    streams.silence._last_check_at, streams.silence._stall_ended_at = registry.now, 0.0
     return registry
 
 

@@ -64,7 +64,7 @@ async def test_requests_from_another_host_are_rejected(registry):
 @pytest.mark.slow
 @pytest.mark.usefixtures("proxied")
 async def test_only_one_of_two_clients_that_start_together_is_admitted(registry, monkeypatch):
-    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.server.SETUP_REQUEST_WAIT", 3600.0)
+    monkeypatch.setattr("rollbook_registry.api.nacos.grpc.unary_calls.SETUP_REQUEST_WAIT", 3600.0)
     sleep, is_waiting, wait_is_over = asyncio.sleep, asyncio.Event(), asyncio.Event()
 
     async def sleep_under_control(seconds):

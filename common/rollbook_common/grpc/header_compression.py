@@ -1,0 +1,146 @@
+"""HPACK (RFC 7541), the header compression of HTTP/2.
+
+A gRPC client sends nearly the same headers with every call, so most of them arrive as one-byte references to
+a table. This module resolves those references itself, which is many times faster than the ``hpack`` library.
+The library still decodes the strings, and the results are cached. Whole header blocks cannot be cached,
+because ``grpc-timeout`` changes with every call, and each new value shifts the table.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import hpack
+
+from rollbook.caches import bounded_cache
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+Header = tuple[bytes, bytes]
+
+MAX_HEADER_BYTES: Final = 16 * 1024
+"""Size limit for the headers of a request or response, both before and after decompression."""
+
+MAX_TABLE_BYTES: Final = 4096
+
+DISABLE_TABLE: Final = b"\x20"
+"""The instruction that sets the size of the dynamic table to zero."""
+
+_HEADER_OVERHEAD: Final = 32
+_MAX_INTEGER_BYTES: Final = 4
+
+# The first bits of a field select its representation (RFC 7541, section 6).
+_INDEXED: Final = 0x80
+_ADDED_TO_TABLE: Final = 0x40
+_TABLE_SIZE_UPDATE: Final = 0x20
+_CONTINUATION_BIT: Final = 0x80
+
+_LIBRARY: Final = hpack.Decoder()
+_STATIC_TABLE: Final[list[Header]] = [
+    (name, value) for name, value in _LIBRARY.decode(bytes(range(_INDEXED + 1, _INDEXED + 62)), raw=True)
+]
+
+
+class InvalidHeadersError(ValueError):
+    pass
+
+
+class HeaderDecoder:
+    """Decodes the header blocks of one connection. It cannot be used after an error."""
+
+    __slots__ = ("_capacity", "_table", "_table_bytes")
+
+    def __init__(self) -> None:
+        self._table: list[Header] = []  # The newest entry is last.
+        self._table_bytes = 0
+        self._capacity = MAX_TABLE_BYTES
+
+    def decode_headers(self, block: bytes) -> list[Header]:
+        headers: list[Header] = []
+        position = total = 0
+        try:
+            while position < len(block):
+                first = block[position]
+                if _INDEXED < first < 0xFF:  # noqa: PLR2004  # a reference that fits into one byte
+                    header = self._look_up(first - _INDEXED)
+                    position += 1
+                elif first >= _INDEXED:
+                    index, position = _read_integer(block, position, 0x7F)
+                    header = self._look_up(index)
+                elif _TABLE_SIZE_UPDATE <= first < _ADDED_TO_TABLE:
+                    position = self._resize_table(block, position, is_first=not headers)
+                    continue
+                else:
+                    header, position = self._read_literal(block, position)
+                headers.append(header)
+                total += len(header[0]) + len(header[1]) + _HEADER_OVERHEAD
+                if total > MAX_HEADER_BYTES:
+                    raise InvalidHeadersError(f"the headers must be at most {MAX_HEADER_BYTES} bytes")
+        except (IndexError, hpack.HPACKError):
+            raise InvalidHeadersError("the header block is malformed") from None
+        return headers
+
+    def _look_up(self, index: int) -> Header:
+        if index > len(_STATIC_TABLE):
+            return self._table[len(_STATIC_TABLE) - index]
+        if not index:
+            raise InvalidHeadersError("a header index must not be zero")
+        return _STATIC_TABLE[index - 1]
+
+    def _read_literal(self, block: bytes, position: int) -> tuple[Header, int]:
+        is_added = block[position] >= _ADDED_TO_TABLE
+        index, position = _read_integer(block, position, 0x3F if is_added else 0x0F)
+        if index:
+            name = self._look_up(index)[0]
+        else:
+            name, position = _read_string(block, position)
+        value, position = _read_string(block, position)
+        header = name, value
+        if is_added:
+            self._table.append(header)
+            self._table_bytes += len(name) + len(value) + _HEADER_OVERHEAD
+            self._evict_oldest()
+        return header, position
+
+    def _resize_table(self, block: bytes, position: int, *, is_first: bool) -> int:
+        self._capacity, position = _read_integer(block, position, 0x1F)
+        if self._capacity > MAX_TABLE_BYTES or not is_first:
+            raise InvalidHeadersError("a table size update is too large or follows a header")
+        self._evict_oldest()
+        return position
+
+    def _evict_oldest(self) -> None:
+        while self._table_bytes > self._capacity:
+            name, value = self._table.pop(0)
+            self._table_bytes -= len(name) + len(value) + _HEADER_OVERHEAD
+
+
+def _read_integer(block: bytes, position: int, mask: int) -> tuple[int, int]:
+    """Return the integer that starts in the ``mask`` bits at ``position``, and the position after it."""
+    value = block[position] & mask
+    if value < mask:
+        return value, position + 1
+    for count in range(_MAX_INTEGER_BYTES):
+        byte = block[position + 1 + count]
+        value += (byte & 0x7F) << 7 * count
+        if byte < _CONTINUATION_BIT:
+            return value, position + 2 + count
+    raise InvalidHeadersError("an integer in the header block is too large")
+
+
+def _read_string(block: bytes, position: int) -> tuple[bytes, int]:
+    length, start = _read_integer(block, position, 0x7F)
+    return _decode_string(block[position : start + length]), start + length
+
+
+@bounded_cache(2048)
+def _decode_string(encoded: bytes) -> bytes:
+    # The library decodes only whole headers, so present the string as the value of one.
+    ((_, value),) = _LIBRARY.decode(b"\x01" + encoded, raw=True)
+    return bytes(value)
+
+
+def encode_headers(headers: Iterable[Header]) -> bytes:
+    """Encode headers without the dynamic table, so that the result is valid on any connection."""
+    return hpack.Encoder().encode([(name, value, True) for name, value in headers], huffman=False)

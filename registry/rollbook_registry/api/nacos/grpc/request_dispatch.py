@@ -1,0 +1,180 @@
+"""Authenticates, handles, counts, and audits the requests of Nacos gRPC clients.
+
+Health checks and acknowledgments carry no token, so an idle client never presents its renewed one. When the
+last token that it presented expires, the server terminates the stream but keeps the client's instances. The
+client then reconnects, and repeats its registrations and subscriptions with its current token.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from itertools import product
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import structlog
+
+from rollbook.errors import Problem
+from rollbook_common.nacos import messages
+from rollbook_common.nacos.messages import ErrorCode
+from rollbook_registry.api.json_size import MAX_UNCHECKED_BYTES
+from rollbook_registry.api.nacos.audit_events import audit_grpc_request, track_grpc_request
+from rollbook_registry.api.nacos.grpc.config_handlers import ConfigRequestHandlers
+from rollbook_registry.api.nacos.grpc.decoding import (
+    decode_large_body,
+    decode_request_body,
+)
+from rollbook_registry.api.nacos.grpc.errors import make_error_response
+from rollbook_registry.api.nacos.grpc.instance_handlers import NamingRequestHandlers
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT, CURRENT_IDENTITY, ClientIdentity, Role
+from rollbook_registry.auth.core.role_records import WRITE
+from rollbook_registry.auth.revocation import AccessEnd
+from rollbook_registry.configs.config_center import make_configs_disabled_error
+from rollbook_registry.runtime.metrics import StaticCounter
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from rollbook_common.nacos.payload import Payload
+    from rollbook_registry.api.nacos.context import NacosContext
+    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
+    from rollbook_registry.api.nacos.grpc.rejections import Rejections
+    from rollbook_registry.api.nacos.grpc.stream import NacosStream
+    from rollbook_registry.auth.revocation import Revocations
+
+log = structlog.get_logger("rollbook.nacos")
+
+OTHER_REQUEST_TYPE: Final = "other"
+
+REQUEST_RESULTS: Final = ("ok", "refused", "failed")
+
+
+class RequestDispatcher:
+    """Runs the handler of each request, and keeps watching the credentials that the request presented.
+
+    Args:
+        identify: Authenticates a request from its headers and the client's address.
+
+    Attributes:
+        handlers: Maps the Java class name of each request to its message type and handler.
+    """
+
+    def __init__(
+        self,
+        context: NacosContext,
+        rejections: Rejections,
+        *,
+        identify: Callable[[Mapping[str, str], str], ClientIdentity | Awaitable[ClientIdentity]],
+        revocations: Revocations,
+    ) -> None:
+        self._context = context
+        self._rejections = rejections
+        self._identify = identify
+        self._revocations = revocations
+        self._access = context.service_access
+        self.handlers = NamingRequestHandlers(context).handlers
+        if context.configs.enabled:
+            settings = context.settings
+            self.handlers |= ConfigRequestHandlers(
+                context.configs,
+                max_subscriptions=settings.max_subscriptions,
+                max_patterns=settings.max_patterns,
+            ).handlers
+        self._request_counter = StaticCounter(
+            "rollbook_nacos_requests",
+            "Number of requests from Nacos gRPC clients, by type and result",
+            ("type", "result"),
+            product((*self.handlers, OTHER_REQUEST_TYPE), REQUEST_RESULTS),
+        )
+        context.metrics.registry.register(self._request_counter)
+
+    async def dispatch_request(
+        self, request: Payload, stream: NacosStream, connection: NacosConnection
+    ) -> messages.NacosResponse:
+        found = self.handlers.get(request.type)
+        if found is None:
+            return self._reject_unknown_request(request.type, connection.peer)
+        request_type, handler = found
+        request_id, body, identity, ip = None, None, ANONYMOUS_CLIENT, connection.peer.ip
+        pod, tracked = connection.peer.pod, track_grpc_request(request.type)
+        try:
+            if len(request.body) <= MAX_UNCHECKED_BYTES:
+                # Decode a small request first, so that a login error can include the request ID.
+                body = decode_request_body(request, request_type)
+                request_id = body.request_id
+            known = pod.identity if pod and pod.identity else self._identify(request.headers, ip)
+            identity = known if isinstance(known, ClientIdentity) else await known
+            if body is None:
+                body = await decode_large_body(request, request_type)
+                request_id = body.request_id
+            if connection.is_closed:
+                return self._rejections.reject_request(
+                    "not_set_up", ErrorCode.UNREGISTERED, "Connection is unregistered."
+                )
+            if identity is not stream.identity:
+                self._watch_credentials(stream, identity)
+            is_anonymous = identity.role is Role.NACOS_ANONYMOUS
+            CURRENT_IDENTITY.set(identity._replace(name=connection.peer.ip) if is_anonymous else identity)
+            with tracked or contextlib.nullcontext():
+                response = await handler(connection, identity, body)
+        except Problem as problem:
+            audit_grpc_request(
+                request.type, body, tracked, identity=identity, address=ip, status=problem.status
+            )
+            self._request_counter.counts[request.type, "refused"] += 1
+            self._rejections.count_refusal(problem.code)
+            agent = connection.peer.user_agent
+            self._rejections.record_peer_rejection(problem, connection.peer)
+            rejection = make_error_response(problem, request_id, request.type, agent)
+            if agent.startswith(messages.BRIDGE_USER_AGENT):
+                rejection.problem = problem.details()
+            return rejection
+        except Exception:
+            audit_grpc_request(request.type, body, tracked, identity=identity, address=ip, status=500)
+            self._request_counter.counts[request.type, "failed"] += 1
+            log.exception("nacos_request_failed", type=request.type)
+            return self._rejections.reject_request(
+                "internal", ErrorCode.FAILED, "internal error; see the registry log for details"
+            )
+        audit_grpc_request(request.type, body, tracked, identity=identity, address=ip)
+        self._request_counter.counts[request.type, "ok"] += 1
+        response.request_id = request_id or msgspec.UNSET
+        return response
+
+    def _reject_unknown_request(self, request_type: str, peer: GrpcPeer) -> messages.ErrorResponse:
+        if request_type.startswith("Lock") or "Mcp" in request_type:
+            text = "distributed locks and the MCP registry are not supported by Rollbook"
+            return self._rejections.reject_request("no_handler", ErrorCode.NO_HANDLER, text)
+        self._request_counter.counts[OTHER_REQUEST_TYPE, "refused"] += 1
+        text = "RequestHandler Not Found"
+        if request_type.startswith("Config") and not self._context.configs.enabled:
+            disabled = make_configs_disabled_error()
+            self._rejections.record_peer_rejection(disabled, peer)
+            text = disabled.detail
+        return self._rejections.reject_request("no_handler", ErrorCode.NO_HANDLER, text)
+
+    def _watch_credentials(self, stream: NacosStream, identity: ClientIdentity) -> None:
+        stream.identity = identity
+        # A new token replaces an older one only if both carry the same permissions.
+        user = identity.role, identity.name, identity.provider_roles
+        self._revocations.cancel(stream.watches.get(user))
+        stream.watches[user] = self._revocations.watch(
+            identity,
+            lambda reason: self._end_access(stream, reason),
+            apply_roles=(lambda: self._apply_roles(stream)) if self._access.is_enforced else None,
+        )
+
+    def _end_access(self, stream: NacosStream, reason: AccessEnd) -> None:
+        stream.terminate_stream(reason.value)
+        # A client that can still log in needs time to register again. The Python client takes up to 30 s.
+        stream.reset_requested = reason is not AccessEnd.REVOKED
+        if reason is not AccessEnd.EXPIRED and stream.connection is not None:
+            log.info("nacos_access_revoked", connection=stream.connection.id, reason=reason.value)
+            self._apply_roles(stream)
+
+    def _apply_roles(self, stream: NacosStream) -> None:
+        if stream.connection is not None and self._access.is_enforced:
+            users = [watch.identity for watch in stream.watches.values() if watch is not None]
+            stream.connection.restrict_services(
+                lambda key: any(self._access.can_access(user, key, WRITE) for user in users)
+            )
