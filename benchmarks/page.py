@@ -1,6 +1,6 @@
 """``python -m benchmarks.page``: update the tables in ``docs/reference/benchmarks.md``.
 
-The page's prose is written by hand, and its two tables are generated. This program copies the results that
+The page's prose is written by hand, and its tables are generated. This program copies the results that
 the tables use from ``build/benchmarks`` to ``docs/figures``, then replaces everything between a
 ``<!-- table: NAME -->`` marker and the next ``<!-- end -->``. ``NAME`` is a key of :data:`TABLES`.
 """
@@ -88,14 +88,14 @@ MEASUREMENTS: Final = (
 )
 
 PEER_ROWS: Final = {
-    "heartbeats": "Heartbeats, 1,000 instances",
-    "heartbeats of 20,000 instances": "Heartbeats, 20,000 instances",
-    "lists of 10": "Lookups, 10 instances",
-    "registrations": "Registrations",
-    "deregistrations": "Deregistrations",
+    "heartbeats": "HTTP heartbeats, 1,000 instances",
+    "heartbeats of 20,000 instances": "HTTP heartbeats, 20,000 instances",
+    "lists of 10": "HTTP lookups, 10 instances",
+    "registrations": "HTTP registrations",
+    "deregistrations": "HTTP deregistrations",
     "1 change → the last of 1,000": "Instance change to all 1,000 gRPC subscribers",
-    "configurations of 5 KB: reads": "Configuration reads",
-    "configurations of 5 KB: publishes, one at a time": "Sequential configuration publishes",
+    "configurations of 5 KB: reads": "HTTP configuration reads",
+    "configurations of 5 KB: publishes, one at a time": "Sequential HTTP configuration publishes",
     "configurations of 5 KB: publish → a gRPC listener": "Configuration publish to a gRPC listener",
     "resident memory: idle": "Memory when idle",
     "resident memory: 100,000 instances": "Memory with 100,000 instances",
@@ -103,7 +103,17 @@ PEER_ROWS: Final = {
 }
 """The rows of ``peers.json`` that the comparison shows, and their labels on the page."""
 
-PUBLISHED: Final = frozenset({"peers", *(measurement.benchmark for measurement in MEASUREMENTS)})
+GRPC_ROWS: Final = {
+    "gRPC health checks": "Health check",
+    "gRPC lookups of 10": "Lookup of 10 instances",
+    "gRPC reads of 5 KB": "Read of a 5 KB configuration",
+    "gRPC registrations and deregistrations": "Registration or deregistration",
+}
+"""The rows of ``grpc_requests.json``, and their labels on the page."""
+
+PUBLISHED: Final = frozenset(
+    {"peers", "grpc_requests", "fleet", *(measurement.benchmark for measurement in MEASUREMENTS)}
+)
 """The benchmarks whose results are kept under version control."""
 
 
@@ -138,13 +148,62 @@ def render_comparison(figures: Path) -> str:
     rows = {row["name"]: row for row in result["rows"]}
     lines = [["Measurement", *(f"Rollbook vs. {peer}" for peer in peers)], ["---", *["---:"] * len(peers)]]
     lines += ([label, *(_compare(rows[name], peer) for peer in peers)] for name, label in PEER_ROWS.items())
+    return _format_table(lines, _describe_runs([result]))
+
+
+def render_grpc(figures: Path) -> str:
+    """Render each server's CPU time per gRPC request, and its requests per second."""
+    result = _read_result(figures, "grpc_requests")
+    columns = result["columns"]
+    rows = {row["name"]: row["figures"] for row in result["rows"]}
+    lines = [["gRPC request", *columns], ["---", *["---:"] * len(columns)]]
+    for name, label in GRPC_ROWS.items():
+        cells = (rows[name][column] for column in columns)
+        lines.append([label, *(f"{cell['processor_us']:,.0f} µs, {cell['median']:,.0f}/s" for cell in cells)])
     caption = (
-        f"Measured on {result['machine']['at'][:10]} with each server on one {_describe_processor(result)} "
-        "core."
+        "Each cell shows the server's CPU time per request and the requests per second on 32 connections."
     )
-    if (result["others"] or 0) > machine.BUSY:
+    return _format_table(lines, f"{caption} {_describe_runs([result])}")
+
+
+def render_fleet(figures: Path) -> str:
+    """Render the cost of each idle fleet, and the outcome of its restart."""
+    runs = _read_result(figures, "fleet")["runs"]
+    measured = [
+        "Idle CPU",
+        "Memory",
+        "Memory per pod",
+        "Recovery",
+        "Peak memory",
+        "Incomplete lists",
+        "Failed probes",
+    ]
+    lines = [["Pods", "Setup", *measured], ["---", "---", *["---:"] * len(measured)]]
+    for run in runs:
+        seconds = run["recovery_seconds"]
+        lines.append(
+            [
+                f"{run['pods']:,} {run['application'].capitalize()}",
+                run["label"],
+                f"{run['idle_cpu_percent']:.0f}%",
+                f"{run['resident_mib']:,.0f} MiB",
+                f"{run['kib_per_pod']:,.0f} KiB",
+                f"Over {run['options']['patience']:.0f} s" if seconds is None else f"{seconds:.0f} s",
+                f"{run['peak_mib']:,.0f} MiB",
+                f"{run['incomplete_lists']:,} of {run['incomplete_lists'] + run['complete_lists']:,}",
+                f"{len(run['failed_probes'])} of {run['probes']}",
+            ]
+        )
+    return _format_table(lines, _describe_runs(runs))
+
+
+def _describe_runs(runs: list[dict[str, Any]]) -> str:
+    dates = " and ".join(sorted({run["machine"]["at"][:10] for run in runs}))
+    processors = " or ".join(sorted({_describe_processor(run) for run in runs}))
+    caption = f"Measured on {dates} with each server on one {processors} core."
+    if any((run["others"] or 0) > machine.BUSY for run in runs):
         caption += " The machine was shared during the run, so only large differences are meaningful."
-    return _format_table(lines, caption)
+    return caption
 
 
 def _compare(row: dict[str, Any], peer: str) -> str:
@@ -175,7 +234,12 @@ def _format_table(lines: Iterable[list[str]], caption: str) -> str:
     return f"{table}\n{textwrap.fill(caption, _PAGE_WIDTH)}\n"
 
 
-TABLES: Final = {"results": render_results, "peers": render_comparison}
+TABLES: Final = {
+    "results": render_results,
+    "peers": render_comparison,
+    "grpc": render_grpc,
+    "fleet": render_fleet,
+}
 
 
 def fill(page: str, figures: Path) -> str:

@@ -79,7 +79,7 @@ class Process:
         self.name = name
         self.port = port
         self._command = command
-        self._ready = ready
+        self.ready_path = ready
         self._python = python
         clean = {k: v for k, v in os.environ.items() if not k.startswith("ROLLBOOK_")}
         # Images and installed packages are precompiled, so keep compilation out of the measurements.
@@ -140,20 +140,24 @@ class Process:
         Raises:
             RuntimeError: The process exited or timed out. The message includes its most recent output.
         """
-        if not self._ready:
+        if not self.ready_path:
             return
         deadline = time.monotonic() + self.start_timeout
-        while not responds_ok(self.port, self._ready):
-            assert self._process is not None
-            if self._process.poll() is not None:
-                raise RuntimeError(
-                    f"{self.name} exited with status {self._process.returncode}: {self._read_log_tail()}"
-                )
+        while not responds_ok(self.port, self.ready_path):
+            self.check_running()
             if time.monotonic() > deadline:
                 raise RuntimeError(
-                    f"{self.name} is not ready after {self.start_timeout:g} s: {self._read_log_tail()}"
+                    f"{self.name} is not ready after {self.start_timeout:g} s: {self.read_log_tail()}"
                 )
             time.sleep(interval)
+
+    def check_running(self) -> None:
+        """Raise `RuntimeError` with the most recent output if the process has exited."""
+        assert self._process is not None
+        if self._process.poll() is not None:
+            raise RuntimeError(
+                f"{self.name} exited with status {self._process.returncode}: {self.read_log_tail()}"
+            )
 
     def reset_profile(self) -> None:
         """Discard the samples collected so far, if profiling is enabled. Later calls have no effect."""
@@ -180,7 +184,7 @@ class Process:
             self._log.close()
             self._log = None
 
-    def _read_log_tail(self) -> str:
+    def read_log_tail(self) -> str:
         assert self._log is not None
         self._log.seek(0)
         return self._log.read().decode(errors="replace").strip()[-2000:]

@@ -22,11 +22,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import uvloop
 
 from benchmarks.clients.http_load import CONNECTIONS, HttpLoad
-from benchmarks.harness import machine, process
+from benchmarks.fleet.load import build_generator
+from benchmarks.harness import machine, network, process
 from benchmarks.harness.comparison import Options, Round, Side, measure_round
 from benchmarks.harness.report import Spread, number
 from benchmarks.nacos.nacos_grpc import GrpcRegistry
 from benchmarks.peers import million, servers
+from benchmarks.peers.grpc_requests import OPERATIONS, RelayedRegistry, measure_grpc_round
 from benchmarks.peers.requests import CONFIGS, Requests, make_nacos_requests, make_native_requests
 from benchmarks.peers.subscribers import ConfigListener, Subscribers
 from rollbook_common.program.system_resources import raise_descriptor_limit
@@ -36,10 +38,13 @@ if TYPE_CHECKING:
 
 OUT: Final = process.ROOT / "build" / "benchmarks"
 PARTS: Final = ("grpc", "http", "memory")
+"""The parts that make up ``peers.json``. Each of the other parts saves its own file."""
+
 PUBLISHES: Final = "configurations of 5 KB: publishes, one at a time"
 """Publishes are sequential because lock contention in the embedded Nacos database fails concurrent ones."""
 
 NATIVE_API: Final = "Rollbook's own API"
+RELAYED: Final = "Rollbook through the relay"
 
 SETTLE_SECONDS: Final = 1.0
 """The delay before memory is measured."""
@@ -158,6 +163,18 @@ class _RequestRows:
         await measure(
             "registrations", lambda r: (map(r.register, itertools.count(FIRST_NEW_INSTANCE)), r.registered)
         )
+
+    async def measure_grpc(self) -> None:
+        for row, operation in OPERATIONS.items():
+
+            async def measure(name: str, number: int, operation: str = operation) -> Round:
+                server, peer = self._peers[name]
+                warm_up = self._scale.warm_up if peer.compiles else 0.3
+                if number:
+                    server.reset_profile()
+                return await measure_grpc_round(server, operation, self._scale.seconds if number else warm_up)
+
+            await self._measure_interleaved(row, measure)
 
     async def _measure_throughput(
         self,
@@ -359,6 +376,12 @@ async def compare_peers(peers: list[Peer], parts: list[str], scale: Scale) -> Fi
                 await _measure_changes(of_nacos, scale, figures)
             if "http" in parts:
                 await _RequestRows(started, scale, figures).measure_all()
+    if "requests" in parts:
+        columns = [peer for peer in peers if peer.name != NATIVE_API]
+        columns.insert(1, Peer(RELAYED, RelayedRegistry, make_nacos_requests()))
+        with contextlib.ExitStack() as running:
+            started = {peer.name: (running.enter_context(peer.start()), peer) for peer in columns}
+            await _RequestRows(started, scale, figures).measure_grpc()
     if "memory" in parts:
         await _measure_memory([peer for peer in peers if peer.name != NATIVE_API], scale, figures)
     if "million" in parts:
@@ -378,8 +401,8 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--parts",
         nargs="+",
-        choices=(*PARTS, "million"),
-        default=PARTS,
+        choices=(*PARTS, "requests", "million"),
+        default=(*PARTS, "requests"),
         help="parts to run (default: all except million, which needs 3 GiB of memory)",
     )
     parser.add_argument(
@@ -394,7 +417,12 @@ def _parse() -> argparse.Namespace:
         metavar="DIRECTORY",
         help=f"an unpacked Nacos {servers.NACOS_VERSION} release (default: skip Nacos)",
     )
-    parser.add_argument("--network-is-private", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--profile",
+        action="store_true",
+        help="write profiles of Rollbook to build/benchmarks/profile/peers, and save no results",
+    )
+    parser.add_argument(network.PRIVATE_FLAG, action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.nacos is not None and not (given.nacos / servers.NACOS_JAR).is_file():
         parser.error(f"--nacos {given.nacos} has no {servers.NACOS_JAR}")
@@ -404,7 +432,12 @@ def _parse() -> argparse.Namespace:
 def main() -> None:
     given = _parse()
     if not given.network_is_private:
-        _enter_private_network("--r-nacos", str(given.r_nacos or servers.install_r_nacos()))
+        if "requests" in given.parts:
+            build_generator()
+        r_nacos = given.r_nacos or servers.install_r_nacos()
+        network.enter_private_network("benchmarks.peers", "--r-nacos", str(r_nacos))
+    if given.profile:
+        process.profile_directory = OUT / "profile" / "peers"
     # Turn SIGTERM into SystemExit so that the ``with`` blocks stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     machine.pin_load()
@@ -426,37 +459,17 @@ def main() -> None:
     figures = uvloop.run(compare_peers(peers, given.parts, QUICK if given.quick else Scale()))
     others = watch.others()
     print(f"took {time.monotonic() - began:.0f} s; other processes used {others or 0:.2f} cores")
-    if given.quick:
+    if given.quick or given.profile:
         return
     large = [row for row in figures.rows.values() if " services: " in row["name"]]
     if large:
         _save("million", list(large[0]["figures"]), large, others)
+    grpc = [row for row in figures.rows.values() if row["name"] in OPERATIONS]
+    if grpc:
+        _save("grpc_requests", list(grpc[0]["figures"]), grpc, others)
     if set(PARTS) <= set(given.parts):
-        rows = [row for row in figures.rows.values() if row not in large]
+        rows = [row for row in figures.rows.values() if row not in large + grpc]
         _save("peers", [peer.name for peer in peers], rows, others)
-
-
-def _enter_private_network(*arguments: str) -> None:
-    """Re-execute this program in a new network namespace that has only a loopback interface."""
-    again = (
-        sys.executable,
-        "-m",
-        "benchmarks.peers",
-        *sys.argv[1:],
-        "--network-is-private",
-        *arguments,
-    )
-    command = (
-        "unshare",
-        "--net",
-        "--map-root-user",
-        "sh",
-        "-c",
-        'ip link set lo up && exec "$@"',
-        "sh",
-        *again,
-    )
-    os.execvp(command[0], command)
 
 
 def _save(name: str, columns: list[str], rows: list[dict[str, Any]], others: float | None) -> None:

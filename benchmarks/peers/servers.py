@@ -64,6 +64,9 @@ class RNacos(Process):
             },
         )
 
+    def stop_and_keep_data(self) -> None:
+        super().stop()
+
     def stop(self) -> None:
         super().stop()
         self._directory.cleanup()

@@ -35,7 +35,7 @@ def render_comparison(directory, *, unit="/s", ours=1.0, theirs=1.0, others=0.0)
 def test_comparison_describes_rollbook_relative_to_the_peer(tmp_path, unit, ours, theirs, cell):
     table = render_comparison(tmp_path, unit=unit, ours=ours, theirs=theirs)
     assert table.startswith("| Measurement | Rollbook vs. Nacos 2.5.1 |\n")
-    assert f"| Registrations | {cell} |\n" in table
+    assert f"| HTTP registrations | {cell} |\n" in table
 
 
 @pytest.mark.parametrize(("others", "shared"), [(0.01, False), (1.0, True)])

@@ -1,0 +1,1 @@
+"""Simulates a fleet of pods that use Nacos gRPC clients."""

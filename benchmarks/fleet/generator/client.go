@@ -1,0 +1,263 @@
+package main
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+)
+
+// These are the defaults of the Nacos Java client.
+const (
+	requestTimeout = 3 * time.Second
+	redoInterval   = 3 * time.Second
+	keepAlive      = 5 * time.Second
+	setupTimeout   = 5 * time.Second
+	retryDelay     = 100 * time.Millisecond
+	tries          = 3
+)
+
+type request struct {
+	kind, body  string
+	application int // The response lists the pods of this application, if it contains a list.
+}
+
+var healthCheck = request{kind: "HealthCheckRequest", body: `{"module":"internal"}`}
+
+// A client is one naming or configuration client of an application. It sends its requests on each connection.
+type client struct {
+	pod      *pod
+	module   string
+	requests []request
+	current  atomic.Pointer[connection]
+}
+
+type connection struct {
+	*channel
+	pod      *pod
+	pushes   *stream
+	setupAck chan struct{}
+	isActive atomic.Bool // It is set by each push, which postpones the next health check.
+}
+
+// run keeps the client connected, and calls onReady whenever all of its requests have succeeded.
+func (c *client) run(onReady func()) {
+	for {
+		conn := c.connectWithBackoff()
+		// The Java client closes its previous connection only after it has established the next connection.
+		previous := c.current.Swap(conn)
+		if previous != nil {
+			previous.close()
+		}
+		// After a reconnection, a naming client waits for the next run of its periodic redo task.
+		if previous != nil && c.module == "naming" && !conn.survives(rand.N(redoInterval)) {
+			continue
+		}
+		if conn.redo(c.requests) {
+			count("ready", 1)
+			onReady()
+			for conn.survives(keepAlive) && (conn.isActive.Swap(false) || conn.isHealthy()) {
+			}
+			count("ready", -1)
+		}
+	}
+}
+
+func (c *client) connectWithBackoff() *connection {
+	for failures := 1; ; failures++ {
+		conn, err := c.pod.connect(c.module)
+		if err == nil {
+			return conn
+		}
+		countError("failed_attempts", err)
+		time.Sleep(time.Duration(min(failures, 50)) * retryDelay)
+	}
+}
+
+func (p *pod) connect(module string) (*connection, error) {
+	// The channel connects lazily in Java, so the first request and the handshakes share one deadline.
+	deadline := time.Now().Add(requestTimeout)
+	channel, err := p.openChannel(deadline)
+	if err != nil {
+		return nil, err
+	}
+	c := &connection{channel: channel, pod: p, setupAck: make(chan struct{}, 1)}
+	if err := c.setUp(module, deadline); err != nil {
+		c.close()
+		return nil, err
+	}
+	return c, nil
+}
+
+func (c *connection) setUp(module string, deadline time.Time) error {
+	response, err := c.callUntil(request{kind: "ServerCheckRequest", body: `{"module":"internal"}`}, deadline)
+	if err != nil {
+		return err
+	}
+	setup := c.encode("ConnectionSetupRequest", `{"clientVersion":"Nacos-Java-Client:v2.5.1","tenant":"`+namespace+
+		`","abilityTable":{},"labels":{"source":"sdk","module":"`+module+`"},"module":"internal"}`)
+	opened := make(chan struct{})
+	c.pushes = c.open("/BiRequestStream/requestBiStream", setup, time.Time{}, func(push []byte) {
+		<-opened
+		c.handlePush(push)
+	})
+	close(opened)
+	if !bytes.Contains(response, []byte(`"supportAbilityNegotiation":true`)) {
+		time.Sleep(retryDelay)
+		return nil
+	}
+	select {
+	case <-c.setupAck:
+		return nil
+	case <-c.lost:
+		return errLost
+	case <-time.After(setupTimeout):
+		return errors.New("the server did not acknowledge the setup")
+	}
+}
+
+// redo repeats the requests until each has succeeded. It returns false if the client has to reconnect.
+func (c *connection) redo(pending []request) bool {
+	for {
+		var failed []request
+		for _, r := range pending {
+			response, err := c.callWithRetries(r)
+			if err != nil {
+				countError("failed_requests", err)
+				failed = append(failed, r)
+				if !c.isHealthy() {
+					return false
+				}
+			} else if r.kind == "SubscribeServiceRequest" {
+				countList(response, r.application)
+			}
+		}
+		if len(failed) == 0 {
+			return true
+		}
+		if !c.survives(redoInterval) {
+			return false
+		}
+		pending = failed
+	}
+}
+
+func (c *connection) isHealthy() bool {
+	for range tries {
+		_, err := c.call(healthCheck)
+		if err == nil {
+			return true
+		}
+		countError("failed_requests", err)
+		if !c.survives(rand.N(500 * time.Millisecond)) {
+			break
+		}
+	}
+	return false
+}
+
+// survives waits for the delay, but returns false as soon as the connection is lost.
+func (c *connection) survives(delay time.Duration) bool {
+	select {
+	case <-c.lost:
+		return false
+	case <-time.After(delay):
+		return true
+	}
+}
+
+// callWithRetries retries only a request that fails quickly, because a timeout uses up all of its time.
+func (c *connection) callWithRetries(r request) ([]byte, error) {
+	began := time.Now()
+	for try := 1; ; try++ {
+		response, err := c.call(r)
+		if err == nil || try == tries || time.Since(began) >= requestTimeout || !c.survives(retryDelay) {
+			return response, err
+		}
+	}
+}
+
+func (c *connection) call(r request) ([]byte, error) {
+	return c.callUntil(r, time.Now().Add(requestTimeout))
+}
+
+func (c *connection) callUntil(r request, deadline time.Time) ([]byte, error) {
+	message, err := c.invoke("/Request/request", c.encode(r.kind, r.body), deadline)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", r.kind, err)
+	}
+	kind, body := decode(message)
+	if kind == "ErrorResponse" || !bytes.Contains(body, []byte(`"resultCode":200`)) {
+		return nil, fmt.Errorf("%s: %.300s", r.kind, body)
+	}
+	return body, nil
+}
+
+func (c *connection) handlePush(message []byte) {
+	kind, body := decode(message)
+	switch kind {
+	case "SetupAckRequest":
+		select {
+		case c.setupAck <- struct{}{}:
+		default:
+		}
+		return
+	case "NotifySubscriberRequest":
+		countPushedList(body)
+	case "ConnectResetRequest":
+		defer c.lose()
+	case "ClientDetectionRequest", "ConfigChangeNotifyRequest":
+	default:
+		return
+	}
+	c.isActive.Store(true)
+	id, _ := cutString(body, "requestId")
+	response := c.encode(kind[:len(kind)-len("Request")]+"Response",
+		`{"resultCode":200,"errorCode":0,"success":true,"requestId":"`+string(id)+`"}`)
+	c.write(func() { c.writeMessage(c.pushes, response, false) })
+}
+
+// cutString returns the first string with this key in compact JSON, and the JSON that follows it.
+// Searching is much cheaper than parsing.
+func cutString(body []byte, key string) (value, rest []byte) {
+	_, rest, _ = bytes.Cut(body, []byte(`"`+key+`":"`))
+	value, rest, _ = bytes.Cut(rest, []byte(`"`))
+	return value, rest
+}
+
+// These are the Protocol Buffers field numbers of a Nacos payload, of its metadata, and of its body.
+const (
+	metadataField, bodyField = 2, 3
+	typeField, clientIPField = 3, 8
+	valueField               = 2
+)
+
+func (c *connection) encode(kind, body string) []byte {
+	metadata := appendField(appendField(nil, typeField, []byte(kind)), clientIPField, []byte(c.pod.IP))
+	return appendField(appendField(nil, metadataField, metadata), bodyField, appendField(nil, valueField, []byte(body)))
+}
+
+func decode(message []byte) (kind string, body []byte) {
+	kind = string(findField(findField(message, metadataField), typeField))
+	return kind, findField(findField(message, bodyField), valueField)
+}
+
+func appendField(message []byte, number byte, value []byte) []byte {
+	return append(binary.AppendUvarint(append(message, number<<3|2), uint64(len(value))), value...)
+}
+
+// findField relies on the fact that every field of a payload has a one-byte tag and a length.
+func findField(message []byte, number byte) []byte {
+	for len(message) > 0 {
+		length, size := binary.Uvarint(message[1:])
+		end := 1 + size + int(length)
+		if message[0]>>3 == number {
+			return message[1+size : end]
+		}
+		message = message[end:]
+	}
+	return nil
+}

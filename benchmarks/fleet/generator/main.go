@@ -1,0 +1,108 @@
+// This program simulates pods that use the Nacos Java client. The Python module benchmarks.fleet.load builds it
+// and controls it.
+//
+// It reads one command per line from its standard input, responds to each with a JSON line that contains its
+// counters, and exits at the end of the input. The commands are:
+//
+//	start            Start the pods in the background.
+//	status           Only report the counters.
+//	verify           Look up every service, and count those whose instances are all present and healthy.
+//	prepare REQUEST  Instead of starting the pods, open one connection for each, and wait until REQUEST succeeds.
+//	repeat DURATION  Repeat the prepared request on all of those connections.
+package main
+
+import (
+	"bufio"
+	"crypto/tls"
+	"encoding/json"
+	"flag"
+	"log"
+	"maps"
+	"os"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"time"
+)
+
+var (
+	address  = flag.String("address", "", "the server's gRPC port, or its session port if -relay is set")
+	relay    = flag.Bool("relay", false, "connect through the relay, over TLS")
+	podsFile = flag.String("pods", "", "a JSON file with the UID, address, and token of each pod")
+	profile  = flag.String("profile", "spring", "the kind of application: spring or dubbo")
+	rate     = flag.Int("rate", 200, "the maximum number of pods to start per second")
+	sessions = flag.Bool("sessions", false, "also open the session of each pod's sidecar")
+
+	pods []*pod
+)
+
+// Verifying the benchmark's own certificate would cost the server nothing, but would slow down this program.
+var tlsConfig = &tls.Config{
+	InsecureSkipVerify:          true,
+	CurvePreferences:            []tls.CurveID{tls.X25519},
+	DynamicRecordSizingDisabled: true,
+}
+
+// The status contains the counters and the most recent error.
+var status = struct {
+	sync.Mutex
+	counters  map[string]int
+	lastError string
+}{counters: map[string]int{}}
+
+func count(name string, amount int) {
+	status.Lock()
+	defer status.Unlock()
+	status.counters[name] += amount
+}
+
+func countError(name string, err error) {
+	status.Lock()
+	defer status.Unlock()
+	status.counters[name]++
+	status.lastError = err.Error()
+}
+
+func printStatus() {
+	status.Lock()
+	report := map[string]any{"counters": maps.Clone(status.counters), "last_error": status.lastError}
+	status.Unlock()
+	check(json.NewEncoder(os.Stdout).Encode(report))
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func main() {
+	flag.Parse()
+	debug.SetGCPercent(200)
+	check(json.Unmarshal(must(os.ReadFile(*podsFile)), &pods))
+	for number, p := range pods {
+		p.number = number
+		podsByIP[p.IP] = p
+	}
+	var repeat func(time.Duration)
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); printStatus() {
+		switch command, argument, _ := strings.Cut(lines.Text(), " "); command {
+		case "start":
+			startFleet()
+		case "status":
+		case "verify":
+			verifyServices()
+		case "prepare":
+			repeat = prepareRequests(argument)
+		case "repeat":
+			repeat(must(time.ParseDuration(argument)))
+		default:
+			log.Fatalf("unknown command %q", command)
+		}
+	}
+}

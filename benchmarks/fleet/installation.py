@@ -1,0 +1,242 @@
+"""The server side of each setup: a restartable server, its credentials, the operator, and the kubelet."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from tests.support.kubernetes.fake_token_api import ApiServer, Key
+from tests.support.network.certificates import Authority
+
+from benchmarks.fleet import load
+from benchmarks.fleet.registry_program import URL_VARIABLE
+from benchmarks.harness.process import Registry, free_port
+from benchmarks.peers.servers import RNacos
+from rollbook import Client, events, timeouts
+from rollbook_common.kubernetes import nacos_pods
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Mapping, Sequence
+
+    from benchmarks.fleet.load import Generator, Pod
+
+SETUPS: Final = {
+    "production": "Relay, TLS, tokens, sessions, and operator",
+    "relay": "Relay and TLS only",
+    "direct": "Direct, in plaintext",
+    "r-nacos": "r-nacos, direct, in plaintext",
+}
+"""The names of the setups, and their labels in the results."""
+
+OPERATOR_ACCOUNT: Final = "rollbook/operator"
+PRODUCTION_SETTINGS: Final = {
+    "ROLLBOOK_AUTH": "kubernetes",
+    "ROLLBOOK_NACOS_AUTH": "true",
+    "ROLLBOOK_SERVICE_ROLES": "true",
+    "ROLLBOOK_KUBERNETES_NAMESPACES": "*=./*",
+    "ROLLBOOK_OPERATOR_ACCOUNT": OPERATOR_ACCOUNT,
+}
+
+GRACE_PERIOD: Final = 30.0
+PROBE_INTERVAL: Final = 1.0
+PROBE_TIMEOUT: Final = 2.0
+
+
+@dataclasses.dataclass
+class Probes:
+    """The duration of each readiness probe in seconds, and the reason for each failure."""
+
+    durations: list[float] = dataclasses.field(default_factory=list)
+    failures: list[str] = dataclasses.field(default_factory=list)
+
+
+class Installation:
+    """A server with the default settings of its setup, which keeps its ports and data when it restarts."""
+
+    def __init__(
+        self, setup: str, directory: Path, settings: Mapping[str, str], r_nacos: Path | None = None
+    ) -> None:
+        self.authority = Authority(directory)
+        self.operator: Client | None = None
+        self._is_production = setup == "production"
+        self._tls = self.authority.trusted() if setup in {"production", "relay"} else None
+        self._key = Key("fleet")
+        self.api_server = ApiServer(self._key)
+        self._settings = dict(settings)
+        self._r_nacos = r_nacos if setup == "r-nacos" else None
+        self._grpc_port, self._session_port = free_port(), free_port()
+        self.session_address = f"rollbooks://127.0.0.1:{self._session_port}"
+        self.server: Registry | RNacos
+
+    def create_server(self) -> Registry | RNacos:
+        if self._r_nacos is not None:
+            server = RNacos(self._r_nacos)
+            self._grpc_port = server.grpc_port
+            return server
+        settings = {"ROLLBOOK_GRPC_PORT": str(self._grpc_port)}
+        command: Sequence[str] = ()
+        if self._tls is not None:
+            settings |= make_tls_settings(self.authority)
+        if self._is_production:
+            settings |= PRODUCTION_SETTINGS | {URL_VARIABLE: self.api_server.url}
+            program = "benchmarks.fleet.registry_program"
+            command = (sys.executable, "-m", "benchmarks.harness.lean_program", program)
+        return Registry(settings | self._settings, command=command, session_port=self._session_port)
+
+    def issue_token(self, uid: str, account: str = f"{load.NAMESPACE}/default") -> str:
+        return str(self._key.token(uid=uid, pod=f"pod-{uid}", account=account))
+
+    async def stop_server(self) -> None:
+        """Stop the server as the kubelet does, and keep its data."""
+        self.server.stop_grace = GRACE_PERIOD
+        await asyncio.to_thread(self.server.stop_and_keep_data)
+
+    async def wait_until_ready(self) -> None:
+        deadline = time.monotonic() + self.server.start_timeout
+        while failure := await self._probe():
+            self.server.check_running()
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"{self.server.name} did not become ready: {failure}")
+            await asyncio.sleep(0.1)
+
+    @contextlib.asynccontextmanager
+    async def probing(self) -> AsyncIterator[Probes]:
+        """Probe a server that has just been started, once a second.
+
+        Until it is first ready, it may refuse connections or report that it is not ready, but it must not
+        time out.
+        """
+        probes = Probes()
+
+        async def probe_periodically() -> None:
+            was_ready = False
+            while True:
+                began = time.monotonic()
+                failure = await self._probe()
+                elapsed = time.monotonic() - began
+                was_ready = was_ready or not failure
+                if was_ready or elapsed >= PROBE_TIMEOUT * 0.99:
+                    probes.durations.append(elapsed)
+                    probes.failures += [failure] if failure else []
+                await asyncio.sleep(PROBE_INTERVAL - elapsed)
+
+        task = asyncio.create_task(probe_periodically())
+        try:
+            yield probes
+        finally:
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+
+    async def _probe(self) -> str:
+        """Send a readiness probe on a new connection. Return why it failed, or an empty string."""
+        request = (
+            f"GET {self.server.ready_path} HTTP/1.1\r\nHost: 127.0.0.1:{self.server.port}\r\n"
+            "User-Agent: kube-probe/1.30\r\nAccept: */*\r\nConnection: close\r\n\r\n"
+        )
+        try:
+            async with asyncio.timeout(PROBE_TIMEOUT):
+                reader, writer = await asyncio.open_connection("127.0.0.1", self.server.port, ssl=self._tls)
+                with contextlib.closing(writer):
+                    writer.write(request.encode())
+                    status = await reader.readline()
+        except OSError as error:
+            return repr(error)
+        return "" if status.startswith(b"HTTP/1.1 200") else f"the response was {status!r}"
+
+    @contextlib.asynccontextmanager
+    async def run_fleet(
+        self, size: int, *flags: str, other_pods: Sequence[Pod] = ()
+    ) -> AsyncIterator[Generator]:
+        """Start simulated pods without waiting for them. The operator also reports the ``other_pods``."""
+        pods = load.make_pods(size)
+        if self._tls is None:
+            flags += (f"-address=127.0.0.1:{self._grpc_port}",)
+        else:
+            flags += (f"-address=127.0.0.1:{self._session_port}", "-relay")
+        async with contextlib.AsyncExitStack() as stack:
+            if self._is_production:
+                # Signing thousands of tokens takes seconds, and the fake API server has to keep responding.
+                pods = await asyncio.to_thread(
+                    lambda: [p._replace(token=self.issue_token(p.uid)) for p in pods]
+                )
+                flags += _make_session_flags()
+                self.operator = await stack.enter_async_context(self._report_pods([*pods, *other_pods]))
+            generator = await stack.enter_async_context(load.run_generator(pods, *flags))
+            await generator.send_command("start")
+            yield generator
+
+    @contextlib.asynccontextmanager
+    async def _report_pods(self, pods: Sequence[Pod]) -> AsyncIterator[Client]:
+        """Keep a session that reports every pod as ready, as the operator does."""
+        details = {nacos_pods.CREATED_KEY: str(int(time.time())), nacos_pods.RELAY_KEY: nacos_pods.RELAY_UP}
+        reports = []
+        for pod in pods:
+            report = nacos_pods.make_pod_report(pod.uid, pod.ip, nacos_pods.ReportedState.READY)
+            reports.append(
+                msgspec.structs.replace(
+                    report,
+                    instance_id=f"pod-{pod.uid}",
+                    kubernetes=load.NAMESPACE,
+                    metadata=report.metadata | details,
+                    beats_required=True,
+                )
+            )
+        token = self.issue_token("operator", OPERATOR_ACCOUNT)
+        client = Client(self.session_address, token=lambda: token, ssl=self._tls, kind="operator", epoch=1)
+
+        def shorten_heartbeat_interval(event: events.Event) -> None:
+            if isinstance(event, events.Confirmed):
+                client.session.heartbeat_interval = nacos_pods.READINESS_TTL / 7
+
+        client.listen(shorten_heartbeat_interval)
+        async with client:
+            client.put(*reports)
+            client.synced()
+            async with asyncio.timeout(self.server.start_timeout):
+                await client.confirmed(*(report.ref for report in reports))
+            yield client
+
+
+def make_tls_settings(authority: Authority) -> dict[str, str]:
+    return {f"ROLLBOOK_{name.upper()}": str(path) for name, path in authority.settings().items()}
+
+
+def _make_session_flags() -> tuple[str, ...]:
+    return (
+        "-sessions",
+        f"-connect-timeout={timeouts.CONNECT_TIMEOUT}s",
+        f"-min-backoff={timeouts.MIN_BACKOFF}s",
+        f"-max-backoff={timeouts.MAX_BACKOFF}s",
+        f"-ping-idle={timeouts.PING_IDLE_SECONDS}s",
+        f"-ping-timeout={timeouts.PING_TIMEOUT}s",
+    )
+
+
+@contextlib.asynccontextmanager
+async def open_installation(
+    setup: str, settings: Mapping[str, str] | None = None, r_nacos: Path | None = None
+) -> AsyncIterator[Installation]:
+    """Start the server of a setup, and wait until it is ready.
+
+    Args:
+        settings: Environment variables that override the registry's settings.
+        r_nacos: The path of the r-nacos binary, which only its own setup needs.
+    """
+    with tempfile.TemporaryDirectory(prefix="rollbook-bench-") as directory:
+        installation = Installation(setup, Path(directory), settings or {}, r_nacos)
+        async with installation.api_server.server:
+            server = installation.server = installation.create_server()
+            try:
+                server.start()
+                await installation.wait_until_ready()
+                yield installation
+            finally:
+                await asyncio.to_thread(server.stop)

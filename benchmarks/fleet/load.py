@@ -1,0 +1,115 @@
+"""Builds and controls the load generator, which is the Go program in ``generator/``.
+
+Every connection behaves like the Nacos 2.5 Java client. It allows three seconds for connecting and for each
+request, reconnects with a growing delay, repeats its registrations and subscriptions on a three-second timer,
+acknowledges pushes, and sends a health check after five idle seconds. A relayed connection makes one attempt
+for each attempt of the application. A session only pings, with the timeouts and the backoff of the SDK.
+
+Each application has ten pods and calls ten other applications. There are two profiles:
+
+``spring``
+    A pod has a naming and a configuration connection. It registers one instance, subscribes to ten services,
+    and listens to three configurations.
+
+``dubbo``
+    A pod has four connections, as Dubbo 3 does when Nacos is its registry, configuration center, and metadata
+    center. It registers its application and five interfaces, each with about 450 bytes of metadata. It
+    subscribes to ten applications and to 20 of their interfaces, and listens to 58 governance rules and 20
+    service name mappings. It does not publish metadata, which Dubbo does not repeat when it reconnects.
+
+The configurations that the pods listen to do not exist, and the pods change nothing after they have started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import json
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from benchmarks.harness import machine
+from benchmarks.harness.process import ROOT
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+PROGRAM: Final = ROOT / "build" / "fleet-generator"
+PROFILES: Final = ("spring", "dubbo")
+NAMESPACE: Final = "shop"
+PODS_PER_APPLICATION: Final = 10
+POLL_INTERVAL: Final = 0.25
+
+
+class Pod(NamedTuple):
+    uid: str
+    ip: str
+    token: str = ""
+
+
+def make_pods(count: int) -> list[Pod]:
+    """Return pods without tokens. Each has its own loopback address."""
+    return [Pod(f"00000000-0000-4000-8000-{n:012d}", f"127.1.{n // 250}.{n % 250 + 1}") for n in range(count)]
+
+
+def build_generator() -> None:
+    subprocess.run(["go", "build", "-o", str(PROGRAM)], cwd=Path(__file__).parent / "generator", check=True)
+
+
+class Generator:
+    """A running generator. ``generator/main.go`` describes its commands.
+
+    Attributes:
+        counters: The counters that the generator reported after the latest command.
+        last_error: The most recent failure of a connection, a request, or a list.
+    """
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+        self.counters: collections.Counter[str] = collections.Counter()
+        self.last_error = ""
+
+    @property
+    def cpu_seconds(self) -> float:
+        return machine.cpu_seconds(self._process.pid) or 0.0
+
+    async def send_command(self, command: str) -> collections.Counter[str]:
+        """Wait for a command to finish, and return the counters."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._process.stdin.write(f"{command}\n".encode())
+        line = await self._process.stdout.readline()
+        if not line:
+            raise RuntimeError(f"the load generator exited during the command {command!r}")
+        status = json.loads(line)
+        self.counters, self.last_error = collections.Counter(status["counters"]), status["last_error"]
+        return self.counters
+
+    async def wait_until_ready(self, seconds: float) -> bool:
+        """Return whether all connections were open and had completed their requests within the time limit."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        while (counters := await self.send_command("status"))["ready"] < counters["connections"]:
+            if asyncio.get_running_loop().time() > deadline:
+                return False
+            await asyncio.sleep(POLL_INTERVAL)
+        return True
+
+
+@contextlib.asynccontextmanager
+async def run_generator(pods: Sequence[Pod], *flags: str) -> AsyncIterator[Generator]:
+    """Run the generator on the cores of this process. Call `build_generator` first."""
+    with tempfile.NamedTemporaryFile("w", prefix="rollbook-bench-") as file:
+        json.dump([pod._asdict() for pod in pods], file)
+        file.flush()
+        process = await asyncio.create_subprocess_exec(
+            PROGRAM, f"-pods={file.name}", *flags, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        try:
+            yield Generator(process)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()

@@ -1,0 +1,66 @@
+"""Tests for how the fleet benchmark judges, saves, and renders its runs."""
+
+import dataclasses
+import json
+
+import pytest
+from benchmarks import page
+from benchmarks.fleet.__main__ import save_run
+from benchmarks.fleet.restart import Restart
+from benchmarks.peers.grpc_requests import OPERATIONS
+
+MACHINE = {"at": "2027-01-02T03:04:05Z", "processor": "AMD EPYC"}
+SUCCESS = Restart(
+    shutdown_seconds=1.0, recovery_seconds=30.0, server_cpu_seconds=20.0, generator_cpu_seconds=5.0,
+    peak_mib=300.0, attempts=7000, connections=6000, connected=6000, is_operator_missing=False,
+    failed_requests=0, subscriptions=20_000, complete_lists=20_000, incomplete_lists=0, services=200,
+    confirmed_services=200, probes=50, failed_probes=[], slowest_probe_seconds=0.1, last_error="",
+)  # fmt: skip
+
+
+def make_run(**changes):
+    run = {"application": "spring", "pods": 2000, "setup": "relay", "label": "Relay"}
+    idle = {"idle_cpu_percent": 20.0, "resident_mib": 250.0, "kib_per_pod": 95.0}
+    context = {"machine": MACHINE, "others": 0.0, "options": {"patience": 180.0}}
+    return run | idle | context | dataclasses.asdict(SUCCESS) | changes
+
+
+def test_a_complete_recovery_has_no_problems():
+    assert SUCCESS.list_problems() == []
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"recovery_seconds": None},
+        {"connected": 5999},
+        {"is_operator_missing": True},
+        {"incomplete_lists": 1},
+        {"complete_lists": 19_999},
+        {"confirmed_services": 199},
+        {"services": 0, "confirmed_services": 0},
+        {"probes": 0},
+        {"failed_probes": ["TimeoutError()"]},
+    ],
+    ids=str,
+)
+def test_a_failure_or_missing_evidence_is_a_problem(changes):
+    assert len(dataclasses.replace(SUCCESS, **changes).list_problems()) == 1
+
+
+def test_later_runs_are_merged_into_the_table(tmp_path):
+    for run in make_run(pods=5000, recovery_seconds=None), make_run(recovery_seconds=99.0), make_run():
+        save_run(tmp_path / "fleet.json", run)
+    assert page.render_fleet(tmp_path).splitlines()[2:5] == [
+        "| 2,000 Spring | Relay | 20% | 250 MiB | 95 KiB | 30 s | 300 MiB | 0 of 20,000 | 0 of 50 |",
+        "| 5,000 Spring | Relay | 20% | 250 MiB | 95 KiB | Over 180 s | 300 MiB | 0 of 20,000 | 0 of 50 |",
+        "",
+    ]
+
+
+def test_the_grpc_table_shows_the_cpu_time_and_the_rate(tmp_path):
+    figures = {"Rollbook": {"median": 12_345.6, "processor_us": 80.4}}
+    rows = [{"name": name, "figures": figures} for name in OPERATIONS]
+    result = {"machine": MACHINE, "others": 0.0, "columns": list(figures), "rows": rows}
+    (tmp_path / "grpc_requests.json").write_text(json.dumps(result))
+    assert "| Health check | 80 µs, 12,346/s |\n" in page.render_grpc(tmp_path)
