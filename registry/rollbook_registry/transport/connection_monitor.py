@@ -46,9 +46,6 @@ OVERLOADED: Final = "overloaded"
 MIN_WAITING: Final = 16
 """How many connections can wait for admission even if they have to use the spare file descriptors."""
 
-MAX_UNSENT_TLS_BYTES: Final = 64 * 1024
-"""Write buffer limit for TLS. It matches the plaintext limit, whereas the default is eight times larger."""
-
 LINGER_TIMEOUT: Final = 1.0
 """Seconds to keep reading and discarding input after the last response.
 
@@ -238,8 +235,6 @@ class MonitoredConnection(asyncio.Protocol):
         elif transport.get_extra_info("sslcontext") is None:
             self._is_plaintext = True
             self.monitor.plaintext_counts[self._port_kind] += 1
-        else:
-            transport.set_write_buffer_limits(MAX_UNSENT_TLS_BYTES)
         sockets.enable_tcp_keepalive(transport.get_extra_info("socket"), self.monitor.tcp_keepalive)
         return True
 

@@ -198,7 +198,6 @@ async def serve_listeners(
         certificates=certificates,
         protocols=HTTP_2 if port_kind is HttpPortKind.GRPC else HTTP_1,
         tls_required=settings.tls_required,
-        handshake_timeout=2 * settings.request_timeout,
         shutdown_timeout=settings.write_timeout,
     )
     admit = functools.partial(gate.admit_connection, port_kind)

@@ -17,6 +17,7 @@ from rollbook.errors import Problem
 from rollbook_common.files.text_encoding import check_pem_encoding
 from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_certificates, read_validity_period
 from rollbook_registry.transport.sockets import detect_tls
+from rollbook_registry.transport.tls_transport import start_tls
 
 if TYPE_CHECKING:
     import socket
@@ -170,14 +171,12 @@ class TlsAcceptor:
         certificates: ServerCertificateFiles,
         protocols: tuple[str, ...],
         tls_required: bool,
-        handshake_timeout: float,
         shutdown_timeout: float,
     ) -> None:
         self._make_connection = make_connection
         self._certificates = certificates
         self._protocols = protocols
         self._tls_required = tls_required
-        self._handshake_timeout = handshake_timeout
         self._shutdown_timeout = shutdown_timeout
 
     async def accept_client(self, accepted: socket.socket, address: tuple[Any, ...]) -> None:
@@ -188,12 +187,6 @@ class TlsAcceptor:
             return
         try:
             await self._start_connection(accepted, connection)
-        except ssl.SSLError as error:
-            if error.reason in _CERTIFICATE_ALERTS:
-                detail = f"the client did not accept the registry's certificate ({error.reason})"
-                problem = Problem("tls_required", detail, setting=CERTIFICATE_FLAG)
-                connection.monitor.record_rejection(problem, connection.peer)
-            raise
         finally:
             connection.finish_handshake()
 
@@ -203,15 +196,12 @@ class TlsAcceptor:
         except BaseException:
             accepted.close()
             raise
-        loop = asyncio.get_running_loop()
         if secure:
-            await loop.connect_accepted_socket(
-                lambda: connection,
-                accepted,
-                ssl=self._certificates.get_server_certificate().contexts[self._protocols],
-                ssl_handshake_timeout=self._handshake_timeout,
-                ssl_shutdown_timeout=self._shutdown_timeout,
-            )
+            context = self._certificates.get_server_certificate().contexts[self._protocols]
+            # The connection monitor cancels this task if the handshake takes too long.
+            error = await start_tls(accepted, context, connection, shutdown_timeout=self._shutdown_timeout)
+            if error is not None:
+                _report_failed_handshake(connection, error)
             return
         if self._tls_required:
             connection.refuse_requests(
@@ -222,4 +212,12 @@ class TlsAcceptor:
                     setting="--tls-required",
                 )
             )
-        await loop.connect_accepted_socket(lambda: connection, accepted)
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
+
+
+def _report_failed_handshake(connection: MonitoredConnection, error: OSError) -> None:
+    log.debug("connection_rejected", peer=connection.peer, reason=str(error))
+    if isinstance(error, ssl.SSLError) and error.reason in _CERTIFICATE_ALERTS:
+        detail = f"the client did not accept the registry's certificate ({error.reason})"
+        problem = Problem("tls_required", detail, setting=CERTIFICATE_FLAG)
+        connection.monitor.record_rejection(problem, connection.peer)

@@ -136,10 +136,10 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
     registry, fleet, handshakes = tls_registry, range(1, 201), collections.Counter()
     start_connection = TlsAcceptor._start_connection
 
-    async def start_slowly(acceptor, accepted, connection):
+    async def start_slowly(acceptor, accepted, *arguments):
         handshakes[accepted.getsockname()[1]] += 1
         time.sleep(0.04)  # simulates a slow CPU
-        await start_connection(acceptor, accepted, connection)
+        await start_connection(acceptor, accepted, *arguments)
 
     async def run_fleet():
         async with contextlib.AsyncExitStack() as stack:
