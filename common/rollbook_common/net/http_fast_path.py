@@ -380,7 +380,10 @@ class FastPathConnection(asyncio.Protocol):
         self.transport = None
         if self._pending_task is not None and not self.finishes_requests:
             self._pending_task.cancel()
-        # Break the reference cycle between the two protocols.
+        self.release_aiohttp_protocol(exc)
+
+    def release_aiohttp_protocol(self, exc: Exception | None = None) -> None:
+        """Tell aiohttp that the connection has ended, and break the reference cycle between the protocols."""
         aiohttp_protocol, self.aiohttp_protocol = self.aiohttp_protocol, None
         if aiohttp_protocol is not None:
             aiohttp_protocol.connection_lost(exc)

@@ -210,6 +210,9 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self.monitor.limiter.count_as_session(self)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
+            self._idle_timer = None
+        # aiohttp would keep its parser and the upgrade request for as long as the WebSocket is open.
+        self._loop.call_soon(self.release_aiohttp_protocol)
 
     # --- asyncio callbacks -------------------------------------------------------------------------------
 

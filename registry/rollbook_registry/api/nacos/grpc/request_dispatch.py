@@ -113,8 +113,7 @@ class RequestDispatcher:
                 )
             if identity is not stream.identity:
                 self._watch_credentials(stream, identity)
-            is_anonymous = identity.role is Role.NACOS_ANONYMOUS
-            CURRENT_IDENTITY.set(identity._replace(name=connection.peer.ip) if is_anonymous else identity)
+            CURRENT_IDENTITY.set(stream.acting_identity)
             with tracked or contextlib.nullcontext():
                 response = await handler(connection, identity, body)
         except Problem as problem:
@@ -154,7 +153,9 @@ class RequestDispatcher:
         return self._rejections.reject_request("no_handler", ErrorCode.NO_HANDLER, text)
 
     def _watch_credentials(self, stream: NacosStream, identity: ClientIdentity) -> None:
-        stream.identity = identity
+        stream.identity = stream.acting_identity = identity
+        if identity.role is Role.NACOS_ANONYMOUS:
+            stream.acting_identity = identity._replace(name=stream.ip)
         # A new token replaces an older one only if both carry the same permissions.
         user = identity.role, identity.name, identity.provider_roles
         self._revocations.cancel(stream.watches.get(user))

@@ -15,6 +15,7 @@ from rollbook_registry.api.nacos.grpc.decoding import (
     decode_request_body,
     decode_stream_message,
 )
+from rollbook_registry.auth.core.identity import ANONYMOUS_CLIENT
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -72,6 +73,7 @@ class NacosStream:
         reset_requested: Whether the server has asked the client to reconnect. If so, the client's instances
             stay registered when it disconnects.
         identity: The identity of the most recent request.
+        acting_identity: The same identity, except that an anonymous client is named after its address.
         watches: The latest credentials of each user. Clients that share a connection can use different users.
     """
 
@@ -90,6 +92,7 @@ class NacosStream:
         self.is_secondary = False
         self.secondary_streams: list[NacosStream] = []
         self.identity: ClientIdentity | None = None
+        self.acting_identity = ANONYMOUS_CLIENT
         self.watches: dict[tuple[Role, str, tuple[str, ...]], CredentialWatch | None] = {}
         self._unchecked_bytes = 0
         self._checks_since_reset = 0
