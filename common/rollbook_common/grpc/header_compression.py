@@ -37,9 +37,12 @@ _TABLE_SIZE_UPDATE: Final = 0x20
 _CONTINUATION_BIT: Final = 0x80
 
 _LIBRARY: Final = hpack.Decoder()
-_STATIC_TABLE: Final[list[Header]] = [
-    (name, value) for name, value in _LIBRARY.decode(bytes(range(_INDEXED + 1, _INDEXED + 62)), raw=True)
+_STATIC_HEADERS: Final = 61
+_STATIC_TABLE: Final[list[tuple[Header, int]]] = [
+    ((name, value), len(name) + len(value) + _HEADER_OVERHEAD)
+    for name, value in _LIBRARY.decode(bytes(range(_INDEXED + _STATIC_HEADERS, _INDEXED, -1)), raw=True)
 ]
+"""Each predefined header with its size, from the highest index to the lowest."""
 
 
 class InvalidHeadersError(ValueError):
@@ -52,56 +55,55 @@ class HeaderDecoder:
     __slots__ = ("_capacity", "_table", "_table_bytes")
 
     def __init__(self) -> None:
-        self._table: list[Header] = []  # The newest entry is last.
+        # The static and the dynamic table form one list in reverse order, so index n is at position -n.
+        self._table = _STATIC_TABLE.copy()
         self._table_bytes = 0
         self._capacity = MAX_TABLE_BYTES
 
     def decode_headers(self, block: bytes) -> list[Header]:
         headers: list[Header] = []
+        table, end = self._table, len(block)
         position = total = 0
         try:
-            while position < len(block):
+            while position < end:
                 first = block[position]
                 if _INDEXED < first < 0xFF:  # noqa: PLR2004  # a reference that fits into one byte
-                    header = self._look_up(first - _INDEXED)
+                    header, size = table[_INDEXED - first]
                     position += 1
                 elif first >= _INDEXED:
                     index, position = _read_integer(block, position, 0x7F)
-                    header = self._look_up(index)
+                    if not index:
+                        raise InvalidHeadersError("a header index must not be zero")
+                    header, size = table[-index]
                 elif _TABLE_SIZE_UPDATE <= first < _ADDED_TO_TABLE:
                     position = self._resize_table(block, position, is_first=not headers)
                     continue
                 else:
-                    header, position = self._read_literal(block, position)
+                    header, size, position = self._read_literal(block, position)
                 headers.append(header)
-                total += len(header[0]) + len(header[1]) + _HEADER_OVERHEAD
-                if total > MAX_HEADER_BYTES:
-                    raise InvalidHeadersError(f"the headers must be at most {MAX_HEADER_BYTES} bytes")
+                total += size
         except (IndexError, hpack.HPACKError):
             raise InvalidHeadersError("the header block is malformed") from None
+        # References share the table's strings, so even an oversized list has used little memory so far.
+        if total > MAX_HEADER_BYTES:
+            raise InvalidHeadersError(f"the headers must be at most {MAX_HEADER_BYTES} bytes")
         return headers
 
-    def _look_up(self, index: int) -> Header:
-        if index > len(_STATIC_TABLE):
-            return self._table[len(_STATIC_TABLE) - index]
-        if not index:
-            raise InvalidHeadersError("a header index must not be zero")
-        return _STATIC_TABLE[index - 1]
-
-    def _read_literal(self, block: bytes, position: int) -> tuple[Header, int]:
+    def _read_literal(self, block: bytes, position: int) -> tuple[Header, int, int]:
+        """Return a header, its size, and the position after it."""
         is_added = block[position] >= _ADDED_TO_TABLE
         index, position = _read_integer(block, position, 0x3F if is_added else 0x0F)
         if index:
-            name = self._look_up(index)[0]
+            (name, _), _ = self._table[-index]
         else:
             name, position = _read_string(block, position)
         value, position = _read_string(block, position)
-        header = name, value
+        header, size = (name, value), len(name) + len(value) + _HEADER_OVERHEAD
         if is_added:
-            self._table.append(header)
-            self._table_bytes += len(name) + len(value) + _HEADER_OVERHEAD
+            self._table.insert(-_STATIC_HEADERS, (header, size))
+            self._table_bytes += size
             self._evict_oldest()
-        return header, position
+        return header, size, position
 
     def _resize_table(self, block: bytes, position: int, *, is_first: bool) -> int:
         self._capacity, position = _read_integer(block, position, 0x1F)
@@ -112,8 +114,7 @@ class HeaderDecoder:
 
     def _evict_oldest(self) -> None:
         while self._table_bytes > self._capacity:
-            name, value = self._table.pop(0)
-            self._table_bytes -= len(name) + len(value) + _HEADER_OVERHEAD
+            self._table_bytes -= self._table.pop(0)[1]
 
 
 def _read_integer(block: bytes, position: int, mask: int) -> tuple[int, int]:

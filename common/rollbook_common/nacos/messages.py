@@ -11,12 +11,13 @@ zero.
 from __future__ import annotations
 
 import enum
+import functools
 from typing import Any, Final
 
 import msgspec
 
 from rollbook.errors import ProblemDetails  # msgspec resolves the annotation
-from rollbook_common.nacos.payload import Payload, encode_payload
+from rollbook_common.nacos.payload import append_body, encode_metadata
 
 RESULT_OK: Final = 200
 RESULT_FAILED: Final = 500
@@ -351,6 +352,9 @@ _encode_json: Final = msgspec.json.Encoder().encode
 
 
 def encode_message(message: msgspec.Struct) -> bytes:
-    message_type = type(message)
-    name = SERVER_REQUEST_NAMES.get(message_type, message_type.__name__)
-    return encode_payload(Payload(name, _encode_json(message)))
+    return append_body(_encode_type(type(message)), _encode_json(message))
+
+
+@functools.cache
+def _encode_type(message_type: type) -> bytes:
+    return encode_metadata(SERVER_REQUEST_NAMES.get(message_type, message_type.__name__))

@@ -65,16 +65,20 @@ def decode_payload(data: bytes) -> Payload:
 
 
 def encode_payload(payload: Payload) -> bytes:
+    return append_body(encode_metadata(payload.type, payload.headers, payload.client_ip), payload.body)
+
+
+def encode_metadata(type_name: str, headers: Mapping[str, str] | None = None, client_ip: str = "") -> bytes:
     message = _load_proto().PayloadMessage()
-    message.metadata.type = payload.type
-    message.metadata.clientIp = payload.client_ip
-    if payload.headers:
-        message.metadata.headers.update(payload.headers)
-    if len(payload.body) > MAX_ENVELOPE_BYTES:
-        # Append a large body by hand, because the library would copy it three times.
-        value = _VALUE_TAG + encode_varint(len(payload.body))
-        body = _BODY_TAG + encode_varint(len(value) + len(payload.body))
-        return b"".join((message.SerializeToString(), body, value, payload.body))
-    message.body.value = payload.body
+    message.metadata.type = type_name
+    message.metadata.clientIp = client_ip
+    if headers:
+        message.metadata.headers.update(headers)
     data: bytes = message.SerializeToString()
     return data
+
+
+def append_body(metadata: bytes, body: bytes) -> bytes:
+    """Complete an envelope by hand, because the library would copy the body three times."""
+    value = _VALUE_TAG + encode_varint(len(body))
+    return b"".join((metadata, _BODY_TAG, encode_varint(len(value) + len(body)), value, body))

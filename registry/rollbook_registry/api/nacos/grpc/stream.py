@@ -74,6 +74,7 @@ class NacosStream:
             stay registered when it disconnects.
         identity: The identity of the most recent request.
         acting_identity: The same identity, except that an anonymous client is named after its address.
+        health_check: The address and the message of the last health check that was accepted.
         watches: The latest credentials of each user. Clients that share a connection can use different users.
     """
 
@@ -94,6 +95,7 @@ class NacosStream:
         self.identity: ClientIdentity | None = None
         self.acting_identity = ANONYMOUS_CLIENT
         self.watches: dict[tuple[Role, str, tuple[str, ...]], CredentialWatch | None] = {}
+        self.health_check = ("", b"")
         self._unchecked_bytes = 0
         self._checks_since_reset = 0
 

@@ -22,7 +22,7 @@ from rollbook_registry.api.nacos.grpc.shared_connections import (
 if TYPE_CHECKING:
     from rollbook_common.grpc.framing import GrpcCall
     from rollbook_registry.api.nacos.context import NacosContext
-    from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
+    from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
     from rollbook_registry.api.nacos.grpc.rejections import Rejections
     from rollbook_registry.api.nacos.grpc.request_dispatch import RequestDispatcher
     from rollbook_registry.api.nacos.grpc.stream import NacosStream
@@ -61,14 +61,11 @@ class UnaryCalls:
         stream = self._streams.primary.get(transport)
         if stream is None or stream.connection is None or self._availability.store_reason is not None:
             return None
-        try:
-            request = decode_payload(data)
-        except InvalidPayload:
-            return None
-        if request.type != _HEALTH_CHECK or is_other_host(
-            stream.connection.peer, call.client_ip, request.client_ip
-        ):
-            return None
+        # A client usually sends the same bytes every time, which then need to be decoded only once.
+        if stream.health_check != (call.client_ip, data):
+            if not _is_health_check_of(stream.connection.peer, call.client_ip, data):
+                return None
+            stream.health_check = call.client_ip, data
         return self._handle_health_check(stream, stream.connection)
 
     async def respond(self, transport: GrpcServerConnection, call: GrpcCall, data: bytes) -> bytes:
@@ -140,3 +137,11 @@ class UnaryCalls:
             if is_other_host(peer, ip, client_ip) or needs_own_connection(peer, transport):
                 raise self._rejections.reject_second_client(transport, client_ip)
         return messages.ServerCheckResponse(connection_id=self._streams.make_connection_id(transport))
+
+
+def _is_health_check_of(peer: GrpcPeer, ip: str, data: bytes) -> bool:
+    try:
+        request = decode_payload(data)
+    except InvalidPayload:
+        return False
+    return request.type == _HEALTH_CHECK and not is_other_host(peer, ip, request.client_ip)
