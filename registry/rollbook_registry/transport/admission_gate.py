@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 MAX_PROBE_ADDRESSES: Final = 16
 
+FULL_PAUSE: Final = 0.005
+"""Seconds between turns while nothing can be admitted, which keeps the event loop from spinning."""
+
 
 class _Waiting(NamedTuple):
     accepted: socket.socket
@@ -32,6 +35,7 @@ class AdmissionGate:
     Args:
         is_peer: Returns whether an address belongs to another replica.
         count_free_slots: See `AdmissionQueue`.
+        count_without_request: Returns the number of open connections that have not sent their first request.
         on_turned_away: Called for each connection that is closed because the registry is overloaded.
     """
 
@@ -40,9 +44,11 @@ class AdmissionGate:
         *,
         is_peer: Callable[[str], bool],
         count_free_slots: Callable[[], int],
+        count_without_request: Callable[[], int],
         on_turned_away: Callable[[], None],
     ) -> None:
         self._is_peer = is_peer
+        self._count_without_request = count_without_request
         self._on_turned_away = on_turned_away
         self._queue: AdmissionQueue[_Waiting] = AdmissionQueue(count_free_slots)
         self._probe_addresses: dict[str, None] = {}  # The latest one is last.
@@ -70,9 +76,11 @@ class AdmissionGate:
         return port_kind is HttpPortKind.SESSION and self._is_peer(unmap_ipv4(address))
 
     def _take_turn(self) -> None:
-        turn = self._queue.take_turn(time.monotonic())
-        if self._queue:
+        turn = self._queue.take_turn(time.monotonic(), without_request=self._count_without_request())
+        if self._queue and turn.admitted:
             asyncio.get_running_loop().call_soon(self._take_turn)
+        elif self._queue:
+            asyncio.get_running_loop().call_later(FULL_PAUSE, self._take_turn)
         for waiting in turn.turned_away:
             self._turn_away(waiting.accepted)
         for waiting in turn.admitted:

@@ -97,6 +97,7 @@ class ConnectionMonitor:
         self.gate = AdmissionGate(
             is_peer=lambda address: address in self.limiter.unlimited_addresses,
             count_free_slots=lambda: max(MIN_WAITING, descriptors - len(self.limiter)),
+            count_without_request=self.limiter.count_without_request,
             on_turned_away=note_turned_away,
         )
         self.interval = min(1.0, settings.request_timeout / 4, settings.write_timeout / 4)

@@ -7,6 +7,9 @@ New connections therefore wait in a queue, where they cost almost nothing. Each 
 event loop iteration. Established connections are served in every iteration, so the more work they cause, the
 longer an iteration takes and the fewer connections are admitted per second. This adapts to any CPU and any
 workload without a setting. A connection that has waited too long is turned away, and its client retries.
+
+The number of unfinished handshakes is limited too. Otherwise, the loop would look idle while it waits for
+slow clients, and the work of all the connections that it admitted meanwhile would arrive at the same time.
 """
 
 from __future__ import annotations
@@ -21,16 +24,22 @@ if TYPE_CHECKING:
 
 ADMITTED_PER_TURN: Final = 2
 
-MAX_WAIT: Final = 1.5
-"""Seconds that a connection can wait. This leaves half of a Nacos client's timeout for its handshakes."""
+MAX_WAIT: Final = 2.0
+"""Seconds that a connection can wait. Nacos clients give up after 3, and the handshakes need the rest."""
 
-MAX_LAG: Final = 0.2
+MAX_LAG: Final = 0.15
 """Nothing is admitted after an iteration that took longer than this many seconds.
 
 A new client needs about six iterations to connect, so it would time out anyway.
 """
 
 MAX_WAITING: Final = 4096
+
+MAX_OPENING: Final = 100
+"""Maximum number of connections that have been admitted but have not sent their first request."""
+
+OPENING_TIME: Final = 1.0
+"""Seconds for which a connection counts toward `MAX_OPENING`, so that silent ones cannot block the others."""
 
 T = TypeVar("T")
 
@@ -48,6 +57,7 @@ class AdmissionQueue(Generic[T]):
     """
 
     def __init__(self, count_free_slots: Callable[[], int]) -> None:
+        self._admitted_at: deque[float] = deque()  # within the last OPENING_TIME
         self._count_free_slots = count_free_slots
         self._queues: dict[HttpPortKind, deque[tuple[float, T]]] = {kind: deque() for kind in HttpPortKind}
         self._length = 0
@@ -68,15 +78,23 @@ class AdmissionQueue(Generic[T]):
         self._length += 1
         return True
 
-    def take_turn(self, now: float) -> Turn[T]:
-        """Remove the connections that have to leave the queue. Call this once per event loop iteration."""
-        has_capacity = now - self._iteration_started_at <= MAX_LAG
+    def take_turn(self, now: float, *, without_request: int) -> Turn[T]:
+        """Remove the connections that have to leave the queue. Call this once per event loop iteration.
+
+        Args:
+            without_request: The number of open connections that have not sent their first request.
+        """
+        while self._admitted_at and now - self._admitted_at[0] > OPENING_TIME:
+            self._admitted_at.popleft()
+        opening = min(without_request, len(self._admitted_at))
+        has_capacity = opening < MAX_OPENING and now - self._iteration_started_at <= MAX_LAG
         self._iteration_started_at = now
         turn: Turn[T] = Turn([], [])
         for queue in self._queues.values():
             while queue and now - queue[0][0] > MAX_WAIT:
                 turn.turned_away.append(queue.popleft()[1])
-            if has_capacity:
-                turn.admitted.extend(queue.popleft()[1] for _ in range(min(ADMITTED_PER_TURN, len(queue))))
+            for _ in range(min(ADMITTED_PER_TURN, len(queue)) if has_capacity else 0):
+                turn.admitted.append(queue.popleft()[1])
+                self._admitted_at.append(now)
         self._length -= len(turn.admitted) + len(turn.turned_away)
         return turn

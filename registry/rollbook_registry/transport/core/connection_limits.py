@@ -186,6 +186,9 @@ class ConnectionLimiter(Generic[ConnectionT]):
         self.counts[counted.port_kind] -= 1
         self._count_address(counted, None)
 
+    def count_without_request(self) -> int:
+        return len(self._without_request)
+
     def note_request_started(self, connection: ConnectionT, now: float) -> None:
         self._without_request.pop(connection, None)
         self._incomplete_heads[connection] = now

@@ -19,7 +19,14 @@ from tests.support.registry.servers import starter, until
 from rollbook import Client, timeouts
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.transport.core import admission
-from rollbook_registry.transport.core.admission import ADMITTED_PER_TURN, MAX_LAG, MAX_WAIT, AdmissionQueue
+from rollbook_registry.transport.core.admission import (
+    ADMITTED_PER_TURN,
+    MAX_LAG,
+    MAX_OPENING,
+    MAX_WAIT,
+    OPENING_TIME,
+    AdmissionQueue,
+)
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.tls import TlsAcceptor
 
@@ -38,17 +45,31 @@ def test_each_port_admits_its_oldest_connections_in_every_turn():
     for number in range(10):
         queue.add_connection(number, HttpPortKind.SESSION, 0.0)
     queue.add_connection("console", HttpPortKind.HTTP, 0.0)
-    assert queue.take_turn(0.01) == (["console", *range(ADMITTED_PER_TURN)], [])
+    assert queue.take_turn(0.01, without_request=0) == (["console", *range(ADMITTED_PER_TURN)], [])
     assert len(queue) == 10 - ADMITTED_PER_TURN
 
 
 def test_nothing_is_admitted_while_established_clients_need_all_of_the_time():
     queue = AdmissionQueue(lambda: 100)
     queue.add_connection("early", HttpPortKind.GRPC, 0.0)
-    assert queue.take_turn(2 * MAX_LAG) == ([], [])
+    assert queue.take_turn(2 * MAX_LAG, without_request=0) == ([], [])
     queue.add_connection("late", HttpPortKind.GRPC, 1.0)
-    assert queue.take_turn(MAX_WAIT + 0.01) == ([], ["early"])
-    assert queue.take_turn(MAX_WAIT + 0.02) == (["late"], [])
+    assert queue.take_turn(MAX_WAIT + 0.01, without_request=0) == ([], ["early"])
+    assert queue.take_turn(MAX_WAIT + 0.02, without_request=0) == (["late"], [])
+
+
+def test_slow_handshakes_do_not_pile_up_and_silent_connections_do_not_block_the_queue():
+    def admit_at(now, without_request):
+        turns = [queue.take_turn(now, without_request=without_request) for _ in range(MAX_OPENING)]
+        return sum(len(turn.admitted) for turn in turns)
+
+    queue = AdmissionQueue(lambda: 1000)
+    for number in range(1000):
+        queue.add_connection(number, HttpPortKind.SESSION, 0.0)
+    assert admit_at(0.0, without_request=5000) == MAX_OPENING
+    assert admit_at(OPENING_TIME, without_request=5000) == 0
+    assert admit_at(OPENING_TIME + 0.1, without_request=5000) == MAX_OPENING
+    assert admit_at(OPENING_TIME + 0.1, without_request=0) > MAX_OPENING
 
 
 def test_a_full_queue_leaves_room_for_the_other_ports():
@@ -65,7 +86,7 @@ def test_useful_work_does_not_fall_as_the_offered_load_rises(arrivals_per_second
         while arrived <= now * arrivals_per_second:
             queue.add_connection(arrived / arrivals_per_second, HttpPortKind.GRPC, now)
             arrived += 1
-        admitted = queue.take_turn(now).admitted
+        admitted = queue.take_turn(now, without_request=0).admitted
         now += 0.005 * len(admitted) or 0.001
         served += sum(now - started < 3 for started in admitted)
     assert served == pytest.approx(20 * 200, rel=0.01)
