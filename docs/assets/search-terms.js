@@ -7,6 +7,7 @@
     "concepts/draining.html": ["Zero downtime", "Lossless deployment", "preStop", "SIGTERM"],
     "concepts/failures.html": ["Outage", "Failover", "Fault tolerance"],
     "concepts/failures.html#what-happens-when-a-replica-fails-or-the-network-is-partitioned": ["Split brain"],
+    "concepts/failures.html#what-happens-when-too-many-clients-connect-at-once": ["Overload", "Thundering herd"],
     "concepts/load-balancing.html#outlier-ejection-circuit-breaking": ["Circuit breaker"],
     "concepts/load-balancing.html#keep-traffic-in-the-same-zone": ["Zone affinity", "Locality"],
     "concepts/load-balancing.html#warm-up-new-instances-with-slow-start": ["Warmup"],

@@ -41,6 +41,8 @@ type connection struct {
 	pushes   *stream
 	setupAck chan struct{}
 	isActive atomic.Bool // It is set by each push, which postpones the next health check.
+
+	checkedList []byte
 }
 
 // run keeps the client connected, and calls onReady whenever all of its requests have succeeded.

@@ -25,10 +25,14 @@ var operations = map[string]func(c *connection, n int) error{
 	},
 	"lookup": func(c *connection, _ int) error {
 		response, err := c.call(applicationService(0).lookUp())
-		if err != nil {
+		// Checking every list would make the generator the bottleneck, so skip a list that has not changed.
+		if err != nil || (c.checkedList != nil && bytes.Equal(response, c.checkedList)) {
 			return err
 		}
-		return checkList(response, 0)
+		if err = checkList(response, 0); err == nil {
+			c.checkedList = response
+		}
+		return err
 	},
 	"read": func(c *connection, _ int) error {
 		response, err := c.call(request{kind: "ConfigQueryRequest", body: `{` + configKey + `}`})

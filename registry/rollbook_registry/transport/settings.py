@@ -116,8 +116,9 @@ class TransportSettings(SettingsGroup):
         "Maximum number of connections from Nacos gRPC clients.",
         minimum=1,
         maximum=1_000_000,
-        formula="Each connection uses about 25 KiB of memory. A Java client opens one connection for "
-        "service discovery.",
+        formula="Allow two connections for each Spring application and four for each Dubbo application, "
+        "including those that would fail over from another replica.",
+        danger="A connection through the relay, with TLS, uses about 45 KiB of memory.",
     )
     request_timeout: float = setting(
         10.0,
