@@ -26,7 +26,7 @@ MAX_STREAMS: Final = 1000
 """Maximum number of concurrent streams that a client can open."""
 
 MAX_CONTROL_FRAMES: Final = 5000
-"""Maximum number of consecutive frames that do not complete a message in either direction.
+"""Maximum number of frames that a peer can send before either side completes a gRPC message.
 
 A legitimate client sends up to 2,600 such frames while it receives a 10 MiB message.
 """
@@ -81,7 +81,7 @@ class Http2Stream:
         send_credit: The peer's window updates minus the bytes sent. Adding the peer's initial window gives
             the stream's window, so a change of that setting does not have to visit every stream.
         receive_window: How many more bytes the peer can send.
-        is_paused: Whether ``receive_window`` is left to run out, which makes the peer wait.
+        is_paused: Whether window updates are withheld, so the peer stops once ``receive_window`` is used up.
         peer_ended: Whether the peer has finished sending.
     """
 

@@ -29,8 +29,8 @@ class AdmissionGate:
     """Starts each new connection when its turn has come, or closes it without reading anything.
 
     Other replicas and health probes never wait. Before the TLS handshake, a probe can be recognized only by
-    its address. The kubelet's address is known in time, because no client is routed to a pod until it has
-    passed a probe.
+    its address. The kubelet's address is learned before clients arrive, because a pod receives no traffic
+    until it has passed a readiness probe.
 
     Args:
         is_peer: Returns whether an address belongs to another replica.

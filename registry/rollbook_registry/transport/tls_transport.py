@@ -40,14 +40,14 @@ async def start_tls(
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol of a TCP transport, and the transport of the protocol above it.
+    """Acts as a protocol for the TCP transport below it, and as a transport for the protocol above it.
 
     After `close`, it discards input until the client closes too, or until ``shutdown_timeout`` has passed.
     Closing a socket with unread data could make the client lose the last response.
 
     Args:
-        handshake: Receives the handshake's error, or ``None`` if it succeeds. The future is dropped after a
-            success, and the protocol receives no callbacks until then.
+        handshake: Receives the handshake's error, or ``None`` if it succeeds. The protocol receives no
+            callbacks until the handshake has succeeded.
     """
 
     __slots__ = (
@@ -107,7 +107,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def _decrypt_into(self, parts: list[bytes]) -> bool:
-        """Process the input that OpenSSL has, and return whether the client has ended the TLS session."""
+        """Decrypt the buffered input, and return whether either side has closed the TLS session."""
         try:
             if self._handshake is not None:
                 self._session.do_handshake()

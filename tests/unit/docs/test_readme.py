@@ -33,11 +33,21 @@ def read_rounded(label, digits=0):
     return round(find_numbers(read_result(label))[0], digits)
 
 
+def read_grpc_rate(label):
+    _cpu_time, rate = find_numbers(read_result(label))
+    return round(rate, -2)
+
+
 @in_both_languages
 def test_the_benchmark_table_shows_the_rounded_results(readme):
     surcharge = int(re.search(r"needs (\d+) MiB more memory", BENCHMARKS)[1])
     _comparison, results, *_ = find_tables(readme)
     assert [find_numbers(row) for row in results] == [
+        [5000, *find_numbers(read_result("5,000 Spring", column=4))],
+        [read_grpc_rate("Health check")],
+        [read_grpc_rate("Lookup of 10 instances")],
+        [read_grpc_rate("Read of a 5 KB configuration")],
+        [read_grpc_rate("Registration or deregistration")],
         [read_rounded("Heartbeats, 1,000 instances", -3)],
         [read_rounded("Lookups, 10 instances", -3)],
         [read_rounded("Registrations", -3)],

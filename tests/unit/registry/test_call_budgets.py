@@ -33,7 +33,7 @@ BUDGETS = {
     "nacos_http": {"registration": 69, "heartbeat": 26, "lookup": 19, "deregistration": 63, "publish": 290},
     "nacos_grpc": {
         "registration": 250,
-        "heartbeat": 92,
+        "heartbeat": 56,
         "lookup": 115,
         "deregistration": 215,
         "publish": 365,

@@ -1,4 +1,4 @@
-"""Decides when new connections are admitted, so that useful work does not fall as more clients arrive.
+"""Decides when new connections are admitted, so that throughput does not collapse as more clients arrive.
 
 After a restart, all clients connect at once. If the registry started every handshake immediately, it would
 finish none of them before the clients gave up and tried again, and it would never recover.
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 ADMITTED_PER_TURN: Final = 2
 
 MAX_WAIT: Final = 2.0
-"""Seconds that a connection can wait. Nacos clients give up after 3, and the handshakes need the rest."""
+"""Maximum seconds in the queue. Nacos clients time out after 3 seconds, which includes the handshakes."""
 
 MAX_LAG: Final = 0.15
 """Nothing is admitted after an iteration that took longer than this many seconds.
@@ -79,7 +79,7 @@ class AdmissionQueue(Generic[T]):
         return True
 
     def take_turn(self, now: float, *, without_request: int) -> Turn[T]:
-        """Remove the connections that have to leave the queue. Call this once per event loop iteration.
+        """Dequeue the connections to admit or turn away. Call this once per event loop iteration.
 
         Args:
             without_request: The number of open connections that have not sent their first request.

@@ -1,4 +1,4 @@
-"""Sets up the streams of Nacos gRPC clients, and removes or keeps a client's instances when one ends."""
+"""Sets up Nacos gRPC streams, and removes or keeps a client's instances when its stream closes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Matches each unary call to the client on its connection, and responds to the checks that need no login.
 
 Failed requests are reported in Nacos response messages. A call fails with a gRPC status only when the server
-turns away a second client on a connection.
+rejects a second client on a connection.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SETUP_REQUEST_WAIT: Final = 1.0
 _HEALTH_CHECK: Final = "HealthCheckRequest"
 
 _MAX_HEALTH_CHECK_BYTES: Final = 512
-"""Larger messages are not searched for a health check in advance. If they are one, it still succeeds."""
+"""Size limit for the health check fast path. Larger health checks are handled like any other request."""
 
 
 class UnaryCalls:
@@ -50,12 +50,12 @@ class UnaryCalls:
         self._streams = streams
         self._dispatcher = dispatcher
         self._rejections = rejections
-        self._health_response = b""  # Encoding it loads protobuf, so this waits for the first health check.
+        self._health_response = b""  # Encoded on first use, because encoding imports protobuf.
 
     def respond_immediately(
         self, transport: GrpcServerConnection, call: GrpcCall, data: bytes
     ) -> bytes | None:
-        """Respond to a successful health check without a task. An idle client sends nothing else."""
+        """Respond to a valid health check without creating a task. Idle clients send only health checks."""
         if len(data) > _MAX_HEALTH_CHECK_BYTES or b"HealthCheck" not in data:
             return None
         stream = self._streams.primary.get(transport)
