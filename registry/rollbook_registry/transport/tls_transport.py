@@ -84,8 +84,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._tcp = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._is_closing:
-            return
         parts: list[bytes] = []
         has_ended = False
         try:
@@ -105,22 +103,23 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if has_ended:
             self.eof_received()
             self.close()
+            self._tcp.close()
 
     def _decrypt_into(self, parts: list[bytes]) -> bool:
-        """Decrypt the buffered input, and return whether either side has closed the TLS session."""
+        """Decrypt the buffered input, and return whether the session has ended."""
         try:
             if self._handshake is not None:
                 self._session.do_handshake()
                 self._connect_protocol(self._handshake)
             # Each read returns a whole record. Checking first avoids an exception, which is expensive.
-            while self._incoming.pending and not self._is_closing:
+            while self._incoming.pending and not self._tcp.is_closing():
                 parts.append(self._session.read(_MAX_RECORD_BYTES))
                 if not parts[-1]:
                     parts.pop()
                     return True
         except ssl.SSLWantReadError:
             pass
-        return self._is_closing
+        return self._tcp.is_closing()
 
     def _connect_protocol(self, handshake: asyncio.Future[OSError | None]) -> None:
         if handshake.cancelled():
@@ -184,8 +183,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not self._tcp.is_closing():
             self._shutdown_timer = asyncio.get_running_loop().call_later(self._shutdown_timeout, self.abort)
             self._tcp.resume_reading()
-            with contextlib.suppress(OSError):  # The client may have disconnected already.
-                self._tcp.write_eof()
 
     def abort(self) -> None:
         self._is_closing = True

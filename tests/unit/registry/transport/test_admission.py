@@ -49,6 +49,14 @@ def test_each_port_admits_its_oldest_connections_in_every_turn():
     assert len(queue) == 10 - ADMITTED_PER_TURN
 
 
+def test_a_long_queue_admits_its_newest_connections_first():
+    queue = AdmissionQueue(lambda: 100)
+    for number in range(10):
+        queue.add_connection(number, HttpPortKind.GRPC, number * MAX_WAIT / 10)
+    queue.take_turn(MAX_WAIT, without_request=0)  # This turn follows a long iteration, so it admits nothing.
+    assert queue.take_turn(MAX_WAIT, without_request=0).admitted == [9, 8]
+
+
 def test_nothing_is_admitted_while_established_clients_need_all_of_the_time():
     queue = AdmissionQueue(lambda: 100)
     queue.add_connection("early", HttpPortKind.GRPC, 0.0)

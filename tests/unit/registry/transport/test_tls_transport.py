@@ -101,6 +101,14 @@ async def test_writing_pauses_until_the_client_reads_and_close_sends_everything(
     assert (link.server.events, link.server.received) == (["paused", "resumed"], b"")
 
 
+async def test_the_connection_ends_as_soon_as_the_client_confirms_a_close(link):
+    await link.connect()
+    link.server.transport.close()
+    assert await asyncio.to_thread(link.read_to_end) == b""
+    plain = await asyncio.to_thread(link.client.unwrap)
+    assert await asyncio.to_thread(plain.recv, 1) == b""
+
+
 async def test_a_client_that_never_closes_is_disconnected(link):
     await link.connect(shutdown_timeout=0.01)
     link.server.transport.close()
@@ -119,8 +127,6 @@ async def test_the_protocol_learns_of_any_end_that_directly_follows_data(link, e
         link.client.shutdown(socket.SHUT_WR)
     else:
         link.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        link.client.close()
-    if ending == "close_notify":
         link.client.close()
     await until(lambda: link.server.events == ["lost"])
     if ending in {"close_notify", "fin"}:
