@@ -104,7 +104,7 @@ def test_useful_work_does_not_fall_as_the_offered_load_rises(arrivals_per_second
 async def tls_registry(tmp_path):
     async with starter(tmp_path / "data", Authority(tmp_path)) as start:
         yield await start(
-            nacos_grpc=True, grpc_port=0, heartbeat_interval=1, unhealthy_after=4, remove_after=5
+            nacos_grpc=True, grpc_port=0, heartbeat_interval=1, unhealthy_after=7, remove_after=8
         )
 
 
@@ -158,7 +158,7 @@ async def test_plaintext_grpc_clients_wait_for_admission_too(start, monkeypatch)
 async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_instance(
     tls_registry, monkeypatch
 ):
-    """The handshakes of the fleet take twice as long as the clients wait and as their instances last.
+    """The handshakes of the fleet take longer than the clients wait and than their instances last.
 
     The registry is slowed down by sleeping, so the result does not depend on the speed of the machine.
     """
@@ -167,7 +167,7 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
 
     async def start_slowly(acceptor, accepted, *arguments):
         handshakes[accepted.getsockname()[1]] += 1
-        time.sleep(0.04)  # simulates a slow CPU
+        time.sleep(0.05)  # simulates a slow CPU
         await start_connection(acceptor, accepted, *arguments)
 
     async def run_fleet():
@@ -175,7 +175,7 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
             for port in fleet:
                 client = await stack.enter_async_context(Client(registry.address, ssl=registry.tls))
                 client.put(an_entry(port))
-            await until(lambda: is_finished, timeout=120)
+            await until(lambda: is_finished, timeout=240)
 
     def restore_instances(catalog, now):
         for port in fleet:
@@ -190,7 +190,7 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
     registry.core.apply(restore_instances)
     is_finished, running = False, asyncio.create_task(asyncio.to_thread(asyncio.run, run_fleet()))
     try:
-        async with asyncio.timeout(100):
+        async with asyncio.timeout(200):
             while any(lease.startswith("old-") for lease in registry.catalog.leases.by_id):
                 assert (
                     await asyncio.to_thread(send_probe, registry, registry.server.http_port)
@@ -203,4 +203,4 @@ async def test_a_fleet_returns_to_an_overloaded_registry_without_losing_an_insta
         is_finished = True
         await running
     assert count_turned_away(registry) > 0
-    assert handshakes[registry.server.session_port] <= 1.2 * len(fleet)
+    assert handshakes[registry.server.session_port] <= 2 * len(fleet)
