@@ -19,7 +19,7 @@ from rollbook_registry.transport.core.connection_limits import HttpPortKind
 from rollbook_registry.transport.core.trusted_proxies import FORWARDED_FOR
 from rollbook_registry.transport.http_connection import RegistryAiohttpConnection, RegistryHttpConnection
 from rollbook_registry.transport.long_urls import MAX_LINE_BYTES
-from rollbook_registry.transport.sockets import SocketAcceptor, open_listeners
+from rollbook_registry.transport.sockets import SocketAcceptor, attach_protocol, open_listeners
 from rollbook_registry.transport.tls import HTTP_1, HTTP_2, TlsAcceptor
 
 if TYPE_CHECKING:
@@ -191,7 +191,7 @@ async def serve_listeners(
         return
 
     async def accept_plaintext(accepted: socket.socket, _: object) -> None:
-        await loop.connect_accepted_socket(make_connection, accepted)
+        await attach_protocol(accepted, make_connection())
 
     tls = certificates and TlsAcceptor(
         make_connection,

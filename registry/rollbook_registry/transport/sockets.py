@@ -76,6 +76,23 @@ async def detect_tls(accepted: socket.socket) -> bool:
             return first == TLS_HANDSHAKE_BYTE
 
 
+async def attach_protocol(accepted: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
+    """Connect a protocol to an accepted socket. If this is canceled, the connection is aborted.
+
+    The event loop's own method must not be canceled. uvloop would then close the socket without telling the
+    protocol, whose next write would raise an error.
+    """
+    loop = asyncio.get_running_loop()
+    connecting = loop.create_task(loop.connect_accepted_socket(lambda: protocol, accepted))
+    try:
+        transport, _ = await asyncio.shield(connecting)
+    except asyncio.CancelledError:
+        transport, _ = await connecting
+        transport.abort()
+        raise
+    return transport
+
+
 class SocketAcceptor:
     """Accepts connections and passes each admitted one to a coroutine, which takes ownership of the socket.
 

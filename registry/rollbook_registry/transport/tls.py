@@ -16,7 +16,7 @@ import structlog
 from rollbook.errors import Problem
 from rollbook_common.files.text_encoding import check_pem_encoding
 from rollbook_common.net.tls import FileReloader, ValidityPeriod, find_certificates, read_validity_period
-from rollbook_registry.transport.sockets import detect_tls
+from rollbook_registry.transport.sockets import attach_protocol, detect_tls
 from rollbook_registry.transport.tls_transport import start_tls
 
 if TYPE_CHECKING:
@@ -212,7 +212,7 @@ class TlsAcceptor:
                     setting="--tls-required",
                 )
             )
-        await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
+        await attach_protocol(accepted, connection)
 
 
 def _report_failed_handshake(connection: MonitoredConnection, error: OSError) -> None:

@@ -14,6 +14,8 @@ import contextlib
 import ssl
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from rollbook_registry.transport.sockets import attach_protocol
+
 if TYPE_CHECKING:
     import socket
 
@@ -27,11 +29,8 @@ async def start_tls(
     accepted: socket.socket, context: ssl.SSLContext, protocol: asyncio.Protocol, *, shutdown_timeout: float
 ) -> OSError | None:
     """Perform the server's handshake and connect the protocol, or close the socket and return the error."""
-    loop = asyncio.get_running_loop()
-    handshake: asyncio.Future[OSError | None] = loop.create_future()
-    tcp, _ = await loop.connect_accepted_socket(
-        lambda: TlsTransport(context, protocol, handshake, shutdown_timeout), accepted
-    )
+    handshake: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
+    tcp = await attach_protocol(accepted, TlsTransport(context, protocol, handshake, shutdown_timeout))
     try:
         return await handshake
     except asyncio.CancelledError:

@@ -1,10 +1,14 @@
-"""Which addresses the registry's ports listen on."""
+"""Which addresses the registry's ports listen on, and how accepted sockets are started."""
 
+import asyncio
 import socket
 
 import pytest
+from tests.support.registry.servers import until
 
 from rollbook_registry.transport import sockets
+
+LOOPS = ("asyncio", "uvloop")
 
 
 @pytest.mark.parametrize(("host", "serves_both"), [("::", True), ("::1", False), ("127.0.0.1", False)])
@@ -19,3 +23,23 @@ async def test_only_the_ipv6_wildcard_address_is_dual_stack(monkeypatch, host, s
     for listener in await sockets.open_listeners(host, 0, 1):
         listener.close()
     assert options == [(host, serves_both and socket.has_dualstack_ipv6())]
+
+
+@pytest.mark.parametrize("iterations", [1, 2, 3])
+async def test_a_protocol_is_told_if_shutdown_cancels_its_new_connection(iterations):
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, _):
+            events.append("made")
+
+        def connection_lost(self, _):
+            events.append("lost")
+
+    events, (accepted, client) = [], socket.socketpair()
+    with client:
+        attaching = asyncio.create_task(sockets.attach_protocol(accepted, Recorder()))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        assert attaching.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await attaching
+        await until(lambda: events == ["made", "lost"])
