@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
-import json
 
 import pytest
 from tests.support.registry.replaceable_registry import replaceable_registry
@@ -155,128 +153,6 @@ async def test_dubbo_follows_a_split_in_both_discovery_modes(start_registry, tmp
             await consumer.do("keep_calling")
         await wait_for_only("canary", consumers, percent=100)
         await wait_for_only("stable", consumers, percent=0)
-
-
-async def register(registry, service, port, track):
-    lifetime = {"preserved.heart.beat.timeout": "900000", "preserved.ip.delete.timeout": "900000"}
-    body = {"ip": "127.0.0.1", "port": port, "metadata": lifetime | {"track": track}}
-    assert (await registry.ask("POST", f"/services/{service}/instances", body=body))[0] < 300
-
-
-async def replace_registry(registry, tmp_path, service="stock"):
-    """Start an empty registry whose saved splits hold the canary of a service at 0%."""
-    saved, split = tmp_path / "splits.json", [{"selector": "track=canary", "percent": 0}]
-    saved.write_text(json.dumps([[["public", "DEFAULT_GROUP", service], {"balancing": {"split": split}}]]))
-    await registry.stop()
-    await registry.start(
-        f"--data-dir={tmp_path / 'empty'}", f"--saved-splits-file={saved}", "--remove-after=10m"
-    )
-
-
-@pytest.mark.parametrize("kind", ["java", "java3"])
-async def test_only_a_new_java_client_uses_a_canary_that_returns_first(start_registry, tmp_path, kind):
-    async def pick(client):
-        return (await client.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[]))["port"]
-
-    registry, pool = await start_registry()
-    await register(registry, "stock", 1, "stable")
-    running = await pool.start_client(kind)
-    await running.subscribe("stock")
-    await running.subscribe("marker")
-    await running.sees_ports("stock", 1)
-
-    await replace_registry(registry, tmp_path)
-    await register(registry, "stock", 2, "canary")
-    await register(registry, "marker", 9, "stable")
-    picks = []
-    while not any(seen.hosts for seen in running.seen("marker")):  # The client is still reconnecting.
-        picks.append(await pick(running))
-    assert picks.count(2) <= 1
-    new = await pool.start_client(kind)
-    await new.subscribe("stock")
-    assert (await pick(running), await pick(new)) == (1, 2)
-    await register(registry, "stock", 3, "stable")
-    for client in (running, new):
-        await client.sees_ports("stock", 3)
-
-
-async def test_java_1_keeps_its_list_until_any_instance_returns(start_registry, tmp_path):
-    kind = "java1"
-    registry, pool = await start_registry()
-    await register(registry, "stock", 1, "stable")
-    await register(registry, "late", 9, "stable")
-    running = await pool.start_client(kind)
-    for service, port in (("late", 9), ("stock", 1)):
-        await running.subscribe(service)
-        await running.sees_ports(service, port)
-
-    await replace_registry(registry, tmp_path)
-    await register(registry, "stock", 2, "canary")
-    new = await pool.start_client(kind)
-    await new.subscribe("stock")
-    await new.subscribe("late")
-    for client in (running, new):
-        await client.sees_ports("stock", 2, timeout=120)
-    await register(registry, "late", 8, "stable")
-    for client in (running, new):
-        await client.sees_ports("late", 8, timeout=120)
-    assert all(seen.hosts for seen in running.seen("late"))
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize("kind", ["java", "java3"])
-@pytest.mark.parametrize("has_canary", [True, False])
-async def test_no_lookup_of_a_running_java_client_sees_an_incomplete_list(
-    start_registry, tmp_path, kind, has_canary
-):
-    async def pick():
-        return (await client.do("select_one", service="stock", group="DEFAULT_GROUP", clusters=[]))["port"]
-
-    registry, pool = await start_registry()
-    await register(registry, "stock", 1, "stable")
-    client = await pool.start_client(kind)
-    await client.register("caller", entry(9))
-    picks = {await pick()}
-    await replace_registry(registry, tmp_path)
-    if has_canary:
-        await register(registry, "stock", 2, "canary")
-    while not (await registry.ask("GET", "/services/caller"))[1]["instances"]:
-        picks.add(await pick())
-    assert picks | {await pick()} == {1}
-    await register(registry, "stock", 3, "stable")
-    await until(pick, lambda seen: seen == 3)
-
-
-@pytest.mark.parametrize("has_split", [True, False])
-async def test_spring_keeps_its_list_until_the_stable_version_returns(start_registry, tmp_path, has_split):
-    async def call():
-        with contextlib.suppress(SdkError):
-            return await caller.do("call", service="stock")
-
-    registry, clients = await start_registry()
-    clients.require("spring")
-    async with (
-        Backend(answer(b"stable")) as stable,
-        Backend(answer(b"canary")) as canary,
-        Backend(answer(b"added")) as added,
-        Applications(registry.server, tmp_path) as applications,
-    ):
-        await register(registry, "stock", stable.port, "stable")
-        caller = await applications.start(
-            "spring", "caller", properties={"spring.cloud.loadbalancer.cache.enabled": "false"}
-        )
-        assert await call() == "stable"
-        await replace_registry(registry, tmp_path, "stock" if has_split else "other")
-        if has_split:
-            await register(registry, "stock", canary.port, "canary")
-        calls = []
-        while not (await registry.ask("GET", "/services/caller"))[1]["instances"]:
-            calls.append(await call())
-        calls += [await call() for _ in range(200)]
-        # The lookup that renews the subscription does not use the client's cache.
-        assert len(calls) - calls.count("stable") <= 1
-        await register(registry, "stock", added.port, "stable")
-        await until(call, lambda seen: seen == "added", timeout=60)
 
 
 async def test_no_caller_notices_a_replacement_that_restores_the_snapshot(

@@ -261,8 +261,7 @@ class RegistryServer(RegistryComponents):
             self._peers = replication_setup.connect_replicas(self, self.replication)
         else:
             registry.apply(lambda c, now: c.restoration.restore_leases(saved.writes, saved.pods, now))
-            if self.snapshot_copy is not None and self.snapshot_copy.is_loaded:
-                registry.catalog.restoration.extend_http_timeouts()
+            registry.catalog.restoration.extend_http_timeouts()
         for event_type in (LeaseWritten, PodsEnded):
             registry.listeners[event_type].append(snapshots.record_catalog_event)
         # Snapshots also include leases owned by other replicas, and changes to those leases do not produce
@@ -277,8 +276,7 @@ class RegistryServer(RegistryComponents):
         await self._follow_encryption_keys()
         self.record_sync.start()
         self._stack.push_async_callback(self.record_sync.close)
-        incomplete = self.snapshot_copy.incomplete_services if self.snapshot_copy else None
-        await self._stack.enter_async_context(use_saved_splits(self.registry, incomplete))
+        await self._stack.enter_async_context(use_saved_splits(self.registry))
         self._stack.push_async_callback(self.instance_checks.close)
         await self._stack.enter_async_context(serve_store_socket(self.record_store))
         await self._stack.enter_async_context(serve_summary_socket(self.record_store, settings.data_dir))

@@ -21,7 +21,6 @@ from rollbook_registry.discovery.initial_sync import InitialSync
 from rollbook_registry.discovery.metrics import DiscoveryMetrics, add_catalog_metrics
 from rollbook_registry.discovery.outage_detection import LOSS_REASONS, OutageTracker
 from rollbook_registry.discovery.subscriptions.subscriptions import Subscriptions
-from rollbook_registry.discovery.withheld_lists import WithheldLists
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.expiry import LeaseExpiry
@@ -50,7 +49,7 @@ from rollbook_registry.naming.self_preservation import SelfPreservation, SelfPre
 from rollbook_registry.runtime.metrics import MetricsRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
+    from collections.abc import Callable, Collection
     from typing import Protocol
 
     from rollbook.model import Entry, EntryRef
@@ -196,7 +195,6 @@ class Registry:
         self.initial_sync = InitialSync(
             self.catalog, self.subscriptions, started=self._started, duration=settings.remove_after
         )
-        self.withheld_lists = WithheldLists(self.catalog, self.subscriptions, self.initial_sync)
         self.complete_initial_sync = self.initial_sync.complete
         self._cleaned_up_at = self._started
         self._deferred_commands: deque[tuple[Callable[[Catalog, float], object], int]] = deque()
@@ -232,7 +230,6 @@ class Registry:
             self.listeners[LeaseChanged].append(self._log_lease_change)
         self.other_replicas: OtherReplicas | None = None
         self.commit_listeners: list[Callable[[], None]] = []
-        self.wait_for_copy: Callable[[ServiceKey], Awaitable[None]] | None = None
         """Callbacks that run after a command's events are dispatched and before its response is sent."""
 
     def now(self) -> float:
@@ -314,8 +311,6 @@ class Registry:
         The removal is not journaled until :meth:`commit`, so that the removals of one event loop iteration
         share a write. The HTTP fast path commits before it sends any response.
         """
-        if self.wait_for_copy is not None:
-            return False  # The fast path cannot wait for `wait_for_saved_removals`.
         if not self.catalog.single_entries.deregister_single_entry(lease, ref, self.now()):
             return False
         self._dispatch_events(commit=False)
@@ -324,11 +319,6 @@ class Registry:
     def commit(self) -> None:
         for flush in self.commit_listeners:
             flush()
-
-    async def wait_for_saved_removals(self, key: ServiceKey) -> None:
-        """Wait briefly for a service's removals to reach the snapshot Secret, if one is configured."""
-        if self.wait_for_copy is not None:
-            await self.wait_for_copy(key)
 
     async def deregister_everywhere(
         self, ref: EntryRef, *, include_operators: bool, reason: EventReason = EventReason.DEREGISTERED

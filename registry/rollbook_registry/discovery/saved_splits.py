@@ -27,27 +27,23 @@ POLL_INTERVAL: Final = 2.0
 
 
 @contextlib.asynccontextmanager
-async def use_saved_splits(registry: Registry, incomplete: set[ServiceKey] | None) -> AsyncIterator[None]:
+async def use_saved_splits(registry: Registry) -> AsyncIterator[None]:
     """Apply each split until its service's settings are written or deleted, or until the file omits it.
 
     The splits outlast the initial sync, because the operator may be down. They are not written to the store,
-    where they would make an empty store appear to have data. Only the services in ``incomplete`` can have
-    their lists withheld. ``None`` means all services.
+    where they would make an empty store appear to have data.
     """
     path, records = registry.settings.saved_splits_file, registry.catalog.durable_records
-    # A new installation has no file, so even an empty one shows that this registry replaces another.
-    if not path or not records.may_have_lost_settings or (splits := await _read_splits(path)) is None:
+    if not path or not records.may_have_lost_settings or not (splits := await _read_splits(path)):
         yield
         return
     registry.apply(lambda c, now: c.record_changes.replace_saved_splits(splits, now))
     log.info("saved_splits_applied", services=len(splits))
-    registry.withheld_lists.start_withholding(registry.settings.remove_after, incomplete)
     task = asyncio.create_task(_follow_removals(registry, path), name="saved splits")
     try:
         yield
     finally:
         await stop_task(task)
-        await registry.withheld_lists.stop_withholding()
 
 
 async def _follow_removals(registry: Registry, path: Path) -> None:

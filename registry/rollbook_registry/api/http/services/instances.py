@@ -580,7 +580,6 @@ class InstancesApi:
         if not gone:
             raise Problem("unknown_instance", f"instance not found in service {ref.service}")
         note_effect()
-        await self._registry.wait_for_saved_removals(ref.service_key)
         return web.Response(status=204)
 
     def make_deregister_handler(self, values: ParameterValues) -> ImmediateHandler:

@@ -66,9 +66,6 @@ log = structlog.get_logger("rollbook.nacos")
 MIN_RENEWAL_INTERVAL = 1.0
 """Minimum number of seconds between lease renewals, regardless of how many messages the client sends."""
 
-RESTORE_TIME = 4.0
-"""Seconds that a Java or Go client needs to restore its state. The Java client uses a 3-second timer."""
-
 MAX_CLUSTER_FILTERS = 32
 """Maximum number of distinct cluster filters per connection. Each filter needs its own encoded lists."""
 
@@ -179,14 +176,13 @@ class GrpcSubscriber(Subscriber):
     receives_deltas = False
     encoding: GrpcPushEncoder
 
-    __slots__ = ("_connection", "clusters", "deferred")
+    __slots__ = ("_connection", "clusters")
 
     def __init__(
         self, connection: NacosConnection, encoding: GrpcPushEncoder, clusters: str, *, max_subscriptions: int
     ) -> None:
         super().__init__(encoding, max_subscriptions=max_subscriptions)
         self.clusters = clusters
-        self.deferred: dict[ServiceKey, None] = {}  # subscriptions whose lists are still withheld
         self.blocked = connection.stream.is_writing
         self._connection = connection
 
@@ -226,8 +222,6 @@ class NacosConnection:
     """
 
     __slots__ = (
-        "_clock",
-        "_connected_at",
         "_context",
         "_entry_count",
         "_large_list_turn",
@@ -259,8 +253,6 @@ class NacosConnection:
     ) -> None:
         now = clock()
         self._context = context
-        self._clock = clock
-        self._connected_at = now
         self.id = id_
         self.peer = peer
         self.stream = stream
@@ -292,10 +284,6 @@ class NacosConnection:
         """Identifies the client across reconnections, as far as that is possible."""
         peer = self.peer
         return f"{peer.ip} {peer.reported_ip} {peer.app} {peer.user_agent}"
-
-    @property
-    def age(self) -> float:
-        return self._clock() - self._connected_at
 
     @property
     def is_closed(self) -> bool:
@@ -545,10 +533,8 @@ class NacosConnection:
         check_cluster_filter(clusters)
         limit = self._context.settings.max_subscriptions
         subscriber = self._subscribers.get(clusters)
-        is_subscribed = subscriber is not None and (
-            key in subscriber.subscriptions or key in subscriber.deferred
-        )
-        count = sum(len(s.subscriptions) + len(s.deferred) for s in self._subscribers.values())
+        is_subscribed = subscriber is not None and key in subscriber.subscriptions
+        count = sum(len(s.subscriptions) for s in self._subscribers.values())
         if not is_subscribed and count >= limit:
             raise over_limit(
                 f"cannot subscribe to {key}: a connection can have at most {limit} subscriptions",
@@ -568,34 +554,9 @@ class NacosConnection:
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
         subscriber.can_read = can_read
-        if key in subscriber.deferred:
-            return
-        subscriber.deferred[key] = None
-        release = self.withhold(key)
-        if release is None:
-            self._start_pushes(subscriber, key)
-            return
-        release.add_done_callback(lambda _: self._start_pushes(subscriber, key))
-        if not self.peer.is_java:
-            # A Java client without a list repeats its lookup, but other clients depend on the push.
-            delay = self._context.registry.withheld_lists.reconnect_time_left
-            asyncio.get_running_loop().call_later(delay, self._start_pushes, subscriber, key)
-
-    def withhold(self, key: ServiceKey) -> asyncio.Future[None] | None:
-        """Return a future that completes when this client can see the list, or ``None`` if it can now."""
-        return None if self.peer.is_bridge else self._context.registry.withheld_lists.withhold(key)
-
-    def _start_pushes(self, subscriber: GrpcSubscriber, key: ServiceKey) -> None:
-        if self.is_closed or key not in subscriber.deferred:
-            return
-        del subscriber.deferred[key]
-        subscriptions = self._context.registry.subscriptions
-        if subscriber.can_read(key) and subscriber.has_room_for(key):
-            # As in Nacos, push the list even though the response also contains it. After reconnecting, the
-            # Java client ignores the response and waits for a push.
-            subscriptions.subscribe_service(subscriber, key, revision="", digest="")
-        else:
-            subscriptions.remember_denied(subscriber, key)
+        # As in Nacos, push the list even though the response also contains it. After reconnecting, the Java
+        # client ignores the response and waits for a push.
+        self._context.registry.subscriptions.subscribe_service(subscriber, key, revision="", digest="")
 
     def unsubscribe_from_service(self, key: ServiceKey, clusters: str) -> None:
         """Unsubscribe from a service. As in Nacos, an unknown cluster filter matches all filters."""
@@ -603,8 +564,7 @@ class NacosConnection:
         subscriptions = self._context.registry.subscriptions
         for subscriber in [named] if named is not None else list(self._subscribers.values()):
             subscriptions.unsubscribe_service(subscriber, key)
-            subscriber.deferred.pop(key, None)
-            if not (subscriber.subscriptions or subscriber.denied_names or subscriber.deferred):
+            if not (subscriber.subscriptions or subscriber.denied_names):
                 subscriptions.remove_subscriber(subscriber)
                 del self._subscribers[subscriber.clusters]
 

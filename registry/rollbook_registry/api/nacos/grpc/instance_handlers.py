@@ -17,7 +17,6 @@ from rollbook_common.program.pacing import paced, run_paced, select_paced
 from rollbook_common.program.pausable_computations import sort_in_steps
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice
-from rollbook_registry.api.nacos.grpc.delayed_requests import DelayedRequests, prevent_caching
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
 from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
@@ -53,7 +52,6 @@ class NamingRequestHandlers:
     def __init__(self, context: NacosContext) -> None:
         self._context = context
         self._access = context.service_access
-        self._delays = DelayedRequests(context.registry)
         settings = context.settings
         self._namespace_rules = settings.namespace_rules if settings.needs_identity else NO_NAMESPACE_RULES
         self.handlers: dict[str, tuple[type[messages.NacosRequest], RequestHandler]] = {
@@ -82,7 +80,6 @@ class NamingRequestHandlers:
         elif key not in connection.published_entries:
             await self._deregister_earlier_instance(connection.peer.pod, identity, key, request.instance)
         await connection.publish_service_entries(key, entries)
-        await self._context.registry.wait_for_saved_removals(key)
         return messages.InstanceResponse(type=request.type or "")
 
     async def _deregister_earlier_instance(
@@ -152,7 +149,6 @@ class NamingRequestHandlers:
             by_ref[entry.ref] = entry
         entries = [] if connection.is_closed else list(by_ref.values())
         await connection.publish_service_entries(key, entries)
-        await self._context.registry.wait_for_saved_removals(key)
         return messages.BatchInstanceResponse(type=request.type)
 
     async def handle_service_query(
@@ -164,7 +160,6 @@ class NamingRequestHandlers:
         )
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
-        await self._delays.delay_query(connection, key)
         return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
 
     async def _encode_list(
@@ -201,12 +196,7 @@ class NamingRequestHandlers:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
         query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
-        if request.subscribe and (error := await self._delays.delay_subscription(connection, key)):
-            return error
-        is_incomplete = request.subscribe and connection.withhold(key) is not None
         data = await self._encode_list(connection, key, query)
-        if is_incomplete and connection.peer.is_java:
-            data = prevent_caching(data)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.
         if request.subscribe and not connection.is_closed:

@@ -20,7 +20,6 @@ from rollbook.model.identifiers import (
     ServiceKey,
     format_instance_key,
 )
-from rollbook_common.nacos.messages import JAVA_USER_AGENT
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.http.declarations.route_types import HttpReply
 from rollbook_registry.api.nacos import lenient_json
@@ -43,7 +42,6 @@ from rollbook_registry.api.nacos.service_names import (
 )
 from rollbook_registry.auth.audit import audit_as, name_http_client, note_effect
 from rollbook_registry.auth.core.config_access import READ
-from rollbook_registry.discovery.withheld_lists import MAX_LOOKUP_DELAY, RECONNECT_PERIOD
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
@@ -205,7 +203,6 @@ class InstanceHandlers:
             audit_as("instance.remove")
             note_effect()
             self._registry.record_author(ref.service_key, registered.key, EventReason.DEREGISTERED)
-        await self._registry.wait_for_saved_removals(key)
 
     # --- heartbeats ------------------------------------------------------------------------------------
 
@@ -307,9 +304,7 @@ class InstanceHandlers:
 
     # --- lists -----------------------------------------------------------------------------------------
 
-    def prepare_instance_list(
-        self, parameters: Parameters, codec: V1Codec, *, has_waited: bool = False
-    ) -> PreparedCall:
+    def prepare_instance_list(self, parameters: Parameters, codec: V1Codec) -> PreparedCall:
         """Prepare an instance lookup. A request that includes a UDP port also subscribes to changes."""
         key, query = _read_list_query(parameters, codec)
         port, app = (
@@ -317,11 +312,9 @@ class InstanceHandlers:
             parameters.get_text("app"),
         )
         find, subscribers = self._service_info_cache.find_encoded_list, self._udp_subscribers
-        wrap_json, withhold = codec.wrap_json, self._registry.withheld_lists.withhold
+        wrap_json = codec.wrap_json
 
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
-            if withhold(key) and not has_waited:
-                return None
             if port > 0:
                 subscribers.subscribe_http_client(
                     key, query.clusters, client_ip, port, user_agent, app, identity=identity
@@ -332,22 +325,8 @@ class InstanceHandlers:
         return answer
 
     async def stream_instance_list(self, request: RequestContext) -> Any:
-        """Send a list that is withheld, or too large for the handler from :meth:`prepare_instance_list`."""
+        """Send a list that is too large for the handler from :meth:`prepare_instance_list`."""
         key, query = _read_list_query(request.parameters, request.codec)
-        # The Java 1.x client has a much longer timeout than other clients, and it polls in the background.
-        is_java_1 = request.user_agent.startswith(f"{JAVA_USER_AGENT}:v1.")
-        await self._registry.withheld_lists.delay_lookup(
-            key, RECONNECT_PERIOD if is_java_1 else MAX_LOOKUP_DELAY
-        )
-        answer = self.prepare_instance_list(request.parameters, request.codec, has_waited=True)
-        reply = answer(request.client_ip, request.user_agent, request.identity)
-        is_poll = is_java_1 and request.codec is V1 and request.parameters.get_integer("udpPort", 0) > 0
-        if is_poll and self._registry.withheld_lists.withhold(key):
-            service = self._registry.catalog.get_service(key)
-            if service is None or not service.instances:
-                return V1.wrap_json(b"")  # The client keeps its cached list, or reports no instances.
-        if reply is not None:
-            return reply
         data = await self._service_info_cache.load_large_list(key, query)
         if data is not None:
             return request.codec.wrap_json(data)
@@ -358,7 +337,6 @@ class InstanceHandlers:
         parameters.require_typed("serviceName")
         query = ServiceInfoQuery(NacosTransport.HTTP, parameters.get_text("clusterName"))
         key = parameters.get_target_service()
-        await self._registry.withheld_lists.delay_lookup(key)
         hosts = self._service_info_cache.iterate_hosts(key, query)
         return (
             await request.codec.encode_large_result(hosts)

@@ -6,7 +6,6 @@ import lzma
 import random
 import uuid
 
-import aiohttp
 import pytest
 from click.testing import CliRunner
 from tests.support.nacos.grpc_client import connected, ports
@@ -16,8 +15,8 @@ from tests.support.registry.servers import until
 from rollbook.errors import Problem
 from rollbook.model import Entry
 from rollbook.model.identifiers import ServiceKey
+from rollbook.protocol import GonePod
 from rollbook_cli.commands import main
-from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
 from rollbook_registry.app.settings import RegistrySettings
 from rollbook_registry.discovery.snapshots import secret_copy
 from rollbook_registry.naming.model.leases import LeaseKind
@@ -30,7 +29,7 @@ MISSING = ServiceKey("public", "DEFAULT_GROUP", "missing")
 
 @pytest.fixture
 async def pods(tmp_path, monkeypatch):
-    for name in ("MIN_PAUSE", "MAX_BACKOFF", "RETRY_PAUSE"):
+    for name in ("SAVE_INTERVAL", "RETRY_PAUSE"):
         monkeypatch.setattr(secret_copy, name, 0.01)
     monkeypatch.setattr(secret_copy, "API_TIMEOUT", 600)
     async with replaceable_registry(tmp_path, monkeypatch, "orders") as pods:
@@ -70,7 +69,6 @@ async def test_lookups_return_the_stable_version_before_it_registers_again(pods)
         await pods.register(2, "v2")
         async with connected(registry.server.grpc_port) as caller:
             assert ports((await caller.subscribe())[1]["serviceInfo"]) == [1]
-        assert registry.core.withheld_lists.withhold(MISSING) is None
 
 
 async def test_the_copy_is_updated_while_the_registry_runs(pods):
@@ -78,16 +76,6 @@ async def test_the_copy_is_updated_while_the_registry_runs(pods):
         await provider.register(1, ip="127.0.0.1")
         await until(lambda: b"orders" in read_copy(pods))
     await until(lambda: b"orders" not in read_copy(pods))
-
-
-async def test_after_a_crash_only_the_lists_that_the_copy_lacks_are_withheld(pods):
-    sidecar = await pods.registry.open_raw_session()
-    await sidecar.attach()
-    await sidecar.register(Entry(service="missing", ip="127.0.0.1", port=2))  # Its health may be outdated.
-    await pods.register(1)
-    lists = (await crash(pods)).core.withheld_lists
-    assert lists.withhold(ORDERS) is None
-    assert lists.withhold(MISSING) is not None
 
 
 async def test_an_unchanged_copy_is_refreshed(pods, monkeypatch):
@@ -107,7 +95,7 @@ async def test_a_restarted_container_prefers_its_own_snapshot(pods):
 
 
 @pytest.mark.parametrize("fault", ["empty", "forbidden", "outdated", "truncated", "garbage", "unavailable"])
-async def test_a_pod_without_a_usable_copy_starts_empty_and_withholds_lists(pods, monkeypatch, fault):
+async def test_a_pod_without_a_usable_copy_starts_empty(pods, monkeypatch, fault):
     await pods.register(1)
     await pods.stop()
     if fault == "empty":
@@ -121,18 +109,7 @@ async def test_a_pod_without_a_usable_copy_starts_empty_and_withholds_lists(pods
         pods.failures = [503] * 100_000
     else:
         pods.secret["snapshot.xz"] = pods.secret["snapshot.xz"][:80] if fault == "truncated" else "QUFB" * 20
-    for _ in range(2):  # The copy that the empty pod saves is marked as incomplete.
-        registry = await pods.replace()
-        assert registered_ports(registry) == set()
-        assert registry.core.withheld_lists.withhold(ORDERS) is not None
-
-
-async def test_only_services_with_persistent_instances_are_withheld(pods):
-    await pods.register(1, ephemeral=False)
-    for _ in range(2):
-        lists = (await pods.replace()).core.withheld_lists
-        assert lists.withhold(ORDERS) is not None
-        assert lists.withhold(MISSING) is None
+    assert registered_ports(await pods.replace()) == set()
 
 
 async def test_doctor_warns_until_the_copy_can_be_saved(pods):
@@ -188,56 +165,6 @@ async def test_a_client_can_deregister_an_instance_before_it_has_registered_it_a
     assert await deregister() == set()
 
 
-@pytest.mark.parametrize("api", ["grpc", "nacos", "native"])
-async def test_a_deregistration_is_saved_before_it_is_confirmed(pods, monkeypatch, api):
-    monkeypatch.setattr(secret_copy, "MAX_RESPONSE_DELAY", 600)
-    paths = {
-        "nacos": "/nacos/v1/ns/instance?serviceName=orders&ip=127.0.0.1&port=1",
-        "native": "/services/orders/instances/127.0.0.1:1",
-    }
-    async with connected(pods.registry.server.grpc_port) as provider, aiohttp.ClientSession() as http:
-        await (provider.register(1, ip="127.0.0.1") if api == "grpc" else pods.register(1))
-        await until(lambda: b"orders" in read_copy(pods), timeout=60)
-        await (provider.deregister(1) if api == "grpc" else http.delete(pods.registry.url + paths[api]))
-        assert b"orders" not in read_copy(pods)
-
-
-async def test_removals_are_saved_immediately_up_to_a_limit(pods, monkeypatch):
-    monkeypatch.setattr(secret_copy, "MIN_PAUSE", 2000)
-    monkeypatch.setattr(secret_copy, "MAX_ADVANCE", 3000)
-    await pods.stop()
-    pods.secret = {}
-    registry = await pods.replace()
-    await until(lambda: pods.secret, timeout=60)
-    async with connected(registry.server.grpc_port) as provider:
-        for service in ("first", "second", "third"):
-            await provider.register(1, ip="127.0.0.1", service=service)
-        await provider.deregister(1, service="first")
-        await until(lambda: b"second" in read_copy(pods), timeout=60)
-        await provider.deregister(1, service="second")
-        await until(lambda: b"second" not in read_copy(pods), timeout=60)
-        await provider.register(1, ip="127.0.0.1", service="third", enabled=False)
-        await until(lambda: b"enabled" in read_copy(pods), timeout=60)
-        for _ in range(50):
-            await provider.register(1, ip="127.0.0.1", service="third")
-            await provider.deregister(1, service="third")
-            monkeypatch.setattr(secret_copy, "MAX_RESPONSE_DELAY", 2000)  # Later requests must not wait.
-        assert b"enabled" in read_copy(pods)
-
-
-async def test_after_a_crash_ready_pods_without_a_sidecar_do_not_wait_for_the_operator(pods):
-    commands, now = pods.registry.catalog.registrations, pods.registry.core.now()
-    commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
-    for port, fields in enumerate(
-        [{"ready": True}, {"ready": False}, {"ready": True, "beats_required": True}], 1
-    ):
-        entry = Entry(service="orders", ip="127.0.0.1", port=port, owner=f"pod-{port}", **fields)
-        commands.register_entries("operator", [entry], now)
-    registry = await crash(pods)
-    assert registered_ports(registry) == {1}
-    assert registry.catalog.get_service(ORDERS).healthy == 1
-
-
 async def test_the_provider_baseline_of_an_older_registry_is_ignored_and_deleted(pods):
     await pods.register(1)
     await pods.stop()
@@ -259,22 +186,48 @@ async def test_a_restored_instance_stays_until_its_timeout_although_its_peers_ha
     assert registry.core.now() >= restored_at + 3
 
 
-async def test_after_a_crash_only_the_instances_that_were_serving_are_restored(pods):
-    commands, now = pods.registry.catalog.registrations, pods.registry.core.now()
-    commands.attach_lease("operator", kind=LeaseKind.OPERATOR, term=0, epoch=1, holder=object(), now=now)
-    states = dict(enumerate(ReportedState, start=2))
-    for port, state in states.items():
-        await pods.register(port, ip=f"127.0.0.{port}")
-        commands.register_entries("operator", [make_pod_report(f"pod-{port}", f"127.0.0.{port}", state)], now)
-    async with connected(pods.registry.server.grpc_port) as provider:
-        await provider.register(1, ip="127.0.0.1", healthy=False)
-        assert [states.get(port) for port in registered_ports(await crash(pods))] == [ReportedState.READY]
+async def test_after_a_crash_a_stopped_provider_stays_until_the_operator_reports_its_pod_gone(pods):
+    await pods.register(1)
+    await pods.register(2, ip="127.0.0.2")
+    registry = await crash(pods)
+    assert registered_ports(registry) == {1, 2}
+    operator = await registry.client(kind="operator", epoch=1)
+    operator.fence_pods(GonePod(uid="pod", ips=["127.0.0.2"]))
+    await until(lambda: registered_ports(registry) == {1})
 
 
-async def test_an_http_client_has_extra_time_only_until_it_returns(pods):
+async def test_changes_between_two_periodic_saves_are_saved_only_at_shutdown(pods, monkeypatch):
+    await pods.register(1)
+    await pods.stop()
+    monkeypatch.setattr(secret_copy, "SAVE_INTERVAL", 600)
+    final_copy = pods.secret["snapshot.xz"]
+    registry = await pods.replace()
+    await until(lambda: pods.secret["snapshot.xz"] != final_copy, timeout=60)
+    first_copy = dict(pods.secret)
+    async with connected(registry.server.grpc_port) as provider:
+        await provider.register(2, ip="127.0.0.1")
+        await provider.deregister(2)
+    assert (await registry.request("DELETE", "/services/orders/instances/127.0.0.1:1"))[0] == 204
+    await pods.register(3)
+    assert pods.secret == first_copy
+    assert registered_ports(await pods.replace()) == {3}
+
+
+async def test_the_copy_tells_an_older_registry_whether_it_was_saved_at_shutdown(pods):
+    await until(lambda: pods.secret, timeout=60)
+    assert base64.b64decode(pods.secret["incomplete-services.json"]) == b"null"
+    await pods.stop()
+    assert base64.b64decode(pods.secret["incomplete-services.json"]) == b"[]"
+
+
+@pytest.mark.parametrize("has_volume", [True, False])
+async def test_an_http_client_has_extra_time_only_until_it_returns(pods, has_volume):
     for service in ("orders", "missing"):
         await pods.register(1, service=service)
-    catalog = (await pods.replace(heartbeat_interval=0.5, unhealthy_after=2, nacos_reconnection=600)).catalog
+    settings = {"heartbeat_interval": 0.5, "unhealthy_after": 2, "nacos_reconnection": 600}
+    if has_volume:
+        settings |= {"data_dir": pods.registry.server.settings.data_dir, "snapshot_secret": ""}
+    catalog = (await pods.replace(**settings)).catalog
     await pods.register(1, service="missing")
     await until(lambda: not catalog.get_service(MISSING).healthy, timeout=60)
     assert catalog.get_service(ORDERS).healthy == 1
