@@ -239,15 +239,13 @@ class Sidecar:
         server = await listeners.serve_hooks(
             hook_api,
             host=settings.hooks_address,
-            is_shared=settings.nacos_client,  # The pod's drain guard binds the same port.
+            # A pod from an older webhook has a drain guard on the same port. Its sidecar can still restart
+            # with this version if the image tag has moved.
+            is_shared=settings.nacos_client,
             port=settings.hooks_port,
             allowed_hosts=settings.allowed_hosts,
         )
         stack.push_async_callback(server.aclose)
-        if settings.nacos_client and settings.drain_secret:
-            from rollbook_sidecar.api.shared_hooks import receive_shared_hooks  # noqa: PLC0415  # saves memory
-
-            stack.enter_context(receive_shared_hooks(hook_api, server))
         return server.port
 
     @contextlib.asynccontextmanager

@@ -376,7 +376,8 @@ def test_a_network_policy_allows_registries_to_reach_each_other_and_their_store(
     assert {("registry", "session"), ("etcd", "client")} <= ha
     assert {("registry", "session"), (2379,)} <= others
     assert not {"registry", "etcd"} & {way[0] for way in alone}
-    assert {(5432,), ("rollbook.io/nacos-pod", None)} <= alone
+    assert (5432,) in alone
+    assert "rollbook.io/nacos-pod" not in {way[0] for way in alone}
 
 
 def test_operator_egress_is_limited_to_registries_dns_and_the_api_server(objects):

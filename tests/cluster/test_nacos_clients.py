@@ -6,14 +6,9 @@ The chart has its default values. Dubbo needs other values, so its tests are in 
 
 from __future__ import annotations
 
-import signal
-import time
-
 import pytest
 
-from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
-from scenes.java_pods import PROVIDER, java_files, spring_gateway, spring_provider, under_load
-from scenes.stage import wait_until
+from scenes.java_pods import java_files, spring_gateway, spring_provider, under_load
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -76,46 +71,4 @@ def test_calls_reach_a_starting_provider_if_only_the_gateway_is_annotated(files,
 def test_the_readiness_gate_keeps_the_old_pod_until_the_new_pod_has_registered(spring):
     with spring(ANNOTATED | {"rollbook.io/readiness-gate": "true"}, replicas=1, slow_start=False) as load:
         load.roll()
-    assert not load.problems()
-
-
-@pytest.mark.thorough
-def test_no_call_fails_when_the_sidecar_of_the_only_provider_is_killed(spring, cluster):
-    with spring(ANNOTATED, replicas=1) as load:
-        load.kill_sidecar(cluster, PROVIDER)
-        # The new sidecar must still drain the pod.
-        load.roll()
-    assert not load.problems()
-
-
-@pytest.mark.thorough
-def test_no_call_fails_when_a_provider_is_deleted_while_its_sidecar_is_down(spring, cluster, kubectl, stage):
-    with spring(ANNOTATED, replicas=2) as load:
-        pod = min(load.providers())
-        load.stop_sidecar(cluster, pod)
-        kubectl("delete", "pod", pod, "--wait=false", namespace=stage.namespace)
-        wait_until(
-            lambda: (
-                "delaying SIGTERM" in kubectl("logs", pod, "-c", GUARD_CONTAINER, namespace=stage.namespace)
-            ),
-            what="the guard receives the hook",
-            seconds=10,
-        )
-        load.scale(2)
-    assert not load.problems()
-
-
-@pytest.mark.thorough
-def test_a_drain_keeps_its_linger_time_when_the_guard_is_killed(spring, cluster, kubectl, stage):
-    with spring(ANNOTATED | {"rollbook.io/linger": "15s"}, replicas=2) as load:
-        pod = min(load.providers())
-        guard = cluster.node_pid(pod, GUARD_CONTAINER, stage.namespace)
-        deleted_at = time.monotonic()
-        kubectl("delete", "pod", pod, "--wait=false", namespace=stage.namespace)
-        time.sleep(4)  # The fault must occur partway through the linger time.
-        cluster.host_signal(guard, signal.SIGKILL)
-        kubectl("wait", "--for=delete", f"pod/{pod}", "--timeout=100s", namespace=stage.namespace)
-        assert time.monotonic() - deleted_at >= 15
-        assert "FailedPreStopHook" not in kubectl("get", "events", namespace=stage.namespace)
-        load.scale(2)
     assert not load.problems()

@@ -32,7 +32,6 @@ from rollbook_common.kubernetes.nacos_pods import (
     make_pod_report,
 )
 from rollbook_common.net import nacos_relay
-from rollbook_registry.api.nacos import relay_restarts
 from rollbook_registry.auth import revocation
 from rollbook_registry.auth.api_server_client import ApiServerClient
 from rollbook_registry.auth.core.identity import make_user_identity
@@ -88,8 +87,8 @@ class Scene:
         self.sidecar = await self.launcher.sidecar(self.registry, **defaults | variables)
         await self.sidecar.wait_for_log_event("serving")
 
-    async def report_pod(self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP):
-        report = make_pod_report(uid, ip, ReportedState.READY)
+    async def report_pod(self, ip=POD_IP, uid=UID, age=0, relay=RELAY_UP, state=ReportedState.READY):
+        report = make_pod_report(uid, ip, state)
         metadata = report.metadata | {CREATED_KEY: str(int(time.time() - age)), RELAY_KEY: relay}
         self.operator.put(
             msgspec.structs.replace(report, metadata=metadata, kubernetes="shop", instance_id="orders-1")
@@ -281,77 +280,30 @@ async def test_instances_stay_while_the_operator_reports_a_ready_pod_without_its
     await until(lambda: not scene.instances())
 
 
-@pytest.mark.parametrize("sidecar_returns", [False, True])
-async def test_application_that_exits_before_it_reconnects_is_removed(scene, sidecar_returns):
-    await scene.start(unhealthy_after=60, remove_after=120)
-    probed = asyncio.Event()
-    application = await asyncio.start_server(lambda _, writer: (writer.close(), probed.set()), POD_IP, 0)
-    scene.stack.callback(application.close)
-    await register(await scene.connect(), port=application.sockets[0].getsockname()[1])
-    scene.sidecar.process.kill()
-    await asyncio.wait_for(probed.wait(), 10)
-    if sidecar_returns:
-        await scene.start_sidecar()
-    assert scene.instances() == [(POD_IP, True)]
-    application.close()
-    await until(lambda: not scene.instances())
-    await until(lambda: not scene.registry.server.nacos_context.relayed_pods.probed_applications)
-
-
-@pytest.mark.parametrize("protocol", ["grpc", "http"])
-@pytest.mark.parametrize("has_operator", [True, False])
-@pytest.mark.thorough
-async def test_instance_follows_its_port_while_the_sidecar_is_down(scene, protocol, has_operator):
-    await scene.start(heartbeat_interval=1, unhealthy_after=4, remove_after=5, nacos_reconnection=0)
-    scene.operator.session.heartbeat_interval = 1
-    application = await asyncio.start_server(lambda _, writer: writer.close(), POD_IP, 0)
-    scene.stack.callback(application.close)
-    port = application.sockets[0].getsockname()[1]
-    await scene.report_pod(relay=RELAY_DOWN if has_operator else RELAY_UP)
-    if not has_operator:
-        await scene.operator.aclose(release=False)
-        await until(scene.registry.catalog.groups.nacos_pods.list_unconfirmed_pods)
-    if protocol == "grpc":
-        await register(await scene.connect(), port=port)
-    else:
-        instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": str(port)}
-        await scene.http("POST", "/nacos/v1/ns/instance", **instance)
-    scene.sidecar.process.kill()
-    await asyncio.sleep(6)  # longer than the instance would last without heartbeats
-    assert scene.instances() == [(POD_IP, True)]
-    application.close()
-    await until(lambda: not scene.instances())
-
-
-@pytest.mark.parametrize("protocol", ["grpc", "http"])
-async def test_instances_are_removed_when_the_drain_guard_says_that_the_application_is_stopping(
-    scene, monkeypatch, protocol
-):
-    asked, status = asyncio.Event(), 404
-
-    async def respond(request):
-        assert request.path_qs == "/stopping?8080"
-        asked.set()
-        return web.Response(status=status)
-
-    application = web.Application()
-    application.router.add_get("/stopping", respond)
-    guard = await scene.stack.enter_async_context(TestServer(application))
-    monkeypatch.setattr(relay_restarts, "HOOKS_PORT", guard.port)
-    await scene.start(unhealthy_after=60, remove_after=120)
+@pytest.mark.parametrize("state", [ReportedState.UNREADY, ReportedState.DRAINING])
+async def test_the_operator_withdraws_a_pod_whose_sidecar_is_down(scene, state):
+    await scene.start(unhealthy_after=600, remove_after=1200)
     await scene.report_pod()
-    if protocol == "grpc":
-        await register(await scene.connect())
-        scene.sidecar.process.kill()
-    else:
-        instance = {"serviceName": "orders", "namespaceId": "shop", "ip": POD_IP, "port": "8080"}
-        await scene.http("POST", "/nacos/v1/ns/instance", **instance)
-    for _ in range(2):
-        asked.clear()
-        await asked.wait()
-    assert scene.instances() == [(POD_IP, True)]
-    status = 200
-    await until(lambda: not scene.instances())
+    await register(await scene.connect())
+    scene.sidecar.process.kill()
+    await scene.report_pod(relay=RELAY_DOWN, state=state)
+    await until(lambda: scene.instances() == [(POD_IP, False)])
+
+
+async def test_instances_expire_if_both_the_sidecar_and_the_operator_are_down(scene):
+    await scene.start(heartbeat_interval=1, unhealthy_after=3, remove_after=4, nacos_reconnection=0)
+    await register(await scene.connect())
+    scene.sidecar.process.kill()
+    await scene.report_pod(relay=RELAY_DOWN)
+    await scene.operator.aclose(release=False)
+    await until(lambda: not scene.instances(), 60)
+
+
+async def test_a_sidecar_starts_beside_the_drain_guard_of_an_older_webhook(scene):
+    with socket.create_server((POD_IP, 0), reuse_port=True) as guard:
+        hooks = {"HOOKS_PORT": str(guard.getsockname()[1]), "HOOKS_HOST": POD_IP, "DRAIN_SECRET": "secret"}
+        await scene.start(variables=hooks | {"NACOS_CLIENT": "true"})
+        assert await register(await scene.connect()) == 0
 
 
 async def test_application_deregisters_what_it_registered_before_the_sidecar_restarted(scene):

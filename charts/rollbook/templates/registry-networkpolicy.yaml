@@ -65,16 +65,6 @@ spec:
         - port: {{ .Values.registry.notifications.port | default 443 }}
           protocol: TCP
     {{- end }}
-    {{- if .Values.registry.nacos.enabled }}
-    # While the sidecar of a Nacos application is down, the registry probes the application's ports.
-    - to:
-        - namespaceSelector: {}
-          podSelector:
-            matchLabels:
-              rollbook.io/nacos-pod: "true"
-      ports:
-        - protocol: TCP
-    {{- end }}
     {{- with .Values.networkPolicy.checks }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SIDECAR_CONTAINER: Final = "rollbook-sidecar"
-HOOKS_PORT: Final = 8850
 GUARD_CONTAINER: Final = "rollbook-drain-guard"
+"""A container that older webhooks added to the pods of Nacos clients, some of which may still be running."""
 INJECTED_CONTAINERS: Final = frozenset({SIDECAR_CONTAINER, GUARD_CONTAINER})
 
 NOT_INJECTED: Final = "no sidecar delivers the files"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER, INJECTED_CONTAINERS, SIDECAR_CONTAINER
+from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.nacos_pods import (
     CREATED_KEY,
@@ -101,12 +101,6 @@ def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         if hook and not (hook.get("httpGet") or {}).get("path", "").startswith("/drain/wait"):
             note = f"container {container['name']} does not wait for the drain, because it has a preStop hook"
             yield "IncompleteDrain", note
-    if not any(each["name"] == GUARD_CONTAINER for each in spec.get("initContainers") or []):
-        note = (
-            f"the pod cannot be drained while its sidecar is down, because it has no {GUARD_CONTAINER} "
-            "container; make sure that its resource quota leaves room for one, and recreate the pod"
-        )
-        yield "IncompleteDrain", note
     if config.linger and config.linger >= spec.get("terminationGracePeriodSeconds", math.inf):
         yield "IncompleteDrain", f"{LINGER} leaves no time to shut down; raise terminationGracePeriodSeconds"
 

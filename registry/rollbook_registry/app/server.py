@@ -17,7 +17,7 @@ from rollbook_registry.api.http.serving.fast_path import FastPath
 from rollbook_registry.api.http.serving.middleware import make_application
 from rollbook_registry.api.nacos.context import NacosContext
 from rollbook_registry.api.nacos.last_ref_time import LastRefTimes
-from rollbook_registry.api.nacos.relay_restarts import RelayRestarts
+from rollbook_registry.api.nacos.relay_restarts import renew_leases_of_ready_pods
 from rollbook_registry.api.nacos.relay_server import RelayServer
 from rollbook_registry.app.components import RegistryComponents
 from rollbook_registry.app.out_of_service import probe_store, turn_clients_away
@@ -340,10 +340,7 @@ class RegistryServer(RegistryComponents):
         nacos_authenticator = NacosAuthenticator(self.logins, authenticator)
         relays = RelayServer(nacos_context, authenticator, self.revocations)
         self._stack.callback(relays.close)
-        restarts = RelayRestarts(self.registry, nacos_context.relayed_pods, self.prober)
-        self._start_task(restarts.follow_pod_reports(), "relay renewals")
-        self._start_task(restarts.probe_applications(), "relay probes")
-        self._start_task(restarts.watch_http_clients(), "relayed HTTP clients")
+        self._start_task(renew_leases_of_ready_pods(self.registry), "relay renewals")
         serve_grpc = functools.partial(
             self._serve_nacos_grpc, self._load_nacos_grpc(nacos_context, nacos_authenticator), relays
         )

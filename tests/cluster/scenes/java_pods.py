@@ -247,7 +247,7 @@ class Load:
 
         def restarted():
             statuses = self._kubectl.json("get", "pod", pod)["status"]["initContainerStatuses"]
-            return any(status["restartCount"] and status["ready"] for status in statuses)
+            return any(s["name"] == SIDECAR and s["restartCount"] and s["ready"] for s in statuses)
 
         print(_clock(time.time()), "kill the sidecar of", pod)
         cluster.host_signal(cluster.node_pid(pod, SIDECAR, self.stage.namespace), signal.SIGKILL)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook_common.kubernetes.config_mounts import HOOKS_PORT as HOOKS_PORT  # noqa: PLC0414  # shared with the registry
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 
 if TYPE_CHECKING:
@@ -12,10 +11,11 @@ if TYPE_CHECKING:
 
     from rollbook_operator.core.pod_annotations import PodConfig
 
+HOOKS_PORT: Final = 8850
 DRAIN_HEADER: Final = "X-Rollbook-Drain"
 DEFAULT_GRACE_PERIOD: Final = 30.0  # the Kubernetes default
 
-# Default drain timeout and linger time. Each is also capped at one third of the pod's grace period.
+# The sidecar's default drain timeout and linger time. Each is capped at a third of the pod's grace period.
 MAX_DRAIN_TIMEOUT: Final = 10.0
 MAX_LINGER: Final = 2.0
 

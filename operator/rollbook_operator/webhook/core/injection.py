@@ -13,8 +13,8 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 
 from rollbook.model import HEARTBEAT_INTERVAL_KEY, REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
-from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER, SIDECAR_CONTAINER
+from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE
+from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.extra_services import encode_extra_services
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES, NamespaceRules
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
@@ -32,10 +32,11 @@ from rollbook_operator.core.pod_entries import find_combined_problems, find_extr
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.core.spring_cache import create_cache_patch
 from rollbook_operator.webhook.core import ca_bundle, config_volume, nacos_relay, startup_order, xds_bootstrap
-from rollbook_operator.webhook.core.drain_guard import make_guard_container
 from rollbook_operator.webhook.core.drain_hooks import (
     DEFAULT_GRACE_PERIOD,
     HOOKS_PORT,
+    MAX_DRAIN_TIMEOUT,
+    MAX_LINGER,
     TerminationTimes,
     compute_termination_times,
     create_drain_hook_patch,
@@ -74,6 +75,23 @@ An ``emptyDir`` volume would work too, but by default ``kubectl drain`` refuses 
 
 LOOKUP_PORT: Final = 8849
 PatchOperation = dict[str, Any]
+
+
+def _format_duration(seconds: float | None) -> str:
+    return "" if seconds is None else f"{round(seconds * 1000)}ms"
+
+
+_SIDECAR_DEFAULTS: Final = {
+    "DRAIN_TIMEOUT": _format_duration(MAX_DRAIN_TIMEOUT),
+    "LINGER": _format_duration(MAX_LINGER),
+    "GRACE_PERIOD": _format_duration(DEFAULT_GRACE_PERIOD),
+    "HOME_NAMESPACE": DEFAULT_NAMESPACE,
+    "GROUP": DEFAULT_GROUP,
+    "WEIGHT": "1.0",
+    "INSTANCE_ID": pod_annotations.DEFAULT_INSTANCE_ID,
+    "HEALTH_CHECK": "tcp",
+}
+"""The values that are left out of the container, because every version of the sidecar defaults to them."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -302,9 +320,9 @@ def make_sidecar_environment(
         "CACHE_DIR": CACHE_DIR,
         "DRAIN_TIMEOUT": _format_duration(times.drain),
         "LINGER": _format_duration(times.linger),
-        "GRACE_PERIOD": "" if times.grace == DEFAULT_GRACE_PERIOD else _format_duration(times.grace),
+        "GRACE_PERIOD": _format_duration(times.grace),
         "SUBSCRIBE": ",".join(config.subscribe),
-        "HOME_NAMESPACE": "" if default_namespace == DEFAULT_NAMESPACE else default_namespace,
+        "HOME_NAMESPACE": default_namespace,
         "CLUSTER": config.cluster,
         "NACOS_CLIENT": "true" if config.nacos_clients else "",
         "CONFIGS_TAG": config.configs_tag,
@@ -335,14 +353,17 @@ def make_sidecar_environment(
     env: list[dict[str, Any]] = [
         _variable_from_field("OWNER", "metadata.uid"),
         _variable_from_field("IP", "status.podIP"),
-        _variable_from_field("POD_NAME", "metadata.name"),
-        _variable_from_field("NODE_NAME", "spec.nodeName"),
         {"name": DRAIN_SECRET_VARIABLE, "value": drain_secret},
     ]
+    if config.register:  # The sidecar needs these names only for instance IDs.
+        env.append(_variable_from_field("POD_NAME", "metadata.name"))
+        if "{node" in config.instance_id:
+            env.append(_variable_from_field("NODE_NAME", "spec.nodeName"))
+    if config.namespace == default_namespace == DEFAULT_NAMESPACE:
+        texts.pop("NAMESPACE", None)  # Operators assume the pod's default namespace if this is missing.
+    texts = {name: text for name, text in texts.items() if text and text != _SIDECAR_DEFAULTS.get(name)}
     # Escape "$" as "$$", because Kubernetes expands $(NAME) in environment variable values.
-    env += [
-        {"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items() if text
-    ]
+    env += [{"name": f"ROLLBOOK_{name}", "value": text.replace("$", "$$")} for name, text in texts.items()]
     return env
 
 
@@ -439,13 +460,6 @@ def _create_container_patch(
         # Add the mounts first, because inserting the sidecar shifts the indexes of the init containers.
         patch += config_volume.create_mount_patch(metadata, spec, config, volume["name"])
     patch += _append_to_list(spec, "initContainers", made, index=str(len(order.before)))
-    has_guard = any(each.get("name") == GUARD_CONTAINER for each in spec.get("initContainers") or [])
-    if (
-        config.nacos_clients
-        and not has_guard
-        and (guard := make_guard_container(spec, made, times, policies))
-    ):
-        patch.append({"op": "add", "path": "/spec/initContainers/-", "value": guard})
     patch += _append_to_list(spec, "volumes", *volumes)
     existing = {secret.get("name") for secret in spec.get("imagePullSecrets") or []}
     secrets = [{"name": name} for name in settings.pull_secrets if name not in existing]
@@ -528,7 +542,3 @@ def _make_token_volume(name: str, settings: InjectedSidecarSettings) -> dict[str
 
 def _variable_from_field(name: str, path: str) -> dict[str, Any]:
     return {"name": f"ROLLBOOK_{name}", "valueFrom": {"fieldRef": {"fieldPath": path}}}
-
-
-def _format_duration(seconds: float | None) -> str:
-    return "" if seconds is None else f"{round(seconds * 1000)}ms"

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
-from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -16,10 +13,8 @@ from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.configs.core.gray_release_matching import make_client_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
-    from rollbook.model import Entry, EntryRef
-    from rollbook.model.identifiers import LeaseId
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.model.events import PodsEnded
@@ -27,16 +22,6 @@ if TYPE_CHECKING:
     from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 MAX_DENIALS: Final = 1000
-
-
-@dataclass
-class ProbedApplication:
-    """An application whose sidecar may be down (see `relay_restarts`)."""
-
-    pod: str
-    endpoints: list[tuple[str, int]]
-    until: float
-    was_listening: bool = False
 
 
 class RelayedPod(NamedTuple):
@@ -78,10 +63,6 @@ class RelayedPod(NamedTuple):
     def identify_config_client(self, client: ConfigClient) -> ConfigClient:
         return client._replace(ip=self.ip, id=make_client_id(self.uid), started_at=self.started_at)
 
-    def note_lost_connection(self, lease: LeaseId, entries: Iterable[Entry]) -> None:
-        addresses = self.addresses
-        self.pods.start_probing(lease, self.uid, [entry.ref for entry in entries if entry.ip in addresses])
-
     def note_error(self, problem: Problem) -> None:
         """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
         if self.uid and (problem.setting or problem.status == HTTPStatus.FORBIDDEN):
@@ -105,8 +86,6 @@ class RelayedPods:
         self.index = index
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
-        self.probed_applications: dict[LeaseId, ProbedApplication] = {}
-        self.has_probed_applications = asyncio.Event()
         self._clock = clock
         self._denials: dict[str, tuple[float, str]] = {}
 
@@ -122,13 +101,6 @@ class RelayedPods:
         pod = self.index.find_pod(uid)
         if pod is not None and not pod.is_stopping:
             self.connected.add(uid)
-
-    def start_probing(
-        self, lease: LeaseId, uid: str, refs: Iterable[EntryRef], *, until: float = math.inf
-    ) -> None:
-        if endpoints := sorted({(ref.ip, ref.port) for ref in refs}):
-            self.probed_applications.setdefault(lease, ProbedApplication(uid, endpoints, until)).until = until
-            self.has_probed_applications.set()
 
     def record_denial(self, uid: str, detail: str) -> None:
         self._denials.pop(uid, None)

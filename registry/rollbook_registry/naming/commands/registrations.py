@@ -138,20 +138,16 @@ class RegistrationCommands:
             )
         self._leases.commit_command(now)
 
-    def list_waiting_leases(self, uid: str) -> list[Lease]:
-        """Return this replica's leases for a pod's Nacos instances, unless their client is connected."""
+    def renew_waiting_leases(self, uid: str, now: float) -> None:
+        """Record a heartbeat for a pod's application, which cannot send any because its sidecar is down."""
         groups = filter(None, map(self._groups.get, self._groups.list_pod_endpoints(uid)))
-        ids = {lease_entry.lease for group in groups for lease_entry in group.entries}
-        return [lease for id_ in ids if self._is_waiting(lease := self._leases.by_id[id_])]
-
-    def renew_waiting_lease(self, id_: LeaseId, now: float) -> None:
-        """Record a heartbeat for an application that cannot send any, because its sidecar is down."""
-        lease = self._leases.by_id.get(id_)
-        if lease is not None and self._is_waiting(lease):
-            self._leases.record_lease_heartbeat(lease, now)
-            if lease.kind is LeaseKind.CONNECTION:
-                lease.last_heartbeat += self._timings.reconnection_grace
-            self._leases.commit_command(now)
+        for id_ in {lease_entry.lease for group in groups for lease_entry in group.entries}:
+            lease = self._leases.by_id[id_]
+            if self._is_waiting(lease):
+                self._leases.record_lease_heartbeat(lease, now)
+                if lease.kind is LeaseKind.CONNECTION:
+                    lease.last_heartbeat += self._timings.reconnection_grace
+        self._leases.commit_command(now)
 
     def _is_waiting(self, lease: Lease) -> bool:
         return lease.kind.is_nacos_or_http and lease.origin == self._leases.ordinal and lease.holder is None

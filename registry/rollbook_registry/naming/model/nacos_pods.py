@@ -181,15 +181,6 @@ class NacosPodIndex:
             if _get_state(report) == ReportedState.READY and not report.silent
         }
 
-    def list_unconfirmed_pods(self) -> set[str]:
-        """Return the UIDs of the pods with a relay whose operator has fallen silent."""
-        return {
-            get_reported_pod(report.ref)
-            for reports in self.by_address.values()
-            for report in reports
-            if report.silent and RELAY_KEY in report.entry.metadata
-        }
-
     def list_addresses(self, uid: str) -> list[str]:
         """Return the addresses that a pod has, omitting any that have been reassigned to a newer pod."""
         reported = {report.ref.ip for report in self._by_pod.get(uid, ())}

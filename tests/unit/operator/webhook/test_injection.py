@@ -184,10 +184,10 @@ def test_annotations_that_the_sidecar_would_reject_prevent_injection(pod):
 @pytest.mark.parametrize(
     ("grace", "drain", "linger"),
     [
-        (None, "10000ms", "2000ms"),
-        (15, "5000ms", "2000ms"),
+        (None, None, None),
+        (15, "5000ms", None),
         (3, "1000ms", "1000ms"),
-        (600, "10000ms", "2000ms"),
+        (600, None, None),
     ],
 )
 def test_hook_timeouts_depend_on_the_grace_period(pod, grace, drain, linger):
@@ -196,7 +196,7 @@ def test_hook_timeouts_depend_on_the_grace_period(pod, grace, drain, linger):
     )
     result = inject_sidecar(made, SETTINGS, "s")
     env = env_of(apply(made, result.patch))
-    assert (env["ROLLBOOK_DRAIN_TIMEOUT"], env["ROLLBOOK_LINGER"]) == (drain, linger)
+    assert (env.get("ROLLBOOK_DRAIN_TIMEOUT"), env.get("ROLLBOOK_LINGER")) == (drain, linger)
     # A variable is omitted if its value is the sidecar's default.
     assert env.get("ROLLBOOK_GRACE_PERIOD") == (None if grace is None else f"{grace}000ms")
     assert not result.warnings

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
 from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, ReportedState
-from rollbook_operator.core.nacos_pods import create_pod_reports, find_setup_problems, has_lost_readiness
+from rollbook_operator.core.nacos_pods import (
+    create_pod_reports,
+    find_setup_problems,
+    has_lost_readiness,
+    read_pod_state,
+)
 from rollbook_operator.core.spring_cache import CACHE_VARIABLE, has_short_cache
-from rollbook_operator.webhook.core.injection import inject_sidecar
+from rollbook_operator.webhook.core.injection import _SIDECAR_DEFAULTS, inject_sidecar
+from rollbook_sidecar.settings import SidecarSettings
 
 
 def admit(kinds, annotations=(), **fields):
@@ -33,6 +41,37 @@ def test_annotation_adds_the_drain_hook_and_shortens_the_spring_cache(kinds, is_
     assert has_short_cache(pod["spec"]) is is_spring
     assert "readinessGates" not in pod["spec"]
     assert inject_sidecar(pod, SETTINGS, "another").patch == []
+
+
+def test_pod_gets_one_container_without_the_settings_that_have_their_default_value():
+    pod, _ = admit("spring", {"rollbook.io/register": "false"})
+    assert [container["name"] for container in pod["spec"]["initContainers"]] == ["rollbook-sidecar"]
+    assert pod["metadata"]["labels"]["rollbook.io/nacos-pod"] == "true"
+    assert {name.removeprefix("ROLLBOOK_") for name in env_of(pod)} == {
+        *("OWNER", "IP", "DRAIN_SECRET", "REGISTRY", "TOKEN_FILE", "CACHE_DIR", "NACOS_CLIENT", "NACOS_PORT")
+    }
+
+
+def test_omitted_settings_have_the_same_default_in_the_sidecar():
+    def describe(variables):
+        settings = load_settings(SidecarSettings, {}, base | variables)
+        entries = settings.make_entries(ip="10.0.0.1", host="host")
+        return entries, dataclasses.replace(settings, instance_id="")
+
+    base = {
+        "ROLLBOOK_REGISTRY": "r",
+        "ROLLBOOK_SERVICE": "s",
+        "ROLLBOOK_PORTS": "1",
+        "ROLLBOOK_POD_NAME": "p",
+    }
+    assert describe({f"ROLLBOOK_{name}": text for name, text in _SIDECAR_DEFAULTS.items()}) == describe({})
+
+
+def test_an_unready_drain_guard_from_an_older_webhook_does_not_take_its_pod_out_of_service():
+    pod, _ = admit("other", spec__containers=[{"name": "app"}])
+    pod["spec"]["initContainers"].append({"name": "rollbook-drain-guard", "restartPolicy": "Always"})
+    pod["status"] = {"containerStatuses": [{"name": "app", "ready": True}]}
+    assert read_pod_state(pod) is ReportedState.READY
 
 
 @pytest.mark.parametrize("kinds", ["", "true", "spring,", "spring dubbo"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -193,9 +192,6 @@ class StreamTable:
         by_server = self.is_stopping or stream.reset_requested or self.silence.has_recently_stalled()
         if stream.transport.has_lost_relay:
             reason, by_server = "the connection to the sidecar was lost", True
-            if connection.peer.pod is not None and connection.lease_id is not None:
-                entries = itertools.chain.from_iterable(connection.published_entries.values())
-                connection.peer.pod.note_lost_connection(connection.lease_id, entries)
         if reason or by_server or self.silence.is_detection_unanswered(stream, connection):
             connection.handle_connection_loss(closed_by_server=by_server)
         else:

@@ -1,0 +1,153 @@
+"""Checks the contract in `docs/concepts/failures.md` with Spring and Dubbo applications under load.
+
+Run these tests with ``-s`` to see how long calls fail when two events overlap.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import pytest
+
+from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
+from scenes.java_pods import (
+    NACOS_CLIENT,
+    PROVIDER,
+    dubbo_consumers,
+    dubbo_provider,
+    java_files,
+    spring_gateway,
+    spring_provider,
+    under_load,
+)
+from scenes.release import CHART, RELEASE_NAMESPACE, installed, upgrade
+from scenes.stage import Stage, wait_until
+from scenes.upgrades import build_revision
+from scenes.volumes import volumes
+
+pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
+
+VALUES = f"--values={CHART / 'values-nacos.yaml'}"
+REGISTRY, OPERATOR = "statefulset/rollbook-registry", "deployment/rollbook-operator"
+REVISION_WITH_GUARD = "13b0baa3"
+
+RESTORED_INSTANCE_TIMEOUT = 45
+"""Seconds for which a restored instance stays healthy without its client, with the default settings."""
+
+
+def spring(files, replicas):
+    annotations = {NACOS_CLIENT: "spring"}
+    provider = spring_provider(files, annotations, PROVIDER, replicas=replicas)
+    return provider, spring_gateway(files, annotations, PROVIDER)
+
+
+def dubbo(files, replicas):
+    annotations = {NACOS_CLIENT: "dubbo"}
+    return dubbo_provider(files, annotations, replicas=replicas), *dubbo_consumers(files, annotations)
+
+
+@pytest.fixture(scope="module")
+def files(cluster, tmp_path_factory):
+    with java_files(cluster, tmp_path_factory.mktemp("java"), "spring-pod", "gateway", "dubbo-pod") as files:
+        yield files
+
+
+@pytest.fixture
+def install(cluster, images, kubectl, helm):
+    with volumes(cluster, kubectl), contextlib.ExitStack() as stack:
+        yield lambda *more, **options: stack.enter_context(installed(helm, VALUES, *more, **options))
+
+
+@contextlib.contextmanager
+def stopped(kubectl, workload):
+    """Remove the only pod of a component, and wait for a new one at the end of the block."""
+    release = kubectl.within(RELEASE_NAMESPACE)
+    release("scale", workload, "--replicas=0")
+    wait_until(
+        lambda: f"pod/{workload.partition('/')[2]}" not in release("get", "pods", "--output=name"),
+        what=f"{workload} terminates",
+        seconds=120,
+        every=1,
+    )
+    yield
+    release("scale", workload, "--replicas=1")
+    release("rollout", "status", workload, "--timeout=180s")
+
+
+def keep_calling_until(load, timestamp):
+    wait_until(lambda: load.calls[-1].sent > timestamp, what="calls continue", seconds=180)
+    load.wait_for_calls()
+
+
+def measure_failures(load, since):
+    """Return the seconds from a timestamp to the last call that failed, or 0 if none failed after it."""
+    failed = [call.sent for call in load.calls if call.problem not in {"", "after SIGTERM"}]
+    return max([since, *failed]) - since
+
+
+@pytest.mark.parametrize("has_volume", [True, False], ids=["volume", "secret"])
+@pytest.mark.parametrize("framework", [spring, dubbo])
+def test_no_call_fails_when_one_component_fails(
+    framework, has_volume, files, install, cluster, kubectl, namespace
+):
+    """There is only one provider, so calls fail if the registry removes its instance even briefly."""
+    install(f"--set=registry.persistence.enabled={str(has_volume).lower()}")
+    with under_load(Stage(kubectl, namespace), *framework(files, 1)) as load:
+        kubectl("delete", "pod", "rollbook-registry-0", namespace=RELEASE_NAMESPACE)
+        kubectl("rollout", "status", REGISTRY, "--timeout=180s", namespace=RELEASE_NAMESPACE)
+        replaced_at = time.time()
+        keep_calling_until(load, replaced_at + 15)
+        with stopped(kubectl, OPERATOR):
+            keep_calling_until(load, replaced_at + RESTORED_INSTANCE_TIMEOUT + 5)
+        load.kill_sidecar(cluster, PROVIDER)
+        # The callers could be relying on their caches, but only a working subscription finds a new provider.
+        load.roll()
+    assert not load.problems()
+
+
+@pytest.mark.parametrize("framework", [spring, dubbo])
+def test_calls_recover_when_a_pod_stops_while_its_sidecar_or_the_registry_is_down(
+    framework, files, install, cluster, kubectl, namespace
+):
+    install()
+    with under_load(Stage(kubectl, namespace), *framework(files, 3)) as load:
+        first, second, _ = load.providers()
+        # Without its ReplicaSet, a deleted pod is not replaced by a JVM that competes for the CPU.
+        kubectl("delete", f"deployment/{PROVIDER}", "--cascade=orphan", namespace=namespace)
+        kubectl("delete", "replicaset", f"--selector=app={PROVIDER}", "--cascade=orphan", namespace=namespace)
+
+        load.stop_sidecar(cluster, first)
+        assert not load.problems()
+        deleted_at = time.time()
+        kubectl("delete", "pod", first, namespace=namespace)
+        load.wait_for_calls()
+        without_sidecar = measure_failures(load, since=deleted_at)
+
+        with stopped(kubectl, REGISTRY):
+            kubectl("delete", "pod", second, namespace=namespace)
+        returned_at = time.time()
+        keep_calling_until(load, returned_at + RESTORED_INSTANCE_TIMEOUT + 10)
+        without_registry = measure_failures(load, since=returned_at)
+    print(f"Without the sidecar, calls failed until {without_sidecar:.1f} s after the deletion.")
+    print(f"Without the registry, calls failed until {without_registry:.1f} s after it was ready again.")
+    assert without_sidecar < 15
+    assert without_registry < RESTORED_INSTANCE_TIMEOUT + 5
+
+
+def test_pods_with_a_drain_guard_keep_working_through_the_upgrade(
+    files, install, cluster, kubectl, helm, namespace, tmp_path
+):
+    def has_guard():
+        (pod,) = load.stage.pods(PROVIDER)
+        return GUARD_CONTAINER in [container["name"] for container in pod["spec"]["initContainers"]]
+
+    chart = build_revision(cluster, REVISION_WITH_GUARD, tmp_path)
+    install(f"--set-string=image.tag={REVISION_WITH_GUARD}", chart=chart)
+    with under_load(Stage(kubectl, namespace), *spring(files, 1)) as load:
+        assert has_guard()
+        upgrade(helm, VALUES)
+        load.kill_sidecar(cluster, PROVIDER)
+        load.roll()
+        assert not has_guard()
+    assert not load.problems()
