@@ -29,6 +29,7 @@ from scenes.volumes import volumes
 pytestmark = [pytest.mark.cluster, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 VALUES = f"--values={CHART / 'values-nacos.yaml'}"
+WITHOUT_VOLUME = "--set=registry.persistence.enabled=false,configs.persistenceRequired=false"
 REGISTRY, OPERATOR = "statefulset/rollbook-registry", "deployment/rollbook-operator"
 REVISION_WITH_GUARD = "13b0baa3"
 
@@ -92,7 +93,7 @@ def test_no_call_fails_when_one_component_fails(
     framework, has_volume, files, install, cluster, kubectl, namespace
 ):
     """There is only one provider, so calls fail if the registry removes its instance even briefly."""
-    install(f"--set=registry.persistence.enabled={str(has_volume).lower()}")
+    install(*([] if has_volume else [WITHOUT_VOLUME]))
     with under_load(Stage(kubectl, namespace), *framework(files, 1)) as load:
         kubectl("delete", "pod", "rollbook-registry-0", namespace=RELEASE_NAMESPACE)
         kubectl("rollout", "status", REGISTRY, "--timeout=180s", namespace=RELEASE_NAMESPACE)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
+from click.testing import CliRunner
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
 from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, ReportedState
+from rollbook_common.settings.declarations import settings_command
 from rollbook_operator.core.nacos_pods import (
     create_pod_reports,
     find_setup_problems,
@@ -54,17 +56,14 @@ def test_pod_gets_one_container_without_the_settings_that_have_their_default_val
 
 def test_omitted_settings_have_the_same_default_in_the_sidecar():
     def describe(variables):
-        settings = load_settings(SidecarSettings, {}, base | variables)
-        entries = settings.make_entries(ip="10.0.0.1", host="host")
-        return entries, dataclasses.replace(settings, instance_id="")
+        parsed = []
+        command = settings_command("sidecar", SidecarSettings, summary="", version="0")(parsed.append)
+        required = {"REGISTRY": "registry", "SERVICE": "orders", "PORTS": "80", "POD_NAME": "orders-1"}
+        CliRunner().invoke(command, env={f"ROLLBOOK_{n}": text for n, text in (required | variables).items()})
+        entries = parsed[0].make_entries(ip="10.0.0.1", host="host")
+        return entries, dataclasses.replace(parsed[0], instance_id="")
 
-    base = {
-        "ROLLBOOK_REGISTRY": "r",
-        "ROLLBOOK_SERVICE": "s",
-        "ROLLBOOK_PORTS": "1",
-        "ROLLBOOK_POD_NAME": "p",
-    }
-    assert describe({f"ROLLBOOK_{name}": text for name, text in _SIDECAR_DEFAULTS.items()}) == describe({})
+    assert describe(_SIDECAR_DEFAULTS) == describe({})
 
 
 def test_an_unready_drain_guard_from_an_older_webhook_does_not_take_its_pod_out_of_service():
