@@ -1,22 +1,26 @@
 """Checks the contract in `docs/concepts/failures.md` with Spring and Dubbo applications under load.
 
-Run these tests with ``-s`` to see how long calls fail when two events overlap.
+Run these tests with ``-s`` to see how long calls can fail when two events overlap.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from rollbook_common.kubernetes.config_mounts import GUARD_CONTAINER
 from scenes.java_pods import (
+    CALLER_PORT,
     NACOS_CLIENT,
     PROVIDER,
+    Call,
     dubbo_consumers,
     dubbo_provider,
     java_files,
+    post,
     spring_gateway,
     spring_provider,
     under_load,
@@ -81,10 +85,24 @@ def keep_calling_until(load, timestamp):
     load.wait_for_calls()
 
 
-def measure_failures(load, since):
-    """Return the seconds from a timestamp to the last call that failed, or 0 if none failed after it."""
-    failed = [call.sent for call in load.calls if call.problem not in {"", "after SIGTERM"}]
-    return max([since, *failed]) - since
+def measure_stale_calls(load, since):
+    """Return the seconds from a timestamp to the last call that went to a stopping pod, or 0 if none did.
+
+    A call to an address that has disappeared hangs, so further calls are sent without waiting for it.
+    """
+
+    def call(caller, ip):
+        sent = time.time()
+        load.calls.append(Call(caller, sent, *post(ip, CALLER_PORT, "/who")))
+
+    addresses = {caller: min(load.stage.ips(caller)) for caller in load.callers}
+    with ThreadPoolExecutor(200) as threads:
+        for _ in range(100):
+            for caller, ip in addresses.items():
+                threads.submit(call, caller, ip)
+            time.sleep(0.1)
+    keep_calling_until(load, since + RESTORED_INSTANCE_TIMEOUT + 10)
+    return max([since, *(call.sent for call in load.calls if call.problem)]) - since
 
 
 @pytest.mark.parametrize("has_volume", [True, False], ids=["volume", "secret"])
@@ -123,15 +141,15 @@ def test_calls_recover_when_a_pod_stops_while_its_sidecar_or_the_registry_is_dow
         deleted_at = time.time()
         kubectl("delete", "pod", first, namespace=namespace)
         load.wait_for_calls()
-        without_sidecar = measure_failures(load, since=deleted_at)
+        without_sidecar = max([deleted_at, *(call.sent for call in load.calls if call.problem)]) - deleted_at
 
         with stopped(kubectl, REGISTRY):
             kubectl("delete", "pod", second, namespace=namespace)
-        returned_at = time.time()
-        keep_calling_until(load, returned_at + RESTORED_INSTANCE_TIMEOUT + 10)
-        without_registry = measure_failures(load, since=returned_at)
-    print(f"Without the sidecar, calls failed until {without_sidecar:.1f} s after the deletion.")
-    print(f"Without the registry, calls failed until {without_registry:.1f} s after it was ready again.")
+        without_registry = measure_stale_calls(load, since=time.time())
+    print(f"Without the sidecar, the pod was called until {without_sidecar:.1f} s after the deletion.")
+    print(
+        f"Without the registry, the pod was called until {without_registry:.1f} s after it was ready again."
+    )
     assert without_sidecar < 15
     assert without_registry < RESTORED_INSTANCE_TIMEOUT + 5
 

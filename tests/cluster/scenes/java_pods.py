@@ -162,7 +162,7 @@ def dubbo_consumers(files, annotations, *, properties=None):
     ]
 
 
-def _post(ip, port, path):
+def post(ip, port, path):
     """Return the status and the body of a response, or 0 and the error. No framework retries a POST."""
     try:
         with contextlib.closing(http.client.HTTPConnection(ip, port, timeout=20)) as connection:
@@ -236,7 +236,7 @@ class Load:
         """Wait until every application has read this greeting from its configuration."""
         for pod in self.pods():
             wait_until(
-                lambda pod=pod: _post(pod["status"]["podIP"], GREETING_PORT, "/greeting") == (200, greeting),
+                lambda pod=pod: post(pod["status"]["podIP"], GREETING_PORT, "/greeting") == (200, greeting),
                 what=f"{pod['metadata']['name']} in {self.stage.namespace} reads {greeting!r}",
                 seconds=60,
             )
@@ -306,7 +306,7 @@ class Load:
 
     def _switch_readiness(self, pod, *, ready):
         path = "/ready/on" if ready else "/ready/off"
-        assert _post(self.providers()[pod], READINESS_PORT, path) == (200, "")
+        assert post(self.providers()[pod], READINESS_PORT, path) == (200, "")
         self._kubectl("wait", f"--for=condition=Ready={ready}", f"pod/{pod}", "--timeout=60s")
         print(_clock(time.time()), pod, f"Ready={ready}")
 
@@ -344,7 +344,7 @@ def under_load(stage, provider, *callers):
     def keep_calling(name):
         while not stopped.wait(0.02):
             sent = time.time()
-            load.calls.append(Call(name, sent, *_post(addresses[name], CALLER_PORT, "/who")))
+            load.calls.append(Call(name, sent, *post(addresses[name], CALLER_PORT, "/who")))
 
     with ThreadPoolExecutor(len(callers) * CONCURRENT_CALLS) as threads:
         workers = [threads.submit(keep_calling, name) for name in load.callers * CONCURRENT_CALLS]
