@@ -36,6 +36,8 @@ logFormat: json
 audience: rollbook
 # -- Rules that restrict which services the pods in each Kubernetes namespace can register, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`, and `"*=./*"` maps every Kubernetes namespace to the Rollbook namespace of the same name. If empty, pods can register any service, and their Rollbook namespace defaults to `public`. See `docs/guides/access-control.md`.
 kubernetesNamespaces: []
+# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names lead to Rollbook, and applications keep their own Nacos namespaces. See `docs/guides/nacos-applications.md`.
+replacedNacosServers: []
 
 preflight:
   # -- Reject values that lack a TLS certificate, logins, an administrator password, service permissions, `kubernetesNamespaces` rules, or durable storage, or that open configurations to anonymous clients. `values-production.yaml` enables this.
@@ -478,7 +480,7 @@ webhook:
       kind: Issuer
   # -- Number of seconds that the API server waits for the webhook. If the call times out, the pod starts without a sidecar, unless `webhook.configsFailurePolicy` rejects it.
   timeoutSeconds: 3
-  # -- How to handle a new pod that requests configurations (`rollbook.io/configs`) while the webhook is unavailable. `Fail` rejects the pod, and its controller retries until the webhook is back. `Ignore` lets it start without its files. Other pods are never rejected.
+  # -- How to handle a new pod with the `rollbook.io/configs` or `rollbook.io/nacos-client` annotation while the webhook is unavailable. `Fail` rejects the pod, and its controller retries until the webhook is back. `Ignore` lets it start without its files, or with its old Nacos server. Other pods are never rejected.
   configsFailurePolicy: Fail
   # -- Number of seconds that a terminating webhook pod keeps serving while Kubernetes stops routing requests to it.
   drainSeconds: 5

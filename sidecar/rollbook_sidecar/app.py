@@ -258,6 +258,11 @@ class Sidecar:
                 tasks.create_task(self._warn_of_outages(), name="rollbook-outages"),
                 tasks.create_task(self._follow_configs(), name="rollbook-configs"),
             ]
+            if self.settings.nacos_client:
+                from rollbook_sidecar.other_servers import report_other_servers  # noqa: PLC0415  # saves memory
+
+                watch = report_other_servers(self.client, self.settings)
+                background.append(tasks.create_task(watch, name="rollbook-other-servers"))
             if self.cache_file:
                 background.append(
                     tasks.create_task(

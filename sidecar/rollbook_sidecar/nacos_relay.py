@@ -48,7 +48,7 @@ _OLD_REGISTRY: Final = (
 
 
 class NacosRelay:
-    """Listens on the two Nacos ports, and gives each connection its own WebSocket to the registry.
+    """Listens on the Nacos ports, and gives each connection its own WebSocket to the registry.
 
     The two connections always end together. If the registry's side fails, the application sees a broken
     connection and reconnects, exactly as it would without the relay. Each new connection uses the current
@@ -62,7 +62,10 @@ class NacosRelay:
         token: Callable[[], str] | None,
         tls: Callable[[], ssl.SSLContext] | None,
     ) -> None:
-        self._port = settings.nacos_port
+        self._subprotocols: dict[int, str] = {}
+        for port in (*map(int, settings.aliased_ports), settings.nacos_port):
+            self._subprotocols[port] = relay.HTTP_SUBPROTOCOL
+            self._subprotocols[port + relay.GRPC_PORT_OFFSET] = relay.GRPC_SUBPROTOCOL
         self._urls = [
             parse_session_url(address).removesuffix("/session") + relay.RELAY_PATH
             for address in settings.registry
@@ -80,10 +83,7 @@ class NacosRelay:
     async def listening(self) -> AsyncIterator[None]:
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._abort_connections)
-            for port, subprotocol in (
-                (self._port, relay.HTTP_SUBPROTOCOL),
-                (self._port + relay.GRPC_PORT_OFFSET, relay.GRPC_SUBPROTOCOL),
-            ):
+            for port, subprotocol in self._subprotocols.items():
                 accept = functools.partial(self._accept_connection, subprotocol)
                 # Some clients resolve localhost only to the IPv6 address, which not every pod has.
                 for host in (relay.RELAY_HOST, "::1"):

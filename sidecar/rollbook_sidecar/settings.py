@@ -37,6 +37,7 @@ from rollbook.model.identifiers import (
 from rollbook.model.limits import MAX_WEIGHT
 from rollbook.net.registry_address import check_registry_addresses
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET
+from rollbook_common.net.nacos_servers import find_server, parse_servers
 from rollbook_common.net.tls import make_tls_context_factory
 from rollbook_common.program.extras import format_install_hint
 from rollbook_common.settings.declarations import setting
@@ -116,6 +117,18 @@ class SidecarSettings(SidecarTuning):
     nacos_dubbo: bool = setting(
         default=False,
         help="Let the relayed application publish Dubbo's metadata. The webhook sets this option.",
+        hidden=True,
+    )
+    aliased_ports: tuple[str, ...] = setting(
+        (),
+        "Comma-separated ports that the relay serves in the same way as --nacos-port. The webhook sets this "
+        "option.",
+        hidden=True,
+    )
+    watched_servers: tuple[str, ...] = setting(
+        (),
+        "Comma-separated Nacos servers, as HOST:PORT, whose use by the pod is reported even if their ports "
+        "are unusual. The webhook sets this option.",
         hidden=True,
     )
     namespace: str = setting(DEFAULT_NAMESPACE, "Rollbook namespace to register the application in.")
@@ -425,6 +438,10 @@ class SidecarSettings(SidecarTuning):
                 self.hooks_host,
                 "a loopback address unless --drain-secret is set, because anyone could drain this pod",
             )
+        parse_servers(self.watched_servers, "--watched-servers")
+        for port in self.aliased_ports:
+            if find_server(f"localhost:{port}") is None or not port.isdigit():
+                raise bad_value("--aliased-ports", port, f"a port from 1 to {MAX_PORT - GRPC_PORT_OFFSET}")
         if self.hooks_port and self.hooks_port == self.lookup_port:
             raise bad_value("--hooks-port", self.hooks_port, "a different port from --lookup-port")
         if self.xds_port and self.xds_port in {self.lookup_port, self.hooks_port}:

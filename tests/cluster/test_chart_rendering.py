@@ -1408,9 +1408,21 @@ def notes(helm, tmp_path):
 def test_the_notes_list_the_next_steps(notes):
     text = notes()
     assert "kubectl -n platform rollout status statefulset,deployment" in text
-    assert "curl localhost:8849/services/orders" in text
-    assert "Namespaces excluded from sidecar injection: platform, kube-system" in text
-    assert "WARNING" not in text
+    assert "rollbook.io/nacos-client: spring" in text
+    assert "configs.enabled=true" in text
+    assert len(text.splitlines()) < 35
+
+
+def test_the_notes_start_with_a_warning_if_data_can_be_lost(notes):
+    assert notes().startswith("WARNING: The registry has no volume")
+    assert "WARNING" not in notes("--set=registry.persistence.enabled=true")
+
+
+def test_the_webhook_receives_the_replaced_servers(objects):
+    servers = ["nacos.infra:8848", "nacos://a:8848,b", "[fd00::1]:8848"]
+    webhook = objects({"replacedNacosServers": servers})["Deployment/rollbook-webhook"]
+    variable = {"name": "ROLLBOOK_REPLACED_NACOS_SERVERS", "value": ",".join(servers)}
+    assert webhook["spec"]["template"]["spec"]["containers"][0]["env"] == [variable]
 
 
 def test_the_notes_explain_how_to_create_the_administrator_without_a_secret(notes):
@@ -1434,12 +1446,12 @@ CONFIGS = "registry.persistence.enabled=true,configs.enabled=true"
         ("registry.nacos.enabled=false", ["read all services"], [NACOS, "Nacos APIs"]),
         (
             "registry.nacos.auth=true,registry.persistence.enabled=true",
-            ["or a user's login", "rollbook login localhost:8848 -u nacos"],
+            ["rollbook login localhost:8848 -u nacos"],
             [NACOS],
         ),
         ("registry.serviceRoles=true", ["create token default --audience rollbook"], ["-u nacos"]),
         ("registry.auth=none", ["create, change, and delete any data"], [NACOS]),
-        (CONFIGS, ["rollbook.io/publish=true"], ["all configurations"]),
+        (CONFIGS, [], ["all configurations", "configs.enabled"]),
         (f"{CONFIGS},configs.anonymousAccess=read", ["read all configurations"], []),
         (f"{CONFIGS},configs.anonymousAccess=write", ["read and change all configurations"], []),
         (
@@ -1460,16 +1472,9 @@ def test_the_notes_list_unauthenticated_apis(notes, values, expected, unexpected
     assert [part for part in unexpected if part in text] == []
 
 
-@pytest.mark.parametrize("installed", [True, False])
-def test_the_notes_explain_a_move_to_another_namespace(notes, installed):
-    text = notes("--set", f"crds.install={str(installed).lower()}")
-    assert ("--take-ownership" in text) is installed
-
-
 @pytest.mark.parametrize("more", [(), ("--set=endpointSlices.networks={10.20.0.0/16}",)])
 def test_the_notes_warn_if_any_address_can_become_an_endpoint(notes, more):
     text = notes("--set=endpointSlices.enabled=true", *more)
-    assert "rollbook.io/endpoints-from=orders" in text
     assert ("WARNING: endpointSlices.networks is empty" in text) == (not more)
 
 

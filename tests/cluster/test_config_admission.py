@@ -87,7 +87,7 @@ def wait_for_gauge(release, expected):
 
 
 @pytest.mark.thorough
-def test_only_pods_that_need_files_wait_for_the_webhook(release, stage, kubectl, namespace):
+def test_only_pods_that_need_files_or_the_relay_wait_for_the_webhook(release, stage, kubectl, namespace):
     stage.apply(make_pod(CONFIGS, "existing", schedulingGates=[{"name": "example.com/test"}]))
     template = {
         "metadata": {"labels": {"app": "reader"}, "annotations": CONFIGS},
@@ -110,6 +110,8 @@ def test_only_pods_that_need_files_wait_for_the_webhook(release, stage, kubectl,
     with webhook_down(release):
         for annotations in (CONFIGS, CONFIGS | REGISTER):
             assert STRICT_ENTRY in rejection(kubectl, namespace, make_pod(annotations))
+        nacos_client = make_pod({"rollbook.io/nacos-client": "spring"})
+        assert "nacos-clients-require-webhook.rollbook.io" in rejection(kubectl, namespace, nacos_client)
         errors = {case: rejection(kubectl, namespace, pod) for case, pod in admitted.items()}
         assert errors == dict.fromkeys(admitted, "")
         for excluded in ("kube-system", RELEASE_NAMESPACE):

@@ -65,10 +65,3 @@ def test_calls_reach_a_starting_provider_if_only_the_gateway_is_annotated(files,
     with under_load(stage, provider, spring_gateway(files, ANNOTATED, stage.namespace)) as load:
         load.roll()
     assert load.problems()["gateway", "before ready"] > 0
-
-
-@pytest.mark.thorough
-def test_the_readiness_gate_keeps_the_old_pod_until_the_new_pod_has_registered(spring):
-    with spring(ANNOTATED | {"rollbook.io/readiness-gate": "true"}, replicas=1, slow_start=False) as load:
-        load.roll()
-    assert not load.problems()

@@ -127,7 +127,7 @@ def denials(stage):
 def assert_outsider_is_denied(stage, target, services):
     """Check that a relay grants access to its pod's own namespace, but not to the namespace `target`."""
     stage.apply(published("greeting", "greeting: private"))
-    stage.pod("outsider", "orders.py", {NACOS_CLIENT: "other"})
+    stage.pod("outsider", "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
     ip = stage.kubectl.json("get", "pod", "outsider", namespace=stage.namespace)["status"]["podIP"]
 
     def status(method, path):
@@ -215,7 +215,7 @@ def test_instance_of_an_http_client_stays_healthy_while_its_sidecar_crashes_repe
 
     stage = Stage(kubectl, namespace)
     stage.wait_for_webhook()
-    stage.pod("app", "orders.py", {NACOS_CLIENT: "other"})
+    stage.pod("app", "orders.py", {NACOS_CLIENT: "other", "rollbook.io/readiness-gate": "false"})
     ip = read_status()["podIP"]
     call("POST", "instance")
     for restarts in (1, 2, 3):

@@ -179,7 +179,9 @@ def test_a_nacos_1_client_receives_a_udp_push(shop, kubectl):
 
 
 def test_the_registry_can_probe_a_nacos_application(shop, release, kubectl):
-    shop.pod("spring", "orders.py", {"rollbook.io/nacos-client": "other"})
+    shop.pod(
+        "spring", "orders.py", {"rollbook.io/nacos-client": "other", "rollbook.io/readiness-gate": "false"}
+    )
     ports = {"spring": (kubectl.json("get", "pod", "spring", namespace=SHOP)["status"]["podIP"], 8080)}
     wait_until(lambda: reachable(release, "rollbook-registry-0", ports), what="a connection", seconds=60)
 

@@ -30,6 +30,7 @@ from rollbook_common.kubernetes.nacos_pods import (
     RELAY_UP,
     ReportedState,
     make_pod_report,
+    make_servers_report,
 )
 from rollbook_common.net import nacos_relay
 from rollbook_registry.auth import revocation
@@ -411,7 +412,7 @@ async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene
     await scene.report_pod(age=61)
     assert await scene.problems() == [], "the pod may have connected before the registry started"
     scene.registry.server.nacos_context.relayed_pods.recorded_since -= 120
-    assert await scene.problems() == [{"uid": UID, "pod": "shop/orders-1", "denial": ""}]
+    assert await scene.problems() == [{"uid": UID, "pod": "shop/orders-1", "denial": "", "remedy": ""}]
     client = await scene.connect()
     assert await scene.problems() == []
     await ask_about_config(client, "ConfigQueryRequest", tenant="bank")
@@ -420,6 +421,53 @@ async def test_registry_reports_a_pod_that_has_not_connected_or_was_denied(scene
     assert "public" in (await scene.problems())[0]["denial"]
     _, report, _ = await scene.registry.request("GET", "/client-problems", token=scene.key.token(uid="x"))
     assert report["connection_problems"] == []
+
+
+async def test_a_denial_names_what_would_grant_access(scene):
+    async def remedy():
+        return (await scene.problems())[0]["remedy"]
+
+    await scene.start()
+    await scene.report_pod()
+    client = await scene.connect()
+    await ask_about_config(client, "ConfigQueryRequest", tenant="bank")
+    assert (await remedy()).endswith("--service-account shop/default --read 'bank/*/*'")
+    await scene.http("POST", "/nacos/v1/cs/configs", tenant="bank", group="G", dataId="a", content="a")
+    assert (await remedy()).endswith("--write 'bank/G/*'")
+    await register(client, namespace="bank")
+    assert '"shop=bank/*" to the chart value kubernetesNamespaces' in await remedy()
+
+
+async def test_disabled_configurations_are_explained_with_the_chart_value(scene):
+    await scene.start(configs=False)
+    await scene.report_pod()
+    await ask_about_config(await scene.connect(), "ConfigQueryRequest")
+    assert "chart value configs.enabled" in (await scene.problems())[0]["remedy"]
+
+
+async def test_the_relay_serves_the_other_ports_of_the_replaced_servers(scene):
+    port = free_port(1000)
+    await scene.start(variables={"ALIASED_PORTS": str(port)})
+    async with connected(port + 1000) as client:
+        assert await register(client) == 0
+
+
+async def test_other_servers_are_reported_until_the_sidecar_withdraws_them(scene):
+    async def others(token=scene.operator_token):
+        return (await scene.registry.request("GET", "/client-problems", token=token))[1]["other_servers"]
+
+    await scene.start()
+    await scene.report_pod()
+    await register(await scene.connect())
+    sidecar = await scene.registry.client(token=scene.token_file.read_text)
+    report = make_servers_report(UID, POD_IP, "10.0.0.1:9848\x1b")
+    sidecar.put(report)
+    await until(lambda: scene.registry.catalog.groups.nacos_pods.find_pod(UID).other_servers)
+    assert await others() == [{"uid": UID, "pod": "shop/orders-1", "servers": "10.0.0.1:9848"}]
+    assert await others(scene.key.token(uid="x")) == []
+    assert scene.instances() == [(POD_IP, True)]
+    sidecar.remove(report.ref)
+    await until(lambda: not scene.registry.catalog.groups.nacos_pods.find_pod(UID).other_servers)
 
 
 async def test_disabled_api_is_named_in_the_error(scene):

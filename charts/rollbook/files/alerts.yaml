@@ -260,7 +260,7 @@ groups:
           severity: warning
         annotations:
           summary: The webhook is down
-          description: New pods are starting without a sidecar, although the operator still registers them. Pods that request configurations are rejected, unless webhook.configsFailurePolicy is Ignore. Read the webhook's logs, and after it recovers, recreate the pods that have no sidecar.
+          description: New pods are starting without a sidecar, although the operator still registers them. Pods with configuration files or Nacos clients are rejected, unless webhook.configsFailurePolicy is Ignore. Read the webhook's logs, and after it recovers, recreate the pods that have no sidecar.
       - alert: RollbookInjectionFails
         expr: increase(rollbook_webhook_reviews_total{job="rollbook-webhook",reason="failed"}[10m]) > 0
         labels:

@@ -63,10 +63,14 @@ spec:
             {{- range .Values.webhook.extraArgs }}
             - {{ . | quote }}
             {{- end }}
-          {{- if or (include "rollbook.tlsAuthority" .) .Values.webhook.extraEnv }}
+          {{- if or (include "rollbook.tlsAuthority" .) .Values.replacedNacosServers .Values.webhook.extraEnv }}
+          # These settings are variables because an older operator image would reject an unknown flag.
           env:
+            {{- with .Values.replacedNacosServers }}
+            - name: ROLLBOOK_REPLACED_NACOS_SERVERS
+              value: {{ join "," . | quote }}
+            {{- end }}
             {{- if include "rollbook.tlsAuthority" . }}
-            # This is a variable because an older operator image would reject an unknown flag.
             - name: ROLLBOOK_CA_CONFIG_MAP
               value: {{ include "rollbook.trustedCas" . }}
             {{- end }}

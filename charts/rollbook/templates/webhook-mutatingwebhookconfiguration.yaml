@@ -27,15 +27,16 @@ webhooks:
           || object.spec.?initContainers.orValue([]).exists(container, container.name == 'rollbook-sidecar')
           {{- end }}
   {{- if ne (.Values.webhook.configsFailurePolicy | default "Fail") "Ignore" }}
-  # Entries are evaluated in order, so this one matches only if the call above did not inject a sidecar. It
-  # calls the webhook again, and the pod is rejected if that fails. The rejection quotes the entry's name.
-  - name: configs-require-webhook.rollbook.io
-    {{- include "rollbook.webhookEntry" . }}
+  # Entries are evaluated in order, so these match only if the call above did not inject a sidecar. They call
+  # the webhook again, and the pod is rejected if that fails. The rejection quotes the entry's name.
+  {{- range $annotation, $name := dict "configs" "configs-require-webhook" "nacos-client" "nacos-clients-require-webhook" }}
+  - name: {{ $name }}.rollbook.io
+    {{- include "rollbook.webhookEntry" $ }}
     failurePolicy: Fail
     matchConditions:
-      - name: requests-configs
+      - name: requests-{{ $annotation }}
         expression: >-
-          object.metadata.?annotations[?'rollbook.io/configs'].orValue('').matches('[^,[:space:]]')
+          object.metadata.?annotations[?'rollbook.io/{{ $annotation }}'].orValue('').matches('[^,[:space:]]')
       - name: has-no-sidecar
         expression: >-
           !(object.spec.?initContainers.orValue([]) + object.spec.?containers.orValue([]))
@@ -49,6 +50,7 @@ webhooks:
       - name: not-part-of-rollbook
         expression: >-
           object.metadata.?labels[?'app.kubernetes.io/part-of'].orValue('') != 'rollbook'
+  {{- end }}
   {{- end }}
   # A rollback reapplies the backup claim's earlier size, which Kubernetes would reject after an expansion.
   # The entry exists even while backups are disabled, because Helm applies claims before webhook configurations.

@@ -188,7 +188,8 @@ def check_webhook(configuration: dict[str, Any], workloads: list[dict[str, Any]]
             "no webhook pods are ready, so sidecars are not being injected",
             (
                 "The operator still registers pods without a sidecar. Recreate them after the webhook "
-                "recovers. Pods that request configurations are rejected (see webhook.configsFailurePolicy)."
+                "recovers. Pods with configuration files or Nacos clients are rejected (see "
+                " webhook.configsFailurePolicy)."
             ),
         )
     return "ok", f"webhook {name}", "the CA bundle is set and at least one pod is ready", ""

@@ -15,6 +15,8 @@ def check_nacos_clients(report: NacosClientReport) -> Iterator[ClusterFinding]:
     """Yield only warnings, because the registry cannot recognize every affected client."""
     for problem in report.connection_problems:
         yield "warning", f"pod {problem.pod}", problem.describe(), problem.advice
+    for others in report.other_servers:
+        yield "warning", f"pod {others.pod}", others.describe(), others.advice
     for found in report.foreign_addresses:
         yield "warning", f"pod {found.pod}", found.describe(), found.advice
     if report.spring_callers:

@@ -53,11 +53,12 @@ class ConnectionProblem(msgspec.Struct, frozen=True, kw_only=True):
     uid: str
     pod: str
     denial: str = ""
+    remedy: str = ""
 
     @property
     def advice(self) -> str:
         if self.denial:
-            return (
+            return self.remedy or (
                 "If the error names a registry setting, change that setting. Otherwise, correct the "
                 "application's settings or assign a role to the pod's service account."
             )
@@ -72,6 +73,25 @@ class ConnectionProblem(msgspec.Struct, frozen=True, kw_only=True):
         return "the application's Nacos client has not connected to the registry"
 
 
+class OtherServers(msgspec.Struct, frozen=True, kw_only=True):
+    """A pod that connects to Nacos servers other than Rollbook, as observed by its sidecar."""
+
+    uid: str
+    pod: str
+    servers: str
+
+    @property
+    def advice(self) -> str:
+        return (
+            "If the application uses a host name, add that name to the chart value replacedNacosServers and "
+            "recreate the pod. If it uses an IP address, replace that address with 127.0.0.1:8848 in its "
+            "arguments, files, and configurations."
+        )
+
+    def describe(self) -> str:
+        return f"the application still connects to another Nacos server at {self.servers}"
+
+
 class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     """The Nacos clients that cannot connect, or whose setup can fail calls during a rolling update.
 
@@ -82,6 +102,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
             is not known to have a short load balancer cache, up to 1,000 for each replica.
         connection_problems: The annotated pods that have not connected, or were denied a request in the last
             10 minutes. Only administrators receive the reason for a denial.
+        other_servers: The annotated pods that currently connect to another Nacos server.
         connected_pods: The UIDs of the pods that have connected. Only replicas exchange this field.
         connected_since: The Unix time from which ``connected_pods`` is complete, if it is.
         missing_replicas: The replicas that did not respond or are too old to report their clients.
@@ -90,6 +111,7 @@ class NacosClientReport(msgspec.Struct, frozen=True, kw_only=True):
     foreign_addresses: list[ForeignAddress] = []
     spring_callers: list[EntryRef] = []
     connection_problems: list[ConnectionProblem] = []
+    other_servers: list[OtherServers] = []
     connected_pods: list[str] = []
     connected_since: float | None = None
     missing_replicas: list[int] = []

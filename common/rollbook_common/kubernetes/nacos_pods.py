@@ -14,6 +14,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
+import msgspec
+
 from rollbook.model import Entry, EntryRef
 from rollbook.model.cluster_claim import CLAIM_NAMESPACE
 
@@ -36,6 +38,8 @@ RELAY_UP: Final = "up"
 RELAY_DOWN: Final = "down"
 SHORT_CACHE_KEY: Final = "short-cache"
 """Metadata key that is present if the pod's environment shortens the cache of Spring Cloud LoadBalancer."""
+OTHER_SERVERS_KEY: Final = "other-servers"
+"""Metadata key for the Nacos servers, other than Rollbook, that the sidecar has seen its pod connect to."""
 
 
 class ReportedState(StrEnum):
@@ -68,6 +72,12 @@ def make_pod_report(uid: str, ip: str, state: ReportedState) -> Entry:
         enabled=False,
         metadata={STATE_KEY: state.value},
     )
+
+
+def make_servers_report(uid: str, ip: str, servers: str) -> Entry:
+    """Build a sidecar's report that has no state. Its port keeps it apart from the report of a drain."""
+    report = make_pod_report(uid, ip, ReportedState.READY)
+    return msgspec.structs.replace(report, port=2, metadata={OTHER_SERVERS_KEY: servers})
 
 
 def is_pod_report(entry: Entry | EntryRef) -> bool:

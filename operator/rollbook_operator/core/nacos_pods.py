@@ -10,6 +10,7 @@ import msgspec
 
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
+from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
 from rollbook_common.kubernetes.nacos_pods import (
     CREATED_KEY,
     RELAY_DOWN,
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from rollbook.model import Entry
+    from rollbook_operator.core.pod_annotations import PodConfig
 
 RELAY_PORT_VARIABLE: Final = "ROLLBOOK_NACOS_PORT"
 
@@ -85,10 +87,27 @@ def _is_application_ready(pod: Mapping[str, Any]) -> bool:
     return are_other_gates_open(pod) and required <= {each["name"] for each in statuses if each.get("ready")}
 
 
+def has_readiness_probe(spec: Mapping[str, Any]) -> bool:
+    return any(
+        each.get("readinessProbe") and not is_mesh_proxy(each) for each in spec.get("containers") or []
+    )
+
+
+def needs_default_gate(spec: Mapping[str, Any], config: PodConfig) -> bool:
+    """Return whether the pod would otherwise be ready, and replace another pod, before it has registered."""
+    is_unspecified = config.readiness_gate is None and not config.register
+    return bool(config.nacos_clients) and is_unspecified and not has_readiness_probe(spec)
+
+
+def has_default_gate(pod: Mapping[str, Any]) -> bool:
+    config = parse_annotations(pod)
+    return not isinstance(config, list) and needs_default_gate(pod["spec"], config)
+
+
 def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the reason and the note of an Event for each setting that can fail calls during a rollout."""
     spec = pod["spec"]
-    if not spec.get("readinessGates") and not any(c.get("readinessProbe") for c in spec["containers"]):
+    if not spec.get("readinessGates") and not has_readiness_probe(spec):
         yield (
             "NoReadinessProbe",
             "without a readiness probe, the application can receive calls while it starts",

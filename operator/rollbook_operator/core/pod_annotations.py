@@ -45,13 +45,16 @@ METADATA_PREFIX: Final = "metadata.rollbook.io/"
 MANAGED_LABEL: Final = "rollbook.io/managed"
 """Label that the webhook adds to pods that use Rollbook, because watches cannot filter by annotation."""
 NACOS_POD_LABEL: Final = "rollbook.io/nacos-pod"
-"""Label that the chart's NetworkPolicy selects, so that the registry can probe the pods of Nacos clients."""
+"""Label for the pods of Nacos clients. The NetworkPolicy of older charts selects it."""
 
 NO_SIDECAR: Final = "status.rollbook.io/no-sidecar"
 """Annotation in which the webhook records why it did not inject a sidecar."""
 
 NO_CONFIGS: Final = "status.rollbook.io/no-configs"
 """Annotation in which the webhook records why it did not mount the requested configurations."""
+
+WARNINGS: Final = "status.rollbook.io/warnings"
+"""Annotation in which the webhook records its other warnings, one per line."""
 
 REGISTER: Final = pod_service_and_ports.REGISTER
 SERVICE: Final = pod_service_and_ports.SERVICE
@@ -91,6 +94,7 @@ MAX_HOOK_SECONDS: Final = 3600  # the maximum that the sidecar accepts
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 _MAX_SHOWN_CHARS: Final = 80
+_MAX_WARNINGS: Final = 20
 _RESOURCE_PATTERN = re.compile(
     r"(?P<section>requests|limits)\.(?P<resource>cpu|memory|ephemeral-storage)"
     r"=(?P<quantity>\d{1,15}(?:\.\d{1,9})?(?:m|k|[MGTPE]|[KMGTPE]i)?)"
@@ -168,6 +172,7 @@ class PodConfig:
         subscribe: Services that the sidecar subscribes to at startup.
         drain_timeout: How long to wait for subscribers. If ``None``, it is derived from the grace period.
         linger: How long to wait for late requests. If ``None``, it is derived from the grace period.
+        readiness_gate: Whether to add the readiness gate. If ``None``, see `needs_default_gate`.
         sidecar_resources: Quantities keyed by section and resource, such as ``("requests", "cpu")``.
         sidecar_settings: Values of sidecar settings, keyed by field name, that override the chart's.
         nacos_clients: The frameworks through which the application registers itself or calls services.
@@ -199,7 +204,7 @@ class PodConfig:
     subscribe: tuple[str, ...] = ()
     drain_timeout: float | None = None
     linger: float | None = None
-    readiness_gate: bool = False
+    readiness_gate: bool | None = None
     sidecar_resources: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
     sidecar_settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
     nacos_clients: frozenset[str] = frozenset()
@@ -388,6 +393,11 @@ KNOWN_ANNOTATIONS: Final = tuple(dict.fromkeys((REGISTER, SERVICE, PORT, GRPC_PO
 
 def has_rollbook_annotations(annotations: Mapping[str, str]) -> bool:
     return any(key.startswith((PREFIX, METADATA_PREFIX, SERVICES_PREFIX)) for key in annotations)
+
+
+def list_webhook_warnings(metadata: Mapping[str, Any]) -> list[str]:
+    text: str = (metadata.get("annotations") or {}).get(WARNINGS, "")
+    return text.splitlines()[:_MAX_WARNINGS]
 
 
 def parse_annotations(

@@ -1,6 +1,6 @@
-"""Shortens the cache of Spring Cloud LoadBalancer, which keeps each instance list for 35 seconds by default.
+"""Shortens the caches of Spring Cloud LoadBalancer and Ribbon, which keep a list for 35 and 30 seconds.
 
-The Nacos client acknowledges a change immediately, so this cache must expire within the linger time.
+The Nacos client acknowledges a change immediately, so these caches must expire within the linger time.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CACHE_VARIABLE: Final = {"name": "SPRING_CLOUD_LOADBALANCER_CACHE_TTL", "value": "1s"}
+RIBBON_VARIABLE: Final = {"name": "RIBBON_SERVERLISTREFRESHINTERVAL", "value": "1000"}
 
 _SETTING_NAME: Final = re.compile(r"spring[._]cloud[._]loadbalancer[._]cache[._](ttl|enabled)")
 _SHORT_TTL: Final = re.compile(r"(pt)?[01]s|(1000|\d{1,3})(ms)?")
@@ -28,11 +29,14 @@ def _read_cache_settings(container: Mapping[str, Any]) -> dict[str, str]:
 
 
 def create_cache_patch(spec: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the patch that sets the variable in each container that has no TTL in its ``env``."""
+    """Return the patch that sets each variable in the containers that lack that setting in their ``env``."""
     patch: list[dict[str, Any]] = []
     for index, container in enumerate(spec.get("containers") or []):
-        if "ttl" not in _read_cache_settings(container):
-            patch += append_variables(f"/spec/containers/{index}", container, [CACHE_VARIABLE])
+        variables = [] if "ttl" in _read_cache_settings(container) else [CACHE_VARIABLE]
+        names = {str(each.get("name")).upper().replace(".", "_") for each in container.get("env") or []}
+        if RIBBON_VARIABLE["name"] not in names:
+            variables.append(RIBBON_VARIABLE)
+        patch += append_variables(f"/spec/containers/{index}", container, variables)
     return patch
 
 

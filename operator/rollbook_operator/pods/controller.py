@@ -30,6 +30,7 @@ from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
 from rollbook_operator.core.nacos_pods import has_lost_readiness, read_timestamp
+from rollbook_operator.core.pod_annotations import list_webhook_warnings
 from rollbook_operator.core.pod_entries import sidecar_services
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
@@ -410,16 +411,24 @@ class PodController:
         self._update_selected(known, selection and selection.describe_result(desired))
         self._update_entries(changes, known, desired, reconciling=observed.reconciling, queued_at=queued_at)
         self._finish_if_confirmed(uid)
-        if note := explain_missing_sidecar(observed.pod, expect_sidecars=self._expect_sidecars):
-            self._warn(uid, known, "NoSidecar", note)
-        if note := explain_missing_configs(observed.pod, desired.problems):
-            self._warn(uid, known, "NoConfigurations", note)
-        known.lacks_configs = bool(note)
+        self._report_injection_problems(observed.pod, known, desired)
         known.starting_since = _read_starting_time(observed.pod)
         # A rollout needs the health of every pod that can read configurations, even if it has no instances.
         changes.health[uid] = _read_health(observed.pod) if desired.uses_rollbook else None
         if not desired.uses_rollbook:
             del self.pods[uid]
+
+    def _report_injection_problems(
+        self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState
+    ) -> None:
+        uid = pod["metadata"]["uid"]
+        if note := explain_missing_sidecar(pod, expect_sidecars=self._expect_sidecars):
+            self._warn(uid, known, "NoSidecar", note)
+        if note := explain_missing_configs(pod, desired.problems):
+            self._warn(uid, known, "NoConfigurations", note)
+        known.lacks_configs = bool(note)
+        for warning in list_webhook_warnings(pod["metadata"]):
+            self._warn(uid, known, "InjectionWarning", warning)
 
     def _update_nacos_pod(self, pod: Mapping[str, Any], known: TrackedPod, desired: DesiredState) -> None:
         # If the operator does not register the pod, its gate waits for the application to register itself.

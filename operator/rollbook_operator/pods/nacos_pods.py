@@ -26,6 +26,7 @@ from rollbook_operator.core.desired_state import diff_entries
 from rollbook_operator.core.nacos_pods import (
     create_pod_reports,
     find_setup_problems,
+    has_default_gate,
     has_lost_readiness,
     is_nacos_pod,
     read_pod_state,
@@ -53,6 +54,9 @@ REGISTRATION_TIME: Final = 2.0
 
 GATE_WARNING_DELAY: Final = 30.0
 
+DEFAULT_GATE_TIMEOUT: Final = 120.0
+"""Seconds after which a gate that the pod did not ask for opens, because it may never register anything."""
+
 STOPPED_RETENTION: Final = 5.0
 """Seconds to keep reporting a pod that is gone, so that all replicas remove its instances first."""
 
@@ -66,7 +70,7 @@ HOST_NETWORK_NOTE: Final = (
 _GATE_OBSTACLES: Final[dict[str, str]] = {
     InstancesState.NONE: (
         "the application has not registered an instance at the pod's address. Check its Nacos settings, or "
-        f"remove {READINESS_GATE} if it only calls other services"
+        f'set {READINESS_GATE} to "false" if it only calls other services'
     ),
     InstancesState.UNREADY: "the application's instances are disabled, are unhealthy, or have a weight of 0",
     "": "a subscriber or a registry replica has not acknowledged the application's instances",
@@ -93,6 +97,7 @@ class _ReportedPod:
     expires_at: float = math.inf
     gate_since: float | None = None
     serving_since: float = math.inf
+    is_gate_default: bool = False
     gate_check: asyncio.Task[None] | None = None
 
 
@@ -144,6 +149,7 @@ class NacosPodReporter:
             known.gate_since = None
         elif known.gate_since is None:
             known.gate_since, known.serving_since = self._wall(), math.inf
+            known.is_gate_default = has_default_gate(pod)
         return True
 
     def mark_pod_gone(self, uid: str) -> None:
@@ -197,6 +203,8 @@ class NacosPodReporter:
             for found in report.foreign_addresses:
                 reason = "PersistentInstance" if found.persistent else "ForeignAddress"
                 self._warn(found.uid, reason, f"{found.describe()}. {found.advice}")
+            for others in report.other_servers:
+                self._warn(others.uid, "OtherNacosServer", f"{others.describe()}. {others.advice}")
             for pod in report.connection_problems:
                 reason = "AccessDenied" if pod.denial else "NotConnected"
                 self._warn(pod.uid, reason, f"{pod.describe()}. {pod.advice}")
@@ -217,12 +225,21 @@ class NacosPodReporter:
             return  # the pod has changed in the meantime
         now = self._wall()
         known.serving_since = min(known.serving_since, now) if done.complete else math.inf
+        waited = now - known.gate_since
+        obstacle = _GATE_OBSTACLES.get(done.pod_state, f"the pod's instances are {done.pod_state}")
         if now - known.serving_since >= REGISTRATION_TIME:
-            known.gate_since = None
-            self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
-        elif not done.complete and now - known.gate_since >= GATE_WARNING_DELAY:
-            obstacle = _GATE_OBSTACLES.get(done.pod_state, f"the pod's instances are {done.pod_state}")
+            self._open_gate(uid, known)
+        elif done.complete:
+            return
+        elif known.is_gate_default and waited >= DEFAULT_GATE_TIMEOUT:
+            self._warn(uid, "NotRegistered", f"the readiness gate has timed out, because {obstacle}")
+            self._open_gate(uid, known)
+        elif not known.is_gate_default and waited >= GATE_WARNING_DELAY:
             self._warn(uid, "NotRegistered", f"the readiness gate stays closed, because {obstacle}")
+
+    def _open_gate(self, uid: str, known: _ReportedPod) -> None:
+        known.gate_since = None
+        self._gates.mark_registered(namespace=known.namespace, name=known.name, uid=uid)
 
     def _set_reports(self, known: _ReportedPod, reports: list[Entry]) -> None:
         diff = diff_entries(reports, known.reports)

@@ -21,7 +21,7 @@ from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_common.settings.parsing import parse_duration
 from rollbook_operator.webhook.core import sidecar_resources
 from rollbook_operator.webhook.core.backup_claim import review_claim_update
-from rollbook_operator.webhook.core.injection import Injection, inject_sidecar
+from rollbook_operator.webhook.core.injection import Injection, inject_sidecar, record_notes
 from rollbook_operator.webhook.core.nested_mounts import MountConflictError
 from rollbook_operator.webhook.custom_dns import LOOKUP_TIMEOUT, add_host_aliases
 
@@ -108,6 +108,7 @@ def create_webhook_app(
         result = await add_host_aliases(
             review.get("object") or {}, result, get_settings().registry, timeout=lookup_timeout(request.query)
         )
+        result = record_notes(review.get("object") or {}, result)
         return web.json_response(make_review_response(str(review["uid"]), result))
 
     app = web.Application(client_max_size=MAX_REVIEW_BYTES)

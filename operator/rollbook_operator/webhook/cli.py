@@ -14,7 +14,8 @@ OPTION_GROUPS: Final = (
     OptionGroup(
         "Injected sidecar",
         common="--sidecar-image --sidecar-registry --sidecar-resources",
-        advanced="--sidecar-* --ca-config-map --kubernetes-namespaces --audience --configs",
+        advanced="--sidecar-* --ca-config-map --kubernetes-namespaces --audience --configs "
+        "--replaced-nacos-servers",
     ),
     OptionGroup(
         "Admission webhook",

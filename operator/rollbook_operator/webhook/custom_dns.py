@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import urlsplit
 
 from rollbook.net.dns import lookup_host
-from rollbook.net.registry_address import parse_session_url
+from rollbook_operator.webhook.core.startup_order import list_registry_hosts
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -28,12 +27,7 @@ LOOKUP_TIMEOUT: Final = 1.0
 
 def find_cluster_hosts(registry: str) -> list[str]:
     """Return the hostnames in a ``HOST[:PORT],...`` list that refer to Kubernetes Services."""
-    hosts = [
-        urlsplit(parse_session_url(part.strip())).hostname or ""
-        for part in registry.split(",")
-        if part.strip()
-    ]
-    return list(dict.fromkeys(host for host in hosts if "svc" in host.split(".")))
+    return [host for host in list_registry_hosts(registry) if "svc" in host.split(".")]
 
 
 async def resolve_service_host(host: str) -> list[str]:
@@ -67,7 +61,7 @@ async def add_host_aliases(
     found = dict(zip(hosts, await asyncio.gather(*map(look_up, hosts)), strict=True))
     aliases = [{"ip": ip, "hostnames": [host]} for host, ips in found.items() for ip in ips]
     patch = list(injection.patch)
-    if aliases and existing_aliases:
+    if existing_aliases or any(operation.get("path") == "/spec/hostAliases" for operation in patch):
         patch += [{"op": "add", "path": "/spec/hostAliases/-", "value": alias} for alias in aliases]
     elif aliases:
         patch.append({"op": "add", "path": "/spec/hostAliases", "value": aliases})
@@ -76,4 +70,6 @@ async def add_host_aliases(
         for host, ips in found.items()
         if not ips
     ]
-    return dataclasses.replace(injection, patch=patch, warnings=[*injection.warnings, *warnings])
+    return dataclasses.replace(
+        injection, patch=patch, warnings=[*injection.warnings, *warnings], notes=(*injection.notes, *warnings)
+    )

@@ -13,6 +13,7 @@ from rollbook.net.registry_address import parse_session_url
 from rollbook_common.kubernetes.namespace_registration_rules import NamespaceRules
 from rollbook_common.kubernetes.trusted_cas import MAX_BUNDLE_CHARS
 from rollbook_common.net import tls
+from rollbook_common.net.nacos_servers import parse_servers
 from rollbook_common.program.logs import AUTO, LOG_FORMAT_HELP, LOG_FORMATS, LOG_LEVELS
 from rollbook_common.settings.declarations import setting
 from rollbook_common.settings.toml_values import TomlForm, format_list, format_nested_table
@@ -81,6 +82,12 @@ class WebhookSettings:
         "namespace use the one in the first matching rule. They use 'public' if no rule matches or if the "
         "rule maps to *.",
         formula="Use the same value as the registry's --kubernetes-namespaces.",
+    )
+    replaced_nacos_servers: tuple[str, ...] = setting(
+        (),
+        "Comma-separated addresses of the Nacos servers that Rollbook replaces, as HOST[:PORT]. In pods with "
+        "the rollbook.io/nacos-client annotation, their host names resolve to the sidecar's relay.",
+        danger="Those pods can no longer reach any other port under these host names.",
     )
     audience: str = setting(
         "rollbook",
@@ -161,6 +168,7 @@ class WebhookSettings:
         self.parse_sidecar_resources()
         parse_sidecar_settings(self.sidecar_settings, "--sidecar-settings")
         self.create_ca_reader()
+        parse_servers(self.replaced_nacos_servers, "--replaced-nacos-servers")
         NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces")
 
     def parse_sidecar_resources(self) -> dict[str, Any]:
@@ -221,5 +229,6 @@ class WebhookSettings:
             tuning=parse_sidecar_settings(self.sidecar_settings, "--sidecar-settings"),
             metrics=self.sidecar_metrics,
             configs=self.configs,
+            replaced_servers=parse_servers(self.replaced_nacos_servers, "--replaced-nacos-servers"),
             namespace_rules=NamespaceRules.parse_rules(self.kubernetes_namespaces, "--kubernetes-namespaces"),
         )

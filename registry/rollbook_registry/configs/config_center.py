@@ -57,7 +57,9 @@ contents that the allocator cannot reuse, which would add more than half to the 
 
 def make_configs_disabled_error() -> Problem:
     return Problem(
-        "not_supported", "configurations are disabled on this registry (--configs false)", setting="--configs"
+        "not_supported",
+        "configurations are disabled on this registry (--configs false, chart value configs.enabled)",
+        setting="--configs",
     )
 
 

@@ -12,7 +12,7 @@ import hashlib
 import os
 import shutil
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -198,13 +198,13 @@ def _java(name: str, version: str) -> Build:
     )
 
 
-def _spring(name: str, version: str) -> Build:
+def _spring(name: str, version: str, *maven_options: str) -> Build:
     return Build(
         name=name,
         sources="spring",
         inputs=("pom.xml", "src/shop/Application.java"),
         programs=("mvn", "java", "javac"),
-        make=_make_java("src/shop/Application.java", f"-Dalibaba.version={version}"),
+        make=_make_java("src/shop/Application.java", f"-Dalibaba.version={version}", *maven_options),
         command=_start_java("shop.Application"),
         options=lambda _: {},
         salt=version,
@@ -278,8 +278,18 @@ BUILDS = {
         ),
         _spring("spring", "2023.0.3.4"),
         _spring("spring1", "2023.0.1.0"),
+        _spring(
+            "spring-ribbon",
+            "2.2.9.RELEASE",
+            *("-Dboot.version=2.3.12.RELEASE", "-Dcloud.version=Hoxton.SR12", "-P!loadbalancer"),
+        ),
         _application("dubbo", "src/shop/Greeter.java"),
         _application("gateway", _GREETING),
+        replace(
+            _application("gateway", _GREETING),
+            name="sentinel-gateway",
+            make=_make_java("src/shop/Application.java", "-Psentinel"),
+        ),
         _pod_application("spring-pod", "spring-pod"),
         _pod_application("dubbo-pod", "dubbo", "src/shop/Greeter.java"),
     )

@@ -28,6 +28,7 @@ from rollbook_operator.core.injection_obstacles import (
     find_sidecar,
     read_drain_secret,
 )
+from rollbook_operator.core.nacos_pods import needs_default_gate
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.core.spring_cache import create_cache_patch
@@ -42,6 +43,7 @@ from rollbook_operator.webhook.core.drain_hooks import (
     create_drain_hook_patch,
     make_drain_hook,
 )
+from rollbook_operator.webhook.core.replaced_servers import plan_redirection
 from rollbook_operator.webhook.core.security_context import (
     make_security_context,
 )
@@ -57,6 +59,7 @@ from rollbook_operator.webhook.core.sidecar_resources import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from rollbook_common.net.nacos_servers import NacosServer
     from rollbook_operator.core.pod_annotations import PodConfig
 
 
@@ -106,6 +109,7 @@ class InjectedSidecarSettings:
         tuning: Values of sidecar settings, keyed by field name. A pod's annotation takes precedence.
         metrics: Whether the sidecar serves metrics on the pod IP.
         configs: Whether configurations are enabled in the registry.
+        replaced_servers: The Nacos servers whose names lead to the relay.
     """
 
     image: str
@@ -120,6 +124,7 @@ class InjectedSidecarSettings:
     metrics: bool = False
     configs: bool = True
     namespace_rules: NamespaceRules = NO_NAMESPACE_RULES
+    replaced_servers: tuple[NacosServer, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -129,6 +134,7 @@ class Injection:
     Attributes:
         patch: The JSON patch (RFC 6902) to apply.
         warnings: Messages shown to the client that is creating the pod.
+        notes: The warnings that the operator cannot derive from the pod (see `record_notes`).
         reason: ``injected``, ``labelled``, ``present``, ``not_asked_for``, ``bad_annotation``,
             ``mount_conflict``, or the reason of an :class:`InjectionObstacle`.
         denial: Why the pod is rejected, or an empty string if it is admitted.
@@ -138,6 +144,7 @@ class Injection:
     warnings: list[str]
     reason: str
     denial: str = ""
+    notes: tuple[str, ...] = ()
 
 
 def inject_sidecar(
@@ -173,6 +180,20 @@ def inject_sidecar(
         metadata, source=settings.ca_source, bundle=settings.registry_ca
     )
     return dataclasses.replace(result, patch=result.patch + patch)
+
+
+def record_notes(pod: Mapping[str, Any], injection: Injection) -> Injection:
+    """Store the notes in an annotation, which the operator turns into Events.
+
+    Admission warnings go to whoever creates the pod, and that is usually a controller that ignores them.
+    """
+    metadata = pod.get("metadata") or {}
+    recorded = pod_annotations.list_webhook_warnings(metadata)
+    if set(injection.notes) <= set(recorded):
+        return injection
+    text = "\n".join(dict.fromkeys([*recorded, *injection.notes]))
+    patch = _create_annotation_patch(metadata, pod_annotations.WARNINGS, text)
+    return dataclasses.replace(injection, patch=injection.patch + patch)
 
 
 def _inject_if_requested(
@@ -213,6 +234,7 @@ def _inject_if_requested(
             if config.may_have_instances
             else [],
             warnings=skipped + ignored,
+            notes=tuple(ignored) if config.may_have_instances else (),
             reason="labelled" if config.may_have_instances else "not_asked_for",
         )
     config = dataclasses.replace(config, sidecar_settings={**settings.tuning, **config.sidecar_settings})
@@ -220,14 +242,17 @@ def _inject_if_requested(
     if obstacle is None:
         try:
             patch, warnings = _create_sidecar_patch(
-                metadata, spec, config, settings, drain_secret, default_namespace, policies
+                metadata, spec, config, settings, drain_secret, kubernetes_namespace, policies
             )
         except NoResourcesLeftError as error:
             obstacle = InjectionObstacle("no_room", str(error), expected=False)
         else:
             patch = _merge_new_lists(patch + cache_patch)
             return Injection(
-                patch=patch, warnings=skipped + warnings, reason="injected" if patch else "present"
+                patch=patch,
+                warnings=skipped + warnings,
+                notes=tuple(warnings),
+                reason="injected" if patch else "present",
             )
     text = f"sidecar not injected: {obstacle.text}"
     if config.register:
@@ -373,9 +398,12 @@ def _create_sidecar_patch(
     config: PodConfig,
     settings: InjectedSidecarSettings,
     drain_secret: str,
-    default_namespace: str,
+    kubernetes_namespace: str,
     policies: ResourcePolicies,
 ) -> tuple[list[PatchOperation], list[str]]:
+    default_namespace = settings.namespace_rules.default_registry_namespace(kubernetes_namespace)
+    if needs_default_gate(spec, config):
+        config = dataclasses.replace(config, readiness_gate=True)
     grace = spec.get("terminationGracePeriodSeconds")
     grace = DEFAULT_GRACE_PERIOD if grace is None else float(grace)
     times = compute_termination_times(config, grace)
@@ -395,7 +423,14 @@ def _create_sidecar_patch(
         bootstrap_patch, bootstrap_warnings = xds_bootstrap.create_bootstrap_patch(spec, xds_port)
         patch += bootstrap_patch
         warnings += bootstrap_warnings
-    relay = nacos_relay.plan_relay(spec, config, present)
+    redirection = plan_redirection(
+        spec,
+        settings.replaced_servers,
+        kubernetes_namespace,
+        registry_hosts=startup_order.list_registry_hosts(settings.registry),
+        sidecar_ports=(LOOKUP_PORT, HOOKS_PORT, xds_port),
+    )
+    relay = nacos_relay.plan_relay(metadata, spec, config, present, redirection)
     patch += relay.patch
     warnings += relay.warnings
     if present is None:

@@ -1,56 +1,46 @@
-"""Enables the sidecar's Nacos relay, and points Spring and Dubbo at it. This module performs no I/O."""
+"""Enables the sidecar's Nacos relay, and points the pod's clients at it. This module performs no I/O."""
 
 from __future__ import annotations
 
-import json
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
-from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_HOST, RELAY_PORT
+from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
 from rollbook_operator.core.nacos_pods import RELAY_PORT_VARIABLE
-from rollbook_operator.core.pod_annotations import NACOS_CLIENT
+from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE
+from rollbook_operator.webhook.core.nacos_variables import choose_variables, read_environment
+from rollbook_operator.webhook.core.replaced_servers import create_alias_patch, describe_settings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
 
     from rollbook_operator.core.pod_annotations import PodConfig
+    from rollbook_operator.webhook.core.replaced_servers import Redirection
 
-_ADDRESS: Final = f"{RELAY_HOST}:{RELAY_PORT}"
-_LOCAL_ADDRESS: Final = re.compile(rf"(127\.0\.0\.1|localhost):{RELAY_PORT}\b")
-
-_SPRING_ADDRESS: Final = "SPRING_CLOUD_NACOS_SERVERADDR"
 _TLS_OPTION: Final = re.compile(r"(nacos\.remote\.client\.rpc\.)?tls\.enable=true")
-
-
-class _Client(NamedTuple):
-    """The variables for one Nacos client.
-
-    Attributes:
-        address_names: The variables with which a container can give this client its own address.
-    """
-
-    address_names: tuple[str, ...]
-    variables: dict[str, str]
+"""A client with this option would start a TLS handshake with the relay."""
 
 
 class RelayPlan(NamedTuple):
-    """The variables for a new sidecar, the patch for the application's containers, and any warnings."""
+    """The variables for a new sidecar, the patch for the rest of the pod, and any warnings."""
 
     sidecar_variables: list[dict[str, str]]
     patch: list[dict[str, Any]]
     warnings: list[str]
 
 
-def plan_relay(spec: Mapping[str, Any], config: PodConfig, sidecar: Mapping[str, Any] | None) -> RelayPlan:
-    """Decide whether the pod gets a relay, and which variables its containers need.
-
-    Variables from ``envFrom`` or from the image are not visible here, so the patch overrides them.
-    """
+def plan_relay(
+    metadata: Mapping[str, Any],
+    spec: Mapping[str, Any],
+    config: PodConfig,
+    sidecar: Mapping[str, Any] | None,
+    redirection: Redirection,
+) -> RelayPlan:
+    """Decide whether the pod gets a relay, and which aliases and variables its containers need."""
     plan = RelayPlan([], [], [])
-    has_older_sidecar = sidecar is not None and RELAY_PORT_VARIABLE not in _read_environment(sidecar)
+    has_older_sidecar = sidecar is not None and RELAY_PORT_VARIABLE not in read_environment(sidecar)
     if not config.nacos_clients or has_older_sidecar:
         return plan
     ports = {port["containerPort"] for port in declared_ports(spec)}
@@ -60,62 +50,34 @@ def plan_relay(spec: Mapping[str, Any], config: PodConfig, sidecar: Mapping[str,
             "connections; set the registry's address in the application"
         )
         return plan
-    plan.sidecar_variables.append({"name": RELAY_PORT_VARIABLE, "value": str(RELAY_PORT)})
-    if "dubbo" in config.nacos_clients:
-        plan.sidecar_variables.append({"name": "ROLLBOOK_NACOS_DUBBO", "value": "true"})
+    sidecar_variables = {
+        RELAY_PORT_VARIABLE: str(RELAY_PORT),
+        "ROLLBOOK_NACOS_DUBBO": "true" if "dubbo" in config.nacos_clients else "",
+        "ROLLBOOK_ALIASED_PORTS": ",".join(map(str, redirection.ports)),
+        "ROLLBOOK_WATCHED_SERVERS": ",".join(map(str, redirection.remaining)),
+    }
+    plan.sidecar_variables.extend({"name": n, "value": text} for n, text in sidecar_variables.items() if text)
+    plan.warnings.extend(redirection.warnings)
+    if _TLS_OPTION.search(describe_settings(spec)):
+        redirection = redirection._replace(names=[])
+    if sidecar is None:
+        plan.patch.extend(create_alias_patch(spec, redirection.names))
+    # Aliases also move clients whose namespace no variable can change, so no client's namespace is changed
+    # unless the pod asks for it.
+    keeps_namespaces = redirection.names and NAMESPACE not in metadata["annotations"]
+    namespace = None if keeps_namespaces else config.namespace
     for index, container in enumerate(spec.get("containers") or []):
-        variables, reasons = _choose_variables(container, config)
-        plan.warnings.extend(
-            f"{NACOS_CLIENT}: container {container.get('name')} sets {reason}, so it keeps its own Nacos "
-            "settings; remove that to connect through the sidecar"
-            for reason in reasons
-        )
+        if tls := _TLS_OPTION.search(describe_settings({"containers": [container]})):
+            plan.warnings.append(
+                f"{NACOS_CLIENT}: container {container.get('name')} sets {tls[0]}, so it keeps its own Nacos "
+                "settings; remove that option, because the sidecar adds TLS itself"
+            )
+            continue
+        variables, foreign = choose_variables(container, config.nacos_clients, namespace, redirection)
         plan.patch.extend(append_variables(f"/spec/containers/{index}", container, variables))
+        plan.warnings.extend(
+            f"{NACOS_CLIENT}: container {container.get('name')} sets {name}, so it keeps its own Nacos "
+            "settings; remove that setting, or add its address to the chart value replacedNacosServers"
+            for name in foreign
+        )
     return plan
-
-
-def _choose_variables(
-    container: Mapping[str, Any], config: PodConfig
-) -> tuple[list[dict[str, str]], list[str]]:
-    """Return the variables to add to a container, and its settings that prevent adding others."""
-    clients = list(_list_clients(config))
-    options = json.dumps([container.get(field) for field in ("command", "args", "env")])
-    if clients and (tls := _TLS_OPTION.search(options)):
-        return [], [tls[0]]  # the client would start a TLS handshake with the relay
-    own = {_normalize(name): (name, value) for name, value in _read_environment(container).items()}
-    wanted: dict[str, str] = {}
-    reasons: dict[str, None] = {}
-    for client in clients:
-        addresses = [own[key] for key in map(_normalize, client.address_names) if key in own]
-        if addresses and not _LOCAL_ADDRESS.search(addresses[0][1]):
-            # The client talks to another server, where the pod's namespace may not exist.
-            reasons[addresses[0][0]] = None
-        else:
-            wanted |= client.variables
-    missing = [
-        {"name": name, "value": value} for name, value in wanted.items() if _normalize(name) not in own
-    ]
-    return missing, list(reasons)
-
-
-def _list_clients(config: PodConfig) -> Iterator[_Client]:
-    has_namespace = config.namespace != DEFAULT_NAMESPACE
-    if "spring" in config.nacos_clients:
-        # Set both addresses, because they take precedence over spring.cloud.nacos.server-addr.
-        for prefix in ("SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"):
-            variables = {f"{prefix}_SERVERADDR": _ADDRESS}
-            if has_namespace:
-                variables[f"{prefix}_NAMESPACE"] = config.namespace
-            yield _Client((f"{prefix}_SERVERADDR", _SPRING_ADDRESS), variables)
-    if "dubbo" in config.nacos_clients:
-        query = f"?namespace={config.namespace}" if has_namespace else ""
-        yield _Client(("DUBBO_REGISTRY_ADDRESS",), {"DUBBO_REGISTRY_ADDRESS": f"nacos://{_ADDRESS}{query}"})
-
-
-def _read_environment(container: Mapping[str, Any]) -> dict[str, str]:
-    return {str(each.get("name")): each.get("value") or "" for each in container.get("env") or []}
-
-
-def _normalize(name: str) -> str:
-    """Spring accepts several spellings of a variable, such as ``SERVER_ADDR`` and ``server-addr``."""
-    return re.sub(r"[._-]", "", name).upper()

@@ -166,11 +166,15 @@ def _find_proxies(spec: Mapping[str, Any], config: PodConfig, registry: str) -> 
     return candidates or sidecars
 
 
+def list_registry_hosts(registry: str) -> list[str]:
+    """Return the distinct hosts in a ``HOST[:PORT],...`` list."""
+    urls = [parse_session_url(part.strip()) for part in registry.split(",") if part.strip()]
+    return list(dict.fromkeys(urlsplit(url).hostname or "" for url in urls))
+
+
 def _is_forwarded_in_pod(spec: Mapping[str, Any], registry: str) -> bool:
     """Return whether a host alias points the registry's name at the pod itself."""
-    hosts = {
-        urlsplit(parse_session_url(part.strip())).hostname for part in registry.split(",") if part.strip()
-    }
+    hosts = set(list_registry_hosts(registry))
     return any(
         is_loopback_host(alias.get("ip", "")) and not hosts.isdisjoint(alias.get("hostnames") or [])
         for alias in spec.get("hostAliases") or []

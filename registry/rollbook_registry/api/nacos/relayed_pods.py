@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem
+from rollbook_registry.api.nacos.denial_remedies import explain_remedy
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.configs.core.gray_release_matching import make_client_id
@@ -66,7 +67,7 @@ class RelayedPod(NamedTuple):
     def note_error(self, problem: Problem) -> None:
         """Remember an error that an administrator has to resolve, because Nacos clients often hide it."""
         if self.uid and (problem.setting or problem.status == HTTPStatus.FORBIDDEN):
-            self.pods.record_denial(self.uid, problem.detail)
+            self.pods.record_denial(self.uid, problem.detail, explain_remedy(problem, self.identity))
 
 
 def get_relayed_pod(connection: MonitoredConnection | None) -> RelayedPod | None:
@@ -87,7 +88,7 @@ class RelayedPods:
         self.recorded_since = recorded_since
         self.connected: set[str] = set()
         self._clock = clock
-        self._denials: dict[str, tuple[float, str]] = {}
+        self._denials: dict[str, tuple[float, str, str]] = {}
 
     def verify_address(self, uid: str, *, claimed: str, source: str) -> str:
         """Return a pod's address, given the one that its sidecar claims and the source of the connection."""
@@ -102,17 +103,17 @@ class RelayedPods:
         if pod is not None and not pod.is_stopping:
             self.connected.add(uid)
 
-    def record_denial(self, uid: str, detail: str) -> None:
+    def record_denial(self, uid: str, detail: str, remedy: str) -> None:
         self._denials.pop(uid, None)
-        self._denials[uid] = self._clock(), clean_text(detail)
+        self._denials[uid] = self._clock(), clean_text(detail), clean_text(remedy)
         if len(self._denials) > MAX_DENIALS:
             del self._denials[next(iter(self._denials))]
 
     def list_denials(self) -> list[ConnectionProblem]:
         since = self._clock() - DENIAL_TTL
         return [
-            ConnectionProblem(uid=uid, pod=pod.full_name, denial=detail)
-            for uid, (at, detail) in self._denials.items()
+            ConnectionProblem(uid=uid, pod=pod.full_name, denial=detail, remedy=remedy)
+            for uid, (at, detail, remedy) in self._denials.items()
             if at > since and (pod := self.index.find_pod(uid))
         ]
 

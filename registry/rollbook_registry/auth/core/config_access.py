@@ -20,6 +20,7 @@ from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
     POD_DEFAULTS_ROLE,
     EffectiveGrant,
+    MissingGrant,
     RoleBasedAccess,
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
@@ -54,7 +55,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
 
     def check_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
         if not self.can_access(identity, key, access) and not self._is_own_dubbo_metadata(identity, key):
-            self._refuse(identity, access, str(key))
+            self._refuse(identity, access, str(key), key)
 
     def _is_own_dubbo_metadata(self, identity: ClientIdentity, key: ConfigKey) -> bool:
         """Return whether Dubbo itself publishes this configuration, in one of the pod's namespaces.
@@ -83,7 +84,9 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
         if not any(g.namespace == g.group == g.data_id == WILDCARD for g, _ in self.list_grants(identity)):
             self._refuse(identity, access, what)
 
-    def _refuse(self, identity: ClientIdentity, access: str, what: str | Phrase) -> NoReturn:
+    def _refuse(
+        self, identity: ClientIdentity, access: str, what: str | Phrase, key: ConfigKey | None = None
+    ) -> NoReturn:
         verb = Phrase("propose changes to") if access == PROPOSE else Phrase(access)
         # Return 503 if the roles have not been loaded, because a 403 makes clients stop using their cached
         # copies.
@@ -98,7 +101,7 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
                 ),
                 setting="--anonymous-configs",
             )
-        raise Problem(
+        denial = MissingGrant(
             "forbidden",
             Phrase(
                 "%(name)s is not allowed to %(access)s %(what)s",
@@ -111,6 +114,8 @@ class ConfigAccess(RoleBasedAccess[ConfigKey]):
                 "a configuration that the client's roles cover (ask an administrator for access)"
             ),
         )
+        denial.access, denial.key = access, key
+        raise denial
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
         return role.grants

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 
+from rollbook.errors import Problem
 from rollbook.patterns import WILDCARD, compile_wildcards, matches_wildcards
 from rollbook.phrases import Phrase
 from rollbook_common.kubernetes.namespace_registration_rules import SAME_NAMESPACE
@@ -41,6 +42,13 @@ EVERYTHING: Final = Grant(access=role_records.WRITE, namespace=WILDCARD)
 
 
 _ROLE_SOURCE: Final = "role "
+
+
+class MissingGrant(Problem):
+    """A denial that a role would prevent, by granting ``access`` to the configuration or service ``key``."""
+
+    access: str
+    key: tuple[str, str, str] | None
 
 
 class EffectiveGrant(NamedTuple):

@@ -19,6 +19,7 @@ from rollbook_registry.auth.core.grant_evaluation import (
     EVERYTHING,
     POD_DEFAULTS_ROLE,
     EffectiveGrant,
+    MissingGrant,
     RoleBasedAccess,
 )
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, ClientIdentity, Role
@@ -65,7 +66,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
 
     def check_access(self, identity: ClientIdentity, key: ServiceKey, access: str) -> None:
         if self.is_enforced and not self.can_access(identity, key, access):
-            self._refuse(identity, access, Phrase("service %(key)s", key=key), str(key))
+            self._refuse(identity, access, Phrase("service %(key)s", key=key), key)
 
     def check_can_write_record(
         self, identity: ClientIdentity, key: ServiceKey, action: str, owner: str = ""
@@ -110,9 +111,10 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
         return self.make_filter(identity)
 
     def _refuse(
-        self, identity: ClientIdentity, access: str, what: str | Phrase, subject: str = ""
+        self, identity: ClientIdentity, access: str, what: str | Phrase, key: ServiceKey | None = None
     ) -> NoReturn:
         self._check_records_known()
+        subject = str(key or "")
         if identity.role in ANONYMOUS_ROLES:
             raise Problem(
                 "unauthenticated",
@@ -126,7 +128,7 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
                 setting="--service-roles",
                 subject=subject,
             )
-        raise Problem(
+        denial = MissingGrant(
             "forbidden",
             Phrase(
                 "%(name)s is not allowed to %(access)s %(what)s (--service-roles)",
@@ -139,6 +141,8 @@ class ServiceAccess(RoleBasedAccess[ServiceKey]):
             setting="--service-roles",
             subject=subject,
         )
+        denial.access, denial.key = access, key
+        raise denial
 
     def _select_grants(self, role: role_records.RoleRecord) -> Iterable[Grant]:
         return [

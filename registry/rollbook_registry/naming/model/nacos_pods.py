@@ -11,13 +11,14 @@ a later registration may come from a new pod at the same address.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.kubernetes.nacos_pods import (
     CREATED_KEY,
+    OTHER_SERVERS_KEY,
     RELAY_DOWN,
     RELAY_KEY,
     STATE_KEY,
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import LeaseId
+
+_MAX_SERVERS_LENGTH: Final = 500
 
 
 class PodRule(StrEnum):
@@ -97,6 +100,13 @@ class NacosPod(msgspec.Struct, frozen=True):
     @property
     def is_stopping(self) -> bool:
         return _is_stopping(self.report)
+
+    @property
+    def other_servers(self) -> str:
+        """The other Nacos servers that the sidecar has seen the pod connect to."""
+        texts = (each.entry.metadata.get(OTHER_SERVERS_KEY, "") for each in self.sidecar_reports)
+        # The pod controls this text, which is shown in Events and terminals.
+        return "".join(filter(str.isprintable, max(texts, default="")[:_MAX_SERVERS_LENGTH]))
 
     def describe_rule(self, rule: PodRule) -> Phrase:
         return Phrase(rule.value, pod=self.full_name)

@@ -13,7 +13,7 @@ import msgspec
 from rollbook.model.identifiers import NO_PORT, ServiceKey
 from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
-from rollbook_common.api.nacos_clients import CONNECTION_TIME, ConnectionProblem
+from rollbook_common.api.nacos_clients import CONNECTION_TIME, ConnectionProblem, OtherServers
 from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, InstancesState
 from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances
 from rollbook_registry.naming.model.nacos_pods import NacosPod, PodRule
@@ -81,6 +81,16 @@ def find_unconnected_pods(
         is_due = since <= pod.created_at <= wall - CONNECTION_TIME
         if is_running and is_due and not groups.list_pod_endpoints(pod.uid):
             found[pod.uid] = ConnectionProblem(uid=pod.uid, pod=pod.full_name)
+    return list(found.values())
+
+
+def find_other_servers(groups: EntryGroups) -> list[OtherServers]:
+    """Return the running pods whose sidecars report connections to other Nacos servers."""
+    found = {
+        pod.uid: OtherServers(uid=pod.uid, pod=pod.full_name, servers=pod.other_servers)
+        for pod in filter(None, map(groups.nacos_pods.find_pod_at, groups.nacos_pods.by_address))
+        if pod.other_servers and not pod.is_stopping
+    }
     return list(found.values())
 
 

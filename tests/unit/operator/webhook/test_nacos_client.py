@@ -14,10 +14,11 @@ from rollbook_common.settings.declarations import settings_command
 from rollbook_operator.core.nacos_pods import (
     create_pod_reports,
     find_setup_problems,
+    has_default_gate,
     has_lost_readiness,
     read_pod_state,
 )
-from rollbook_operator.core.spring_cache import CACHE_VARIABLE, has_short_cache
+from rollbook_operator.core.spring_cache import CACHE_VARIABLE, RIBBON_VARIABLE, has_short_cache
 from rollbook_operator.webhook.core.injection import _SIDECAR_DEFAULTS, inject_sidecar
 from rollbook_sidecar.settings import SidecarSettings
 
@@ -41,7 +42,6 @@ def test_annotation_adds_the_drain_hook_and_shortens_the_spring_cache(kinds, is_
     assert pod["spec"]["containers"][0]["lifecycle"]["preStop"]["httpGet"]["path"] == "/drain/wait"
     assert env_of(pod)["ROLLBOOK_NACOS_CLIENT"] == "true"
     assert has_short_cache(pod["spec"]) is is_spring
-    assert "readinessGates" not in pod["spec"]
     assert inject_sidecar(pod, SETTINGS, "another").patch == []
 
 
@@ -96,11 +96,31 @@ def test_container_without_a_port_or_a_probe_is_auxiliary():
     assert list(find_setup_problems(pod)) == []
 
 
+@pytest.mark.parametrize(
+    ("probed", "gate", "has_gate"),
+    [
+        ("", None, True),
+        ("istio-proxy", None, True),
+        ("app", None, False),
+        ("", "false", False),
+        ("app", "true", True),
+    ],
+)
+def test_pod_without_a_readiness_probe_gets_the_gate_by_default(probed, gate, has_gate):
+    containers = [
+        {"name": n, "readinessProbe": {"exec": {}} if n == probed else None} for n in ("app", "istio-proxy")
+    ]
+    pod, _ = admit(
+        "spring", {"rollbook.io/readiness-gate": gate} if gate else {}, spec__containers=containers
+    )
+    assert ("readinessGates" in pod["spec"]) is has_gate
+    assert has_default_gate(pod) is (has_gate and gate is None)
+
+
 def test_settings_that_can_fail_calls_are_reported():
     app = {"name": "app", "lifecycle": {"preStop": {"sleep": {"seconds": 1}}}}
-    pod, _ = admit(
-        "other", {"rollbook.io/linger": "36s"}, spec__containers=[app], spec__terminationGracePeriodSeconds=30
-    )
+    annotations = {"rollbook.io/linger": "36s", "rollbook.io/readiness-gate": "false"}
+    pod, _ = admit("other", annotations, spec__containers=[app], spec__terminationGracePeriodSeconds=30)
     assert [reason for reason, _ in find_setup_problems(pod)] == [
         "NoReadinessProbe",
         *["IncompleteDrain"] * 2,
@@ -118,7 +138,7 @@ def test_variables_for_xds_and_spring_are_both_set():
 def test_caller_without_a_sidecar_still_gets_a_short_cache(options):
     pod, _ = admit("spring", **options)
     assert "initContainers" not in pod["spec"]
-    assert variables(pod) == {CACHE_VARIABLE["name"]: "1s"}
+    assert variables(pod) == {CACHE_VARIABLE["name"]: "1s", RIBBON_VARIABLE["name"]: "1000"}
 
 
 LOCAL = "127.0.0.1:8848"
@@ -126,7 +146,8 @@ DISCOVERY, CONFIG = "SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"
 
 
 def nacos_variables(pod):
-    return {name: value for name, value in variables(pod).items() if name != CACHE_VARIABLE["name"]}
+    caches = {CACHE_VARIABLE["name"], RIBBON_VARIABLE["name"]}
+    return {name: value for name, value in variables(pod).items() if name not in caches}
 
 
 def admit_with_variables(kinds, own):
@@ -139,6 +160,7 @@ def test_clients_are_pointed_at_the_relay():
     assert nacos_variables(pod) == {
         f"{DISCOVERY}_SERVERADDR": LOCAL,
         f"{CONFIG}_SERVERADDR": LOCAL,
+        "SPRING_CLOUD_NACOS_SERVERADDR": LOCAL,
         "DUBBO_REGISTRY_ADDRESS": f"nacos://{LOCAL}",
     }
     assert (env_of(pod)["ROLLBOOK_NACOS_PORT"], env_of(pod)["ROLLBOOK_NACOS_DUBBO"]) == ("8848", "true")
@@ -184,7 +206,11 @@ def test_container_that_names_another_server_keeps_it_and_gets_a_warning(kinds, 
 def test_container_keeps_its_own_namespace():
     own = {f"{DISCOVERY}_NAMESPACE": "dev", f"{CONFIG}_SERVER_ADDR": "localhost:8848"}
     pod, result = admit_with_variables("spring", own)
-    assert nacos_variables(pod) == own | {f"{DISCOVERY}_SERVERADDR": LOCAL, f"{CONFIG}_NAMESPACE": "shop"}
+    assert nacos_variables(pod) == own | {
+        "SPRING_CLOUD_NACOS_SERVERADDR": LOCAL,
+        f"{DISCOVERY}_SERVERADDR": LOCAL,
+        f"{CONFIG}_NAMESPACE": "shop",
+    }
     assert result.warnings == []
 
 

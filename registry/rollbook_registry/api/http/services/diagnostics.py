@@ -34,7 +34,7 @@ from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.reports.drift import find_drifting_pods
 from rollbook_registry.naming.reports.event_history import MAX_EVENTS_PER_SERVICE
 from rollbook_registry.naming.reports.explanations import explain_instance
-from rollbook_registry.naming.state.pod_instances import find_unconnected_pods
+from rollbook_registry.naming.state.pod_instances import find_other_servers, find_unconnected_pods
 from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collect_reports
 from rollbook_registry.storage.encrypted_store import find_leftover_files
 
@@ -316,14 +316,17 @@ class DiagnosticsApi:
         since = max((report and report.connected_since) or math.inf for report in reports.values())
         connected = {uid for report in answered for uid in report.connected_pods}
         problems += find_unconnected_pods(self._registry.catalog.groups, connected, since, time.time())
+        others = find_other_servers(self._registry.catalog.groups)
         if not _can_see_errors(self._context, await request.authenticate()):
             hidden = "only administrators can see the reason"
-            problems = [msgspec.structs.replace(p, denial=p.denial and hidden) for p in problems]
+            problems = [msgspec.structs.replace(p, denial=p.denial and hidden, remedy="") for p in problems]
             if request.service_access is not None:
-                problems = []  # roles hide other teams' services, and the names of pods would reveal them
+                # Roles hide other teams' services, and the names of pods would reveal them.
+                problems, others = [], []
         return make_json_response(
             NacosClientReport(
                 connection_problems=problems,
+                other_servers=others,
                 foreign_addresses=[found for found in foreign if can_read(found.instance.service_key)],
                 spring_callers=[callers[key] for key in sorted(callers) if can_read(key)],
                 missing_replicas=sorted(ordinal for ordinal in reports if reports[ordinal] is None),

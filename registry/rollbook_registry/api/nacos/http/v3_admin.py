@@ -102,7 +102,7 @@ def make_unsupported_error(method: str, path: str, *, has_configs: bool) -> Naco
     if path.startswith("/v3/admin/ai/"):
         reason = "Rollbook has no MCP or agent registry"
     elif path.startswith("/v3/admin/cs/") and not has_configs:
-        reason = "configurations are disabled on this registry (--configs false)"
+        reason = "configurations are disabled on this registry (--configs false, chart value configs.enabled)"
     return NacosError(f"{method} {path} is not supported: {reason}", status=501)
 
 

@@ -1,0 +1,106 @@
+"""Chooses the variables that point Spring and Dubbo at the sidecar's relay."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+from rollbook_common.net.nacos_relay import RELAY_HOST, RELAY_PORT
+from rollbook_common.net.nacos_servers import find_server
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+    from rollbook_operator.webhook.core.replaced_servers import Redirection
+
+_ADDRESS: Final = f"{RELAY_HOST}:{RELAY_PORT}"
+_SPRING_ADDRESS: Final = "SPRING_CLOUD_NACOS_SERVERADDR"
+_DUBBO_ADDRESS: Final = "DUBBO_REGISTRY_ADDRESS"
+
+_OPTION: Final = re.compile(r"""(?:-D|--|")((?:spring|dubbo)\.[\w.-]+)(?:=|"\s*:\s*)["']?([^\s"']*)""")
+"""A system property, a Spring argument, or a key in ``SPRING_APPLICATION_JSON``."""
+
+
+class _Client(NamedTuple):
+    """The variables for one Nacos client.
+
+    Attributes:
+        address_names: The settings with which a container can give this client its own address.
+    """
+
+    address_names: tuple[str, ...]
+    variables: dict[str, str]
+
+
+def choose_variables(
+    container: Mapping[str, Any], frameworks: Collection[str], namespace: str | None, redirection: Redirection
+) -> tuple[list[dict[str, str]], list[str]]:
+    """Return the variables to add to a container, and its settings that name a server that is not relayed.
+
+    Variables from ``envFrom`` or from the image are not visible here, so the result overrides them.
+
+    Args:
+        namespace: The Rollbook namespace for the clients, or ``None`` if they keep their own.
+    """
+    environment = {_normalize(name): (name, text) for name, text in read_environment(container).items()}
+    own = environment | _read_options(container)
+    wanted: dict[str, str] = {}
+    foreign: dict[str, None] = {}
+    has_spring_moved = "spring" in frameworks
+    for client in _list_clients(frameworks, namespace):
+        addresses = [own[key] for key in map(_normalize, client.address_names) if key in own]
+        name, address = addresses[0] if addresses else ("", _ADDRESS)
+        if _leads_to_relay(address, redirection):
+            wanted |= client.variables
+            continue
+        # The client may talk to another server, where its namespace must not change.
+        has_spring_moved &= _SPRING_ADDRESS not in client.address_names
+        # An address from a ConfigMap is probably aliased. If it is not, the sidecar reports the connection.
+        is_unknown = not address or "$" in address
+        if not (is_unknown and redirection.names):
+            foreign[name] = None
+    if has_spring_moved:
+        wanted[_SPRING_ADDRESS] = _ADDRESS  # Seata and Dubbo settings are often derived from this one.
+    missing = [{"name": n, "value": value} for n, value in wanted.items() if _normalize(n) not in environment]
+    return missing, list(foreign)
+
+
+def read_environment(container: Mapping[str, Any]) -> dict[str, str]:
+    return {str(each.get("name")): each.get("value") or "" for each in container.get("env") or []}
+
+
+def _read_options(container: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
+    """Return the options in the command line and in variables such as ``JAVA_OPTS``."""
+    texts = [*(container.get("command") or []), *(container.get("args") or [])]
+    found = _OPTION.findall(" ".join([*read_environment(container).values(), *texts]))
+    options = {_normalize(name): (name, value) for name, value in found}
+    # The variables for the two Spring clients take precedence over the general setting.
+    options.pop(_normalize(_SPRING_ADDRESS), None)
+    return options
+
+
+def _leads_to_relay(address: str, redirection: Redirection) -> bool:
+    servers = map(find_server, address.partition("?")[0].split(","))
+    hosts, ports = {RELAY_HOST, "localhost", *redirection.names}, {RELAY_PORT, *redirection.ports}
+    return all(server and server.host in hosts and server.port in ports for server in servers)
+
+
+def _list_clients(frameworks: Collection[str], namespace: str | None) -> Iterator[_Client]:
+    has_namespace = namespace not in {None, DEFAULT_NAMESPACE}
+    if "spring" in frameworks:
+        # Set both addresses, because they take precedence over spring.cloud.nacos.server-addr.
+        for prefix in ("SPRING_CLOUD_NACOS_DISCOVERY", "SPRING_CLOUD_NACOS_CONFIG"):
+            variables = {f"{prefix}_SERVERADDR": _ADDRESS}
+            if has_namespace:
+                variables[f"{prefix}_NAMESPACE"] = str(namespace)
+            yield _Client((f"{prefix}_SERVERADDR", _SPRING_ADDRESS), variables)
+    if "dubbo" in frameworks:
+        # Dubbo's address contains its namespace, so the application can keep only both or neither.
+        address = f"nacos://{_ADDRESS}?namespace={namespace}" if has_namespace else f"nacos://{_ADDRESS}"
+        yield _Client((_DUBBO_ADDRESS,), {} if namespace is None else {_DUBBO_ADDRESS: address})
+
+
+def _normalize(name: str) -> str:
+    """Spring accepts several spellings of a setting, such as ``SERVER_ADDR`` and ``server-addr``."""
+    return re.sub(r"[._-]", "", name).upper()

@@ -1,0 +1,126 @@
+"""Points the names of the Nacos servers that Rollbook replaces at a pod's relay, through ``hostAliases``.
+
+Unlike a variable, an alias reaches every client in the pod, wherever its address is written. It also captures
+every port of that name, so a name is aliased only if the relay can serve all of the name's listed ports.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
+from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_HOST, RELAY_PORT
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from rollbook_common.net.nacos_servers import NacosServer
+
+_CLUSTER_DOMAIN: Final = "cluster.local"
+_FIRST_UNPRIVILEGED_PORT: Final = 1024
+
+
+class Redirection(NamedTuple):
+    """What happens to the replaced servers in one pod.
+
+    Attributes:
+        names: The host names to alias.
+        ports: The HTTP ports that the relay must serve in addition to its default port.
+        remaining: The servers that the pod can still reach, and that its sidecar should watch for.
+    """
+
+    names: list[str]
+    ports: list[int]
+    remaining: list[NacosServer]
+    warnings: list[str]
+
+
+def list_spellings(host: str, namespace: str) -> list[str]:
+    """Return the names under which a pod in this Kubernetes namespace can reach a host.
+
+    An alias must match exactly, so these names take the place of the DNS search path.
+    """
+    stem, svc, domain = f"{host}.".partition(".svc.")
+    labels = stem.rstrip(".").split(".")
+    if not svc:
+        # A Service has one label before its namespace, and a pod of a StatefulSet has two.
+        own_labels = 2 if len(labels) > 1 and re.search(r"-[0-9]+$", labels[0]) else 1
+        if len(labels) == own_labels and namespace:
+            labels.append(namespace)
+        elif len(labels) != own_labels + 1:
+            return [host]  # This name is outside the Kubernetes cluster.
+    name = ".".join(labels)
+    names = [name, f"{name}.svc", f"{name}.svc.{domain.rstrip('.') or _CLUSTER_DOMAIN}"]
+    return [".".join(labels[:-1]), *names] if len(labels) > 1 and labels[-1] == namespace else names
+
+
+def plan_redirection(
+    spec: Mapping[str, Any],
+    servers: Collection[NacosServer],
+    namespace: str,
+    *,
+    registry_hosts: Collection[str],
+    sidecar_ports: Collection[int],
+) -> Redirection:
+    """Decide which names to alias. The names of Rollbook itself are never aliased."""
+    own_names = {name for host in registry_hosts for name in list_spellings(host, namespace)}
+    relay_ports = {RELAY_PORT, RELAY_PORT + GRPC_PORT_OFFSET}
+    taken = {*sidecar_ports, *relay_ports, *_list_application_ports(spec)}
+    settings = describe_settings(spec).lower()
+    spellings = {server: list_spellings(server.host, namespace) for server in servers if server.has_name}
+    blocked, warnings = set(), []
+    for server, names in spellings.items():
+        needed = server.ports if server.port != RELAY_PORT else set()
+        unavailable = [port for port in sorted(needed) if port in taken or port < _FIRST_UNPRIVILEGED_PORT]
+        if unavailable:
+            obstacle = f"the sidecar cannot listen on port {unavailable[0]}"
+        elif any(re.search(rf"https://{re.escape(name)}(?![\w.-])", settings) for name in names):
+            obstacle = "the pod connects to it with TLS"
+        else:
+            continue
+        blocked.update(names)
+        warnings.append(
+            f"rollbook: {server} is not redirected, because {obstacle}; replace that address with "
+            f"{RELAY_HOST}:{RELAY_PORT} in the application"
+        )
+    # An address of the pod itself already leads to the relay.
+    excluded = blocked | own_names | {"localhost"}
+    aliased = [server for server, names in spellings.items() if excluded.isdisjoint(names)]
+    return Redirection(
+        names=list(dict.fromkeys(name for server in aliased for name in spellings[server])),
+        ports=sorted({server.port for server in aliased} - {RELAY_PORT}),
+        remaining=[server for server in servers if server not in aliased],
+        warnings=warnings,
+    )
+
+
+def create_alias_patch(spec: Mapping[str, Any], names: list[str]) -> list[dict[str, Any]]:
+    """Return the patch that aliases the names, and removes them from the pod's other aliases."""
+    existing = spec.get("hostAliases") or []
+    wanted = {"ip": RELAY_HOST, "hostnames": names}
+    if not names or wanted in existing:
+        return []
+    others = []
+    for alias in existing:
+        kept = [name for name in alias.get("hostnames") or [] if name not in names]
+        if kept:
+            others.append({**alias, "hostnames": kept})
+    return [{"op": "add", "path": "/spec/hostAliases", "value": [*others, wanted]}]
+
+
+def describe_settings(spec: Mapping[str, Any]) -> str:
+    """Return the command lines and variables of a pod's containers as text that can be searched."""
+    fields = ("command", "args", "env")
+    return json.dumps([[each.get(field) for field in fields] for each in spec.get("containers") or []])
+
+
+def _list_application_ports(spec: Mapping[str, Any]) -> set[int]:
+    """Include the ports of probes, because many pods do not declare the ports that they listen on."""
+    ports = {port["containerPort"] for port in declared_ports(spec)}
+    for container in spec.get("containers") or []:
+        for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
+            actions = (container.get(kind) or {}).values()
+            ports.update(action.get("port") for action in actions if isinstance(action, dict))
+    return ports
