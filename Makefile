@@ -80,7 +80,7 @@ test-upgrade: $(VENV)/.dev ## Upgrade three replicas from the previous version u
 test-sdks: $(VENV)/.dev ## Test the official Nacos clients (Python, Node.js, Go, Java) against a registry
 	@$(BIN)/pytest tests/conformance -n $(SDK_WORKERS) --dist loadgroup -m "not thorough"
 
-test-interop: $(VENV)/.dev build/coredns/bin/coredns ## Test SQL imports and DNS with MariaDB, dig, CoreDNS and HAProxy; requires root and micromamba
+test-interop: $(VENV)/.dev build/coredns/bin/coredns ## Test SQL imports and DNS with MariaDB, glibc, BIND, CoreDNS, HAProxy and nginx; requires root and micromamba
 	@tests/interop/install-tools.sh
 	@$(BIN)/pytest tests/interop
 

@@ -240,7 +240,8 @@ class Find(Frame, frozen=True, kw_only=True):
     """Looks up the exact names of up to 512 services, ignoring case. Older registries reject this message.
 
     The ``done`` response lists the services that exist and that the client can read. During initial sync, it
-    has ``complete: false``.
+    has ``complete: false``. Its ``parents`` are the requested names below which DNS has such a service,
+    because the name is that service's group or the end of its dotted name.
 
     Attributes:
         services: Services as (namespace, group, service) tuples.
@@ -421,6 +422,7 @@ class Done(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):
     complete: bool = True
     pod_state: str = ""
     services: tuple[tuple[str, str, str], ...] = ()
+    parents: tuple[tuple[str, str, str], ...] = ()
 
 
 class Refused(Frame, frozen=True, kw_only=True, forbid_unknown_fields=False):

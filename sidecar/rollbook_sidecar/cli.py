@@ -58,7 +58,7 @@ OPTION_GROUPS: Final = (
         common="--strategy --proxy --xds-port",
         advanced="--prefer-zone --slow-start --outlier-* --proxy-*",
     ),
-    OptionGroup("DNS", common="--dns-port", advanced="--dns-host --dns-domain"),
+    OptionGroup("DNS", common="--dns-port", advanced="--dns-host --dns-domain --dns-max-addresses"),
     OptionGroup("Lifecycle hooks and draining", advanced="--hooks-* --drain-* --linger --grace-period"),
     OptionGroup("Logging", common="--log-level --log-format"),
 )

@@ -72,9 +72,11 @@ class NacosRelay:
         ]
         self._token = token
         self._tls = tls
-        self._description = urlencode(
-            {"pod": settings.owner, "ip": settings.ip, "dubbo": str(settings.nacos_dubbo).lower()}
-        )
+        frameworks = {
+            "dubbo": str(settings.nacos_dubbo).lower(),
+            "spring": str(settings.nacos_spring).lower(),
+        }
+        self._description = urlencode({"pod": settings.owner, "ip": settings.ip, **frameworks})
         self._started_at = time.monotonic()
         self._connections: set[asyncio.Task[None]] = set()
         self._log_throttle = LogThrottle(time.monotonic)

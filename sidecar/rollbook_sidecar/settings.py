@@ -119,6 +119,11 @@ class SidecarSettings(SidecarTuning):
         help="Let the relayed application publish Dubbo's metadata. The webhook sets this option.",
         hidden=True,
     )
+    nacos_spring: bool = setting(
+        default=False,
+        help="Ask for instance lists that make Spring follow traffic splits. The webhook sets this option.",
+        hidden=True,
+    )
     aliased_ports: tuple[str, ...] = setting(
         (),
         "Comma-separated ports that the relay serves in the same way as --nacos-port. The webhook sets this "
@@ -284,6 +289,14 @@ class SidecarSettings(SidecarTuning):
         "127.0.0.1",
         "Address on which the DNS server listens.",
         danger="A non-loopback address lets other machines find every service that this sidecar can read.",
+    )
+    dns_max_addresses: int = setting(
+        0,
+        "Maximum number of addresses in an A or AAAA response. 0 means no limit.",
+        minimum=0,
+        maximum=1000,
+        formula="Use 1 if clients sort the addresses, as glibc and Java do, and so prefer the nearest one.",
+        danger="With 1, a client has no other address to try if the instance has just failed.",
     )
     dns_domain: str = setting("rollbook", "Domain of the DNS names, as in orders.rollbook.")
     token_file: Path | None = setting(

@@ -27,36 +27,6 @@ async def set_split(registry, service, percent):
     assert (await registry.ask("PUT", f"/services/{service}/settings", body=body))[0] in {200, 201}
 
 
-async def test_spring_needs_the_nacos_load_balancer_except_at_zero_percent(start_registry, tmp_path):
-    registry, clients = await start_registry()
-    clients.require("spring")
-
-    async def measure_share(caller, times=100):
-        return [await caller.do("call", service="stock") for _ in range(times)].count("canary") / times
-
-    async with (
-        Backend(answer(b"stable")) as stable,
-        Backend(answer(b"canary")) as canary,
-        Applications(registry.server, tmp_path) as applications,
-    ):
-        for track, backend in (("stable", stable), ("canary", canary)):
-            instance = {"ip": "127.0.0.1", "port": backend.port, "metadata": f"track={track}"}
-            instance["metadata"] += ",preserved.heart.beat.timeout=900000,preserved.ip.delete.timeout=900000"
-            await registry.ask("POST", "/nacos/v1/ns/instance", serviceName="stock", **instance)
-        await set_split(registry, "stock", 10)
-        default, weighted = await asyncio.gather(
-            applications.start("spring", "default"),
-            applications.start(
-                "spring", "weighted", properties={"spring.cloud.loadbalancer.nacos.enabled": "true"}
-            ),
-        )
-        assert await measure_share(default) == pytest.approx(0.5, abs=0.02)
-        assert await measure_share(weighted, 500) == pytest.approx(0.1, abs=0.07)
-        await set_split(registry, "stock", 100)
-        for caller in (weighted, default):
-            await until(functools.partial(measure_share, caller), lambda share: share == 1, timeout=120)
-
-
 async def test_java_sdk_follows_the_weights_in_every_instance_cluster(start_registry):
     registry, clients = await start_registry()
     java = await clients.client("java")

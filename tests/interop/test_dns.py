@@ -4,45 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import collections
-import contextlib
-import os
-import shutil
 import subprocess
 
 import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from tests.interop.dns_site import PROGRAMS, Site
 from tests.support.kubernetes.rollbook_processes import Sidecar, until
 from tests.support.network.ports import free_port
-from tests.support.programs.doc_examples import ROOT, blocks
 from tests.support.registry import servers
 
-PATH = f"{ROOT}/build/coredns/bin:{os.environ['PATH']}:/usr/sbin"
-PROGRAMS = {name: shutil.which(name, path=PATH) for name in ("dig", "coredns", "haproxy")}
 pytestmark = pytest.mark.skipif(not all(PROGRAMS.values()), reason="run make test-interop")
-
-
-class Site(contextlib.AsyncExitStack):
-    """A registry and a sidecar that serves DNS."""
-
-    async def start(self, directory):
-        self.directory, self.port = directory, free_port()
-        self.http = await self.enter_async_context(aiohttp.ClientSession())
-        self.registry = await (await self.enter_async_context(servers.starter(directory)))()
-        sidecar = Sidecar(self.registry.address, self.http, DNS_PORT=str(self.port))
-        await (await self.enter_async_context(sidecar)).wait_for_log_event("serving")
-        return self
-
-    def read_example(self, word):
-        (text,) = [block.text for block in blocks("docs/guides/dns.md") if word in block.text]
-        return text.replace("8600", str(self.port))
-
-    def run(self, program, flag, configuration):
-        (self.directory / program).write_text(configuration)
-        self.callback(
-            self.enter_context(subprocess.Popen([PROGRAMS[program], flag, self.directory / program])).kill
-        )
 
 
 @pytest.fixture

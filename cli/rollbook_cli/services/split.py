@@ -26,6 +26,9 @@ from rollbook_cli.subcommand_base import api_command
 from rollbook_common.program.tables import format_table, make_visible
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook.model.traffic_split import SubsetShare
     from rollbook_cli.connection.api_client import ApiClient
 
 
@@ -72,7 +75,7 @@ async def split_traffic(
     rows = describe_split(settings, listed)
     print_result(output, rows, lambda: format_split(rows) or f"Service {service} has no traffic split")
     if rows:
-        await warn_of_split_callers(api, service)
+        await warn_of_split_callers(api, service, _divide_service(settings, listed))
     if split and RESOURCE_METADATA_KEY not in settings.metadata:
         await warn_of_temporary_records(api, "the traffic split")
 
@@ -110,10 +113,18 @@ def _parse_percent(text: str) -> float:
     raise click.UsageError(f"invalid percentage {text!r}: must be a number followed by %, such as 5%")
 
 
-def describe_split(settings: ServiceSettings, listed: ServiceList) -> list[dict[str, Any]]:
+def _find_split(settings: ServiceSettings, listed: ServiceList) -> Sequence[Subset]:
     saved = [Subset(selector=name, percent=percent) for name, percent in (listed.saved_split or {}).items()]
-    split = (settings.balancing or DEFAULT_BALANCING).split or saved
-    subsets = divide_traffic(split, eligible(listed.instances, listed.protect_threshold)) if split else []
+    return (settings.balancing or DEFAULT_BALANCING).split or saved
+
+
+def _divide_service(settings: ServiceSettings, listed: ServiceList) -> list[SubsetShare]:
+    split = _find_split(settings, listed)
+    return divide_traffic(split, eligible(listed.instances, listed.protect_threshold)) if split else []
+
+
+def describe_split(settings: ServiceSettings, listed: ServiceList) -> list[dict[str, Any]]:
+    split, subsets = _find_split(settings, listed), _divide_service(settings, listed)
     fallback = find_fallback(split, [bool(subset.instances) for subset in subsets]) if split else None
     return [
         {

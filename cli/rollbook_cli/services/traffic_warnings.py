@@ -21,13 +21,21 @@ from rollbook.net.http_client import service_url_path
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.services.settings import fetch_settings
 from rollbook_common.api.cluster_view import ClusterView
-from rollbook_common.api.split_callers import NO_SUPPORT, UNKNOWN_SUPPORT, ZERO_ONLY, SplitCallers
+from rollbook_common.api.split_callers import (
+    IGNORES_WEIGHTS,
+    NO_SUPPORT,
+    UNKNOWN_SUPPORT,
+    ZERO_ONLY,
+    SplitCallers,
+    estimate_shares,
+)
 from rollbook_common.program.tables import make_visible
 from rollbook_common.program.wording import format_count
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection
+    from collections.abc import AsyncIterator, Collection, Sequence
 
+    from rollbook.model.traffic_split import SubsetShare
     from rollbook_cli.connection.api_client import ApiClient
 
 CHECK_TIMEOUT: Final = 5
@@ -38,11 +46,13 @@ _TOO_OLD: Final = "the registry is too old to report this"
 _SUPPORT_TEXTS: Final = {
     NO_SUPPORT: "ignores splits. If it is a bridge, the clients of its Nacos server also ignore them.",
     ZERO_ONLY: "is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
-    UNKNOWN_SUPPORT: "has not announced support for splits, so it may be too old to follow them",
+    UNKNOWN_SUPPORT: "has not announced support for splits, so it may be too old to follow them.",
+    IGNORES_WEIGHTS: "is a Spring application, which ignores weights by default. Annotate its pod with "
+    "`rollbook.io/nacos-client: spring`, or recreate the pod if it has an older sidecar.",
 }
 
 
-async def warn_of_split_callers(api: ApiClient, service: str) -> None:
+async def warn_of_split_callers(api: ApiClient, service: str, subsets: Sequence[SubsetShare]) -> None:
     """Name the subscribers of a service that are not known to follow its split."""
     async with _optional_check("which callers follow the split"):
         found = await api.fetch_json(f"{service_url_path(service)}/split-callers", SplitCallers)
@@ -50,7 +60,10 @@ async def warn_of_split_callers(api: ApiClient, service: str) -> None:
             _warn(f"{format_count(found.total, 'connected caller')} may not follow the split:")
         for caller in found.callers:
             name = f"{caller.name} ({caller.ip})" if caller.name else caller.ip
-            text = _SUPPORT_TEXTS.get(caller.support, "does not fully support splits")
+            text = _SUPPORT_TEXTS.get(caller.support, "does not fully support splits.")
+            shares = estimate_shares(subsets, caller.support)
+            if sent := ", ".join(f"{share * 100:.3g}% to {subset}" for subset, share in shares.items()):
+                text += f" Expect it to send {sent}."
             click.echo(make_visible(f"  {name} {text}"), err=True)
         if unlisted := found.total - len(found.callers):
             click.echo(f"  and {unlisted:,} more", err=True)

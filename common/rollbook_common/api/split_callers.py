@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rollbook.model.traffic_split import SubsetShare
+
 FULL_SUPPORT: Final = "full"
 ZERO_ONLY: Final = "zero_only"
+IGNORES_WEIGHTS: Final = "ignores_weights"
 NO_SUPPORT: Final = "none"
 UNKNOWN_SUPPORT: Final = "unknown"
 
@@ -18,7 +24,8 @@ class SplitCaller(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: The name of the client's pod, service account, user, or program. It can be empty.
         support: ``none`` if the client ignores splits, ``zero_only`` if it can only exclude subsets at 0%,
-            or ``unknown`` if it has not announced whether it follows splits.
+            ``ignores_weights`` if it is a Spring application whose default load balancer does the same, or
+            ``unknown`` if it has not announced whether it follows splits.
     """
 
     name: str
@@ -40,3 +47,16 @@ class SplitCallers(msgspec.Struct, frozen=True, kw_only=True):
     total: int
     missing_replicas: list[int]
     settled: bool
+
+
+def estimate_shares(subsets: Sequence[SubsetShare], support: str) -> dict[str, float]:
+    """Return the fraction of its calls that a caller sends to each subset other than the remainder.
+
+    The result is empty if no instance is eligible.
+    """
+    if support in {ZERO_ONLY, IGNORES_WEIGHTS}:
+        sizes = [float(len(subset.instances)) if subset.share else 0.0 for subset in subsets]
+    else:
+        sizes = [sum(instance.weight for instance in subset.instances) for subset in subsets]
+    total = sum(sizes)
+    return {subset.name: size / total for subset, size in zip(subsets[:-1], sizes, strict=False) if total}

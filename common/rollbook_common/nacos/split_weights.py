@@ -34,7 +34,10 @@ SPLIT_WEIGHT_KEY: Final = "rollbook.split.weight"
 _DUBBO_MARKS: Final = {"weight": "rollbook.split.dubbo-weight", "dubbo.tag": "rollbook.split.dubbo-tag"}
 """The equivalent of `SPLIT_WEIGHT_KEY` for each derived metadata key. ``REGISTERED`` is empty if unset."""
 
-_ALL_MARKS: Final = frozenset({SPLIT_WEIGHT_KEY, *_DUBBO_MARKS.values()})
+_COPIES_KEY: Final = "rollbook.split.copies"
+"""The number of an instance's entries in a list. Clients report no change if only duplicates differ."""
+
+_ALL_MARKS: Final = frozenset({SPLIT_WEIGHT_KEY, _COPIES_KEY, *_DUBBO_MARKS.values()})
 
 _IDLE_TAG: Final = "rollbook-idle"
 """The Dubbo tag that keeps untagged calls away from the providers in a subset at 0%.
@@ -161,7 +164,7 @@ class SplitWeights:
         Dubbo providers stay listed, so that tagged calls still reach them. Nothing is omitted if no other
         instance can serve, because some clients ignore an empty list.
         """
-        if instance.port == NO_PORT or _is_dubbo_provider(instance.metadata):
+        if instance.port == NO_PORT or is_dubbo_provider(instance.metadata):
             return False
         return self._nacos.can_serve and self._subset_of[instance.key] in self._nacos.idle_subsets
 
@@ -171,7 +174,7 @@ class SplitWeights:
                 subset = self._subset_of[i.key] = find_subset(self._split, i)
                 weight = _get_eligible_weight(i, protected=protected)
                 self._nacos.count(i, subset, weight, is_listed=is_listed)
-                if _is_dubbo_provider(i.metadata):
+                if is_dubbo_provider(i.metadata):
                     self._dubbo.count(i, subset, weight and _read_dubbo_weight(i), is_listed=is_listed)
 
     def _derive(self, instance: Instance) -> Instance:
@@ -185,7 +188,7 @@ class SplitWeights:
             weight = float(bool(instance.weight and self._percentages[subset]))
         if instance.weight:
             metadata[SPLIT_WEIGHT_KEY] = f"{instance.weight}:{weight}"
-        if _is_dubbo_provider(metadata):
+        if is_dubbo_provider(metadata):
             dubbo_weight = self._dubbo.assign_weight(subset, eligible_weight and _read_dubbo_weight(instance))
             derived = {"weight": str(dubbo_weight)}
             if subset in self._dubbo.idle_subsets and not metadata.get("dubbo.tag"):
@@ -195,15 +198,29 @@ class SplitWeights:
         return msgspec.structs.replace(instance, weight=weight, metadata=metadata)
 
 
+def make_repeatable(derived: Instance, copies: int) -> Instance:
+    """Give an instance from `SplitWeights` a weight of 1, for a list that contains it ``copies`` times."""
+    registered = derived.metadata[SPLIT_WEIGHT_KEY].partition(":")[0]
+    metadata = derived.metadata | {SPLIT_WEIGHT_KEY: f"{registered}:1.0", _COPIES_KEY: str(copies)}
+    if "weight" in metadata:  # Like Dubbo, Spring's weighted load balancer reads this key.
+        metadata |= {"weight": "1", _DUBBO_MARKS["weight"]: f"{metadata['weight']}:1"}
+    return msgspec.structs.replace(derived, weight=1.0, metadata=metadata)
+
+
 def _get_eligible_weight(instance: Instance, *, protected: bool) -> float:
     return instance.weight if instance.enabled and (instance.healthy or protected) else 0.0
 
 
-def _is_dubbo_provider(metadata: dict[str, str]) -> bool:
+def is_dubbo_provider(metadata: dict[str, str]) -> bool:
     """Recognize the registrations for application-level and for interface-level discovery."""
     return "dubbo.metadata.revision" in metadata or (
         "interface" in metadata and "protocol" in metadata and "path" in metadata
     )
+
+
+def is_spring_instance(metadata: dict[str, str]) -> bool:
+    """Recognize an instance that Spring Cloud Alibaba has registered."""
+    return metadata.get("preserved.register.source") == "SPRING_CLOUD"
 
 
 def _read_dubbo_weight(instance: Instance) -> int:

@@ -1,4 +1,8 @@
-"""Answers DNS queries over UDP and TCP from the sidecar's cache. The server never recurses."""
+"""Answers DNS queries over UDP and TCP from the sidecar's cache. The server never recurses.
+
+It does resolve the instances that are registered by host name, because `getaddrinfo` and forwarders such as
+CoreDNS do not follow a CNAME record that comes without its addresses.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +17,22 @@ import structlog
 from dns import rcode, rdatatype
 
 from rollbook.errors import Problem
+from rollbook.model.identifiers import unmap_ipv4
+from rollbook.net.dns import lookup_host
 from rollbook_common.program.log_throttle import LogThrottle
 from rollbook_common.program.pacing import Pacer
-from rollbook_sidecar.dns.core.messages import Zone
-from rollbook_sidecar.dns.service_finder import ServiceFinder
+from rollbook_sidecar.dns.core.messages import Zone, encode_alias_addresses
+from rollbook_sidecar.dns.service_finder import Absent, ServiceFinder
+from rollbook_sidecar.dns.udp_socket import serve_udp
 from rollbook_sidecar.transport.http_server import ListenError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
+    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
     from rollbook.client import Client
     from rollbook_sidecar.discovery.cache import ServiceCache
     from rollbook_sidecar.discovery.list_snapshot import ListSnapshot
-    from rollbook_sidecar.dns.core.messages import Query, RecordSet
+    from rollbook_sidecar.dns.core.messages import Query, Record, RecordSet
     from rollbook_sidecar.metrics import SidecarMetrics
     from rollbook_sidecar.settings import SidecarSettings
 
@@ -34,17 +41,21 @@ log = structlog.get_logger("rollbook.sidecar")
 MAX_WAITING_QUERIES: Final = 2048
 MAX_CONNECTIONS: Final = 256
 IDLE_TIMEOUT: Final = 30.0
+ALIAS_TIMEOUT: Final = 1.5
+"""Seconds to wait for the addresses of a host name. CoreDNS waits 2 seconds for a response."""
 
-_SERVED_TYPES: Final = frozenset({rdatatype.A, rdatatype.AAAA, rdatatype.SRV})
+_ADDRESS_TYPES: Final = frozenset({rdatatype.A, rdatatype.AAAA})
+_SERVED_TYPES: Final = _ADDRESS_TYPES | {rdatatype.SRV}
 
 
-class DnsServer(asyncio.DatagramProtocol):
+class DnsServer:
     """Owns the sockets, the queries that are waiting for the registry, and each service's encoded records."""
 
     def __init__(
         self, settings: SidecarSettings, client: Client, cache: ServiceCache, metrics: SidecarMetrics
     ) -> None:
         self._address = settings.dns_host, settings.dns_port
+        self._max_addresses = settings.dns_max_addresses
         self._zone = Zone(settings.dns_domain, settings.home_namespace)
         self._finder = ServiceFinder(client, cache, timeout=max(1.0, settings.first_lookup_timeout))
         self._records: weakref.WeakKeyDictionary[ListSnapshot, dict[int, RecordSet]] = (
@@ -67,7 +78,7 @@ class DnsServer(asyncio.DatagramProtocol):
         with contextlib.ExitStack() as stack:
             try:
                 stack.callback((await asyncio.start_server(self._serve_connection, host, port)).close)
-                await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, self._address)
+                stack.enter_context(serve_udp(host, port, self._handle_query))
             except OSError as error:
                 raise ListenError(
                     f"cannot listen on {host} port {port} (--dns-port): {error.strerror}"
@@ -77,17 +88,10 @@ class DnsServer(asyncio.DatagramProtocol):
             yield
 
     def _close(self) -> None:
-        self._udp.close()
         for writer in self._connections:
             writer.transport.abort()
         for task in self._tasks:
             task.cancel()
-
-    def connection_made(self, transport: Any) -> None:
-        self._udp: asyncio.DatagramTransport = transport
-
-    def datagram_received(self, data: bytes, addr: Any) -> None:
-        self._handle_query(data, lambda response: self._udp.sendto(response, addr), is_tcp=False)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         def send(response: bytes) -> None:
@@ -99,11 +103,12 @@ class DnsServer(asyncio.DatagramProtocol):
             del self._connections[oldest]
             oldest.transport.abort()
         self._connections[writer] = None
+        local_ip = unmap_ipv4(writer.get_extra_info("sockname")[0])
         try:
             while not writer.is_closing():
                 async with asyncio.timeout(IDLE_TIMEOUT):
                     data = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
-                    if task := self._handle_query(data, send, is_tcp=True):
+                    if task := self._handle_query(data, local_ip, send, is_tcp=True):
                         await task
                     await self._pacer.pause_if_due()
                     await writer.drain()
@@ -114,50 +119,75 @@ class DnsServer(asyncio.DatagramProtocol):
             writer.transport.abort()
 
     def _handle_query(
-        self, data: bytes, send: Callable[[bytes], None], *, is_tcp: bool
+        self, data: bytes, local_ip: str, send: Callable[[bytes], None], *, is_tcp: bool = False
     ) -> asyncio.Task[None] | None:
         """Respond immediately, or return the task that will respond."""
         query = self._zone.parse_query(data)
         if query is None:
             return None
         self._queries += 1
+
+        def respond(code: int, records: Sequence[Record]) -> None:
+            send(self._zone.encode_response(data, query, code, records, is_tcp=is_tcp))
+
+        if query.asks_for_server:
+            respond(rcode.NOERROR, [self._zone.encode_server_record(local_ip)])
+            return None
+        if not query.services:
+            respond(query.code, query.records)
+            return None
         snapshot = self._finder.get_list(query.services)
-        if snapshot is None and query.services:
-            return self._start_task(self._respond_later(data, query, send, is_tcp=is_tcp))
-        send(self._encode(data, query, snapshot, is_tcp=is_tcp))
+        records = None if snapshot is None else self._choose_records(query, snapshot)
+        if records is None or (records and records[0].alias):
+            return self._start_task(self._respond_later(query, records, respond))
+        respond(rcode.NOERROR, records)
         return None
 
     async def _respond_later(
-        self, data: bytes, query: Query, send: Callable[[bytes], None], *, is_tcp: bool
+        self, query: Query, records: list[Record] | None, respond: Callable[[int, Sequence[Record]], None]
     ) -> None:
-        reason = "too many queries are waiting for the registry"
-        if len(self._tasks) <= MAX_WAITING_QUERIES:
-            try:
-                snapshot = await self._finder.find_list(query.services)
-            except Problem as problem:
-                reason = problem.detail
-            else:
-                send(self._encode(data, query, snapshot, is_tcp=is_tcp))
-                return
-        self._failures += 1
-        if self._throttle.should_log("dns"):
-            log.warning("dns_query_failed", service=str(query.services[-1]), reason=reason)
-        send(self._zone.encode_response(data, query, rcode.SERVFAIL, (), is_tcp=is_tcp))
+        """Wait for the registry unless the ``records`` are known, and then for the addresses of an alias."""
+        try:
+            if len(self._tasks) > MAX_WAITING_QUERIES:
+                raise Problem("limit_reached", "too many queries are waiting")  # noqa: TRY301
+            if records is None:
+                found = await self._finder.find_list(query.services)
+                if isinstance(found, Absent):
+                    respond(rcode.NOERROR if found is Absent.PARENT else query.code, ())
+                    return
+                records = self._choose_records(query, found)
+        except Problem as problem:
+            self._failures += 1
+            if self._throttle.should_log("dns"):
+                log.warning("dns_query_failed", service=str(query.services[-1]), reason=problem.detail)
+            respond(rcode.SERVFAIL, ())
+            return
+        if records and records[0].alias and query.type in _ADDRESS_TYPES:
+            records += encode_alias_addresses(query.type, records[0].alias, await _resolve(records[0].alias))
+        respond(rcode.NOERROR, records)
 
-    def _encode(self, data: bytes, query: Query, snapshot: ListSnapshot | None, *, is_tcp: bool) -> bytes:
-        if snapshot is None:
-            return self._zone.encode_response(data, query, query.code, query.records, is_tcp=is_tcp)
+    def _choose_records(self, query: Query, snapshot: ListSnapshot) -> list[Record]:
         by_type = self._records.setdefault(snapshot, {})
         type_ = query.type if query.type in _SERVED_TYPES else rdatatype.NONE
         if type_ not in by_type:
-            split = snapshot.balancing.split or ()
-            by_type[type_] = self._zone.encode_records(type_, snapshot.eligible_instances(), split)
-        return self._zone.encode_response(
-            data, query, rcode.NOERROR, by_type[type_].order(self._rng), is_tcp=is_tcp
-        )
+            by_type[type_] = self._zone.encode_records(
+                type_,
+                snapshot.eligible_instances(),
+                snapshot.balancing.split or (),
+                max_addresses=self._max_addresses,
+            )
+        return by_type[type_].choose(self._rng)
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+async def _resolve(host: str) -> list[str]:
+    try:
+        async with asyncio.timeout(ALIAS_TIMEOUT):
+            return [str(found[4][0]) for found in await lookup_host(host, None)]
+    except OSError:  # A recursive resolver may still be able to follow the alias.
+        return []

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -29,11 +30,18 @@ MAX_REMEMBERED_NAMES: Final = 4096
 Candidates = tuple[ServiceKey, ...]
 
 
+class Absent(enum.Enum):
+    """The result for a name that no readable service has."""
+
+    UNKNOWN = enum.auto()
+    PARENT = enum.auto()  # Services exist below this name, so it must not receive NXDOMAIN.
+
+
 class ServiceFinder:
     def __init__(self, client: Client, cache: ServiceCache, *, timeout: float) -> None:
         self._client, self._cache, self._timeout = client, cache, timeout
         self._known: dict[Candidates, ServiceKey] = {}
-        self._waiting: dict[asyncio.Future[ServiceKey | Problem | None], Candidates] = {}
+        self._waiting: dict[asyncio.Future[ServiceKey | Problem | Absent], Candidates] = {}
         self._has_waiting = asyncio.Event()
         self._cached_spellings: dict[ServiceKey, ServiceKey] | None = None
 
@@ -45,8 +53,8 @@ class ServiceFinder:
             return None
         return cached.snapshot
 
-    async def find_list(self, candidates: Candidates) -> ListSnapshot | None:
-        """Return the service's instances, or ``None`` if no readable service has this name.
+    async def find_list(self, candidates: Candidates) -> ListSnapshot | Absent:
+        """Return the instances of the first candidate that exists.
 
         Raises:
             Problem: the sidecar cannot determine whether the service exists.
@@ -54,16 +62,17 @@ class ServiceFinder:
         service = await self._ask_registry(candidates)
         if isinstance(service, Problem):
             service = self._find_in_cache(candidates, service)
-        if service is None:
-            return None
+        if isinstance(service, Absent):
+            return service
         if len(self._known) >= MAX_REMEMBERED_NAMES:
             del self._known[next(iter(self._known))]
         self._known[candidates] = service
         cached = await self._cache.wait_for_initial_list(service)
-        return None if cached.error and cached.error.code == "forbidden" else cached.snapshot
+        is_forbidden = cached.error and cached.error.code == "forbidden"
+        return Absent.UNKNOWN if is_forbidden or cached.snapshot is None else cached.snapshot
 
-    async def _ask_registry(self, candidates: Candidates) -> ServiceKey | Problem | None:
-        result: asyncio.Future[ServiceKey | Problem | None] = asyncio.get_running_loop().create_future()
+    async def _ask_registry(self, candidates: Candidates) -> ServiceKey | Problem | Absent:
+        result: asyncio.Future[ServiceKey | Problem | Absent] = asyncio.get_running_loop().create_future()
         self._waiting[result] = candidates
         self._has_waiting.set()
         try:
@@ -91,15 +100,17 @@ class ServiceFinder:
             batch = {result: self._waiting.pop(result) for result in oldest}
             if not self._waiting:
                 self._has_waiting.clear()
-            found, reason = {}, "no registry is reachable"
+            found, parents, reason = {}, set(), "no registry is reachable"
             with contextlib.suppress(Problem):
                 wanted = {service for candidates in batch.values() for service in candidates}
                 done = await self._client._find_services(wanted)  # noqa: SLF001  # internal to Rollbook
                 found = _index_by_folded_key(done.services)
+                parents = set(done.parents)
                 reason = "" if done.complete else "the registry is in initial sync"
             for result, candidates in batch.items():
                 if not result.done():
-                    otherwise = Problem("not_ready", reason) if reason else None
+                    absent = Absent.UNKNOWN if parents.isdisjoint(candidates) else Absent.PARENT
+                    otherwise = Problem("not_ready", reason) if reason else absent
                     result.set_result(next((found[c] for c in candidates if c in found), otherwise))
             await asyncio.sleep(BATCH_INTERVAL)
 

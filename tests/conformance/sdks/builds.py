@@ -280,9 +280,10 @@ BUILDS = {
         _spring("spring1", "2023.0.1.0"),
         _spring(
             "spring-ribbon",
-            "2.2.9.RELEASE",
+            "2.2.6.RELEASE",
             *("-Dboot.version=2.3.12.RELEASE", "-Dcloud.version=Hoxton.SR12", "-P!loadbalancer"),
         ),
+        _spring("spring4", "2025.1.0.0", "-Dboot.version=4.0.10", "-Dcloud.version=2025.1.5"),
         _application("dubbo", "src/shop/Greeter.java"),
         _application("gateway", _GREETING),
         replace(

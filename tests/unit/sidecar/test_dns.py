@@ -6,6 +6,7 @@ import asyncio
 import collections
 import contextlib
 import random
+import socket
 import subprocess
 import sys
 
@@ -22,6 +23,7 @@ from tests.support.registry.servers import starter
 from rollbook_registry.api.sessions.core.message_handlers import RegistrySession
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_sidecar.app import Sidecar
+from rollbook_sidecar.dns import server
 from rollbook_sidecar.dns.core.messages import Zone
 from rollbook_sidecar.settings import SidecarSettings
 
@@ -87,14 +89,18 @@ async def test_negative_responses_have_an_soa_and_other_domains_are_refused(scen
     assert (await scene.ask("orders", use_edns=1)).rcode() == rcode.BADVERS
 
 
-async def test_ipv6_addresses_and_host_names(scene):
-    await scene.register(an_entry(ip="fd00::1"), an_entry(service="db", ip="db.example"))
+async def test_ipv6_addresses_and_host_names(scene, monkeypatch):
+    async def fail(*_):
+        raise socket.gaierror
+
+    monkeypatch.setattr(server, "lookup_host", fail)
+    await scene.register(an_entry(ip="fd00::1"), an_entry(service="db", ip="db.invalid"))
     (srv,) = await scene.resolve("orders", "SRV")
     assert (
         await scene.resolve("orders", "AAAA") == await scene.resolve(srv.split()[-1], "AAAA") == ["fd00::1"]
     )
-    assert await scene.resolve("db") == ["db.example."]
-    assert await scene.resolve("db", "SRV") == ["0 65535 8080 db.example."]
+    assert await scene.resolve("db") == ["db.invalid."]
+    assert await scene.resolve("db", "SRV") == ["0 65535 8080 db.invalid."]
 
 
 async def test_responses_follow_eligibility_weights_and_splits(scene):
@@ -107,11 +113,52 @@ async def test_responses_follow_eligibility_weights_and_splits(scene):
         "PUT", "/services/orders/settings", json={"balancing": {"split": split}}
     )
     assert status < 300, body
-    await poll(lambda: scene.resolve("orders"), lambda seen: len(seen) == 3, "the split")
-    first = collections.Counter([(await scene.resolve("orders"))[0] for _ in range(1000)])
+    await poll(lambda: scene.resolve("orders"), lambda seen: len(seen) < 3, "the split")
+    responses = [await scene.resolve("orders") for _ in range(1000)]
+    assert {tuple(sorted(ips)) for ips in responses} == {("10.0.1.0", "10.0.1.1"), ("10.0.1.2",)}
+    first = collections.Counter(ips[0] for ips in responses)
     assert first == pytest.approx({"10.0.1.0": 300, "10.0.1.1": 100, "10.0.1.2": 600}, abs=90)
     weights = sorted(int(record.split()[1]) for record in await scene.resolve("orders", "SRV"))
     assert weights == pytest.approx([10922, 32768, 65535], abs=1)
+
+
+@pytest.mark.parametrize(
+    ("stable", "canary", "type_", "expected"),
+    [
+        ("10.0.0.1", "fd00::2", "A", {"10.0.0.1": 1}),
+        ("10.0.0.1", "fd00::2", "AAAA", {"": 0.8, "fd00::2": 0.2}),
+        ("localhost", "10.0.0.2", "A", {"127.0.0.1": 0.8, "10.0.0.2": 0.2}),
+    ],
+)
+async def test_a_canary_with_another_kind_of_address_keeps_its_share(scene, stable, canary, type_, expected):
+    body = {"balancing": {"split": [{"selector": "v=2", "percent": 20}]}}
+    await scene.registry.request("PUT", "/services/orders/settings", json=body)
+    await scene.register(an_entry(ip=stable), an_entry(ip=canary, metadata={"v": "2"}))
+    last = collections.Counter([["", *await scene.resolve("orders", type_)][-1] for _ in range(400)])
+    assert {ip: count / 400 for ip, count in last.items()} == pytest.approx(expected, abs=0.12)
+
+
+async def test_a_name_above_a_service_exists(scene):
+    async def codes(*names):
+        return {(await scene.ask(name)).rcode() for name in names}
+
+    parents = ("pay", "pay.shop.ns", "v2", "b.v2", "c.pay")
+    assert await codes(*parents) == {rcode.NXDOMAIN}
+    grouped = (an_entry(service="a.c", group="Pay"), an_entry(group="pay", namespace="shop"))
+    await scene.register(*grouped, an_entry(service="a.b.V2"))
+    assert await codes(*parents) == {rcode.NOERROR}
+    assert await codes("a", "c", "b.pay", "pay.other.ns") == {rcode.NXDOMAIN}
+
+
+if sys.platform == "linux":  # Other systems have only one loopback address.
+
+    @pytest.mark.parametrize("host", ["0.0.0.0", "::"])
+    async def test_a_wildcard_listener_responds_from_the_address_that_was_asked(tmp_path, host):
+        async with starter(tmp_path) as start, Scene().running(await start(), dns_host=host) as scene:
+            query = dns.message.make_query("rollbook", "NS")
+            response = await dns.asyncquery.udp(query, "127.0.0.2", port=scene.port, timeout=30)
+        assert str(response.answer[0]) == "rollbook. 1 IN NS 127-0-0-2.addr.rollbook."
+        assert str(response.additional[0]) == "127-0-0-2.addr.rollbook. 1 IN A 127.0.0.2"
 
 
 async def test_a_large_response_fills_the_datagram_and_is_complete_over_tcp(scene):

@@ -12,6 +12,7 @@ from rollbook.model.identifiers import NO_PORT, LeaseId, ServiceKey, unmap_ipv4
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport
 from rollbook_common.kubernetes.nacos_pods import SHORT_CACHE_KEY
+from rollbook_common.nacos.split_weights import is_spring_instance
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -73,7 +74,7 @@ def _find_caching_caller(catalog: Catalog, client: ConnectedClient, lease_id: Le
     entry = next(iter(_iterate_entries(catalog, lease_id)), None)
     if entry is None or ORIGIN_KEY in entry.metadata:
         return None
-    if entry.metadata.get("preserved.register.source") != "SPRING_CLOUD":
+    if not is_spring_instance(entry.metadata):
         return None
     pod = catalog.groups.nacos_pods.find_pod_at(entry.ip)
     if pod is not None and SHORT_CACHE_KEY in pod.report.entry.metadata:

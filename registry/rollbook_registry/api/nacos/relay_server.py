@@ -112,11 +112,13 @@ class RelayServer:
         claimed = check_client_ip(fields["ip"], f"{CLIENT_HEADER} ip") if fields.get("ip") else ""
         ip = self._pods.verify_address(uid, claimed=claimed, source=unmap_ipv4(request.remote or ""))
         started_at = read_start_time(fields.get("uptime", ""), time.time())
+        runs_spring = fields.get("spring") == "true"
         if not identity.application_pod:
             reported = self._pods.index.find_pod(uid)
-            return RelayedPod(uid, reported.full_name if reported else "", ip, None, self._pods, started_at)
+            name = reported.full_name if reported else ""
+            return RelayedPod(uid, name, ip, None, self._pods, started_at, runs_spring)
         lasting = identity._replace(expires=0.0, runs_dubbo=fields.get("dubbo") == "true")
-        return RelayedPod(uid, identity.name, ip, lasting, self._pods, started_at)
+        return RelayedPod(uid, identity.name, ip, lasting, self._pods, started_at, runs_spring)
 
     def _close_fenced_pods(self, event: PodsEnded) -> None:
         if fenced := {pod.uid for pod in event.pods if pod.fenced}:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook.model.identifiers import is_loopback_host
 from rollbook_common.api.nacos_clients import DENIAL_TTL, ConnectionProblem
+from rollbook_common.nacos.messages import JAVA_USER_AGENT
 from rollbook_registry.api.nacos.denial_remedies import explain_remedy
 from rollbook_registry.auth.audit import clean_text
 from rollbook_registry.auth.core.identity import Role
@@ -33,6 +34,7 @@ class RelayedPod(NamedTuple):
         ip: The pod's address, as far as the registry can verify it.
         identity: The identity of all requests. It is ``None`` if the sidecar has no pod's token, in which
             case the application must authenticate for itself.
+        runs_spring: Whether the pod's annotation names Spring.
     """
 
     uid: str
@@ -41,6 +43,7 @@ class RelayedPod(NamedTuple):
     identity: ClientIdentity | None
     pods: RelayedPods
     started_at: float = 0.0
+    runs_spring: bool = False
 
     @property
     def is_restricted(self) -> bool:
@@ -50,6 +53,9 @@ class RelayedPod(NamedTuple):
     @property
     def addresses(self) -> list[str]:
         return self.pods.index.list_addresses(self.uid) or [self.ip]
+
+    def is_spring_client(self, user_agent: str) -> bool:
+        return self.runs_spring and user_agent.startswith(JAVA_USER_AGENT)
 
     def check_address(self, ip: str) -> None:
         if self.is_restricted and ip not in self.addresses:

@@ -29,6 +29,7 @@ from rollbook_registry.api.nacos.instance_normalization import (
     client_spelled_ip,
     simple_instance_id,
 )
+from rollbook_registry.api.nacos.repeated_entries import repeat_entries
 from rollbook_registry.naming.model.leases import LeaseKind
 from rollbook_registry.naming.model.overrides import instance_ref
 
@@ -102,6 +103,7 @@ class ServiceInfoQuery(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     clusters: str = ""
     healthy_only: bool = False
     is_for_bridge: bool = False  # a bridge would mistake an omitted copy for one that was lost
+    is_for_spring: bool = False  # see `repeated_entries`
 
     def select_instances(self, instances: Iterable[Instance]) -> list[Instance]:
         clusters, healthy_only = service_names.parse_cluster_filter(self.clusters), self.healthy_only
@@ -285,6 +287,8 @@ def _apply_split(
     for part in parts:
         shown.extend([i for i in weights.apply(part) if query.is_for_bridge or not weights.should_omit(i)])
         yield
+    if query.is_for_spring:
+        yield from repeat_entries(shown, settings.balancing.split or (), protected=protected)
 
 
 def _is_protected_in_nacos(instances: list[Instance], threshold: float | None) -> bool:

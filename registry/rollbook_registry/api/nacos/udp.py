@@ -18,6 +18,8 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host
+from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS
+from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_registry.api.http.services.list_cache import LARGE_LIST_INSTANCES
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import NacosSubscription
@@ -44,6 +46,9 @@ MAX_ACK_BYTES: Final = 1024
 """Size limit for an acknowledgment. A typical one is about 60 bytes."""
 
 MAX_CLIENT_NAME_LENGTH: Final = 256
+
+_SPRING_FEED: Final = "#spring"
+"""Appended to a cluster filter, which names a feed, so that Spring callers have their own packets."""
 
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -85,8 +90,9 @@ class NacosUdpCodec:
     def __init__(self, context: NacosContext) -> None:
         self._service_info_cache = context.service_info_cache
 
-    def encode_udp_push(self, service: ServiceKey, clusters: str, token: int) -> bytes | None:
-        lists, query = self._service_info_cache, ServiceInfoQuery(NacosTransport.UDP, clusters)
+    def encode_udp_push(self, service: ServiceKey, feed: str, token: int) -> bytes | None:
+        lists, clusters = self._service_info_cache, feed.removesuffix(_SPRING_FEED)
+        query = ServiceInfoQuery(NacosTransport.UDP, clusters, is_for_spring=clusters != feed)
         if lists.is_large_list(service) and len(lists.select_shown(service, query)[0]) > LARGE_LIST_INSTANCES:
             return None
         data = lists.get_encoded_list(service, query)
@@ -117,11 +123,12 @@ class NacosUdpSubscribers:
         self._metrics = context.metrics
         self._access = context.service_access
         self._revocations = revocations
+        self._groups = context.registry.catalog.groups
 
     def subscribe_http_client(
         self,
         service: ServiceKey,
-        clusters: str,
+        query: ServiceInfoQuery,
         client_ip: str,
         port: int,
         user_agent: str,
@@ -135,10 +142,11 @@ class NacosUdpSubscribers:
             app = identity.name
         details = (user_agent[:MAX_CLIENT_NAME_LENGTH], app[:MAX_CLIENT_NAME_LENGTH])
         can_read = self._make_filter(identity)
+        feed = query.clusters + _SPRING_FEED if query.is_for_spring else query.clusters
         try:
-            service_names.check_cluster_filter(clusters)
+            service_names.check_cluster_filter(query.clusters)
             self._subscriptions.add_udp_subscription(
-                service, client_ip, port, clusters=clusters, client_details=details, can_read=can_read
+                service, client_ip, port, clusters=feed, client_details=details, can_read=can_read
             )
         except Problem as problem:
             # Do not fail the HTTP request, because the client can still poll for changes.
@@ -169,12 +177,22 @@ class NacosUdpSubscribers:
                 has_current_list=waiting_for is None,
                 waiting_for=waiting_for or 0.0,
             )
-            yield ClientSubscription(service=subscription.feed.service, progress=progress)
+            key, feed = subscription.feed.service, subscription.feed.clusters
+            ignores_weights = not feed.endswith(_SPRING_FEED) and self._is_spring_caller(
+                subscription.address, key
+            )
+            support = IGNORES_WEIGHTS if ignores_weights else FULL_SUPPORT
+            yield ClientSubscription(service=key, progress=progress, split_support=support)
+
+    def _is_spring_caller(self, ip: str, key: ServiceKey) -> bool:
+        """Return whether a Spring application has registered a service other than ``key`` at this address."""
+        groups = filter(None, map(self._groups.get, self._groups.groups_at_address(ip)))
+        entries = (each.entry for group in groups for each in group.entries)
+        return any(entry.service_key != key and is_spring_instance(entry.metadata) for entry in entries)
 
     def iter_subscriptions(self) -> Iterator[NacosSubscription]:
         for s in self._subscriptions:
             user_agent, app = s.client_details if isinstance(s.client_details, tuple) else ("", "")
             client_id = f"{format_url_host(s.address)}:{s.port}#true"
-            yield NacosSubscription(
-                s.feed.service, s.feed.clusters, client_id, s.address, s.port, user_agent, app
-            )
+            clusters = s.feed.clusters.removesuffix(_SPRING_FEED)
+            yield NacosSubscription(s.feed.service, clusters, client_id, s.address, s.port, user_agent, app)

@@ -438,7 +438,7 @@ class SessionConnection(SessionTransport):
     def describe_client(self) -> tuple[str, str]:
         return self.session.describe_client(), self.client_ip
 
-    def describe_split_support(self) -> str:
+    def describe_split_support(self, _: ServiceKey) -> str:
         # Older bridges announce nothing, but their role identifies them if clients are authenticated.
         if self.follows_splits is False or self.session.client_identity.role is Role.BRIDGE:
             return NO_SUPPORT

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rollbook.model.identifiers import ServiceKey
+    from rollbook_common.api.split_callers import SplitCaller
     from rollbook_registry.discovery.subscriptions.subscriber_reports import (
         SubscriberProgress,
         SubscriberReport,
@@ -33,6 +34,7 @@ class SubscriberView(NamedTuple):
         rows: Up to `MAX_SUBSCRIBERS` subscribers, starting with any that are out of date.
         current: The number of subscribers that have the current instance list.
         callers: The services that account for the most subscribers.
+        split_callers: Some of the ``split_caller_count`` subscribers that may not follow a traffic split.
         replicas: The total number of replicas.
         silent_replicas: The replicas that did not respond. Their subscribers are not included.
     """
@@ -41,6 +43,8 @@ class SubscriberView(NamedTuple):
     total: int
     current: int
     callers: list[CallerCount]
+    split_callers: list[SplitCaller]
+    split_caller_count: int
     replicas: int
     silent_replicas: list[int]
 
@@ -60,6 +64,8 @@ def combine_reports(reports: Mapping[int, SubscriberReport | None]) -> Subscribe
         total=sum(report.total for report in answered.values()),
         current=sum(report.current for report in answered.values()),
         callers=[CallerCount(service, count) for service, count in callers.most_common(MAX_CALLERS)],
+        split_callers=[each for report in answered.values() for each in report.split_callers][:MAX_CALLERS],
+        split_caller_count=sum(report.split_caller_count or 0 for report in answered.values()),
         replicas=len(reports),
         silent_replicas=sorted(reports.keys() - answered.keys()),
     )

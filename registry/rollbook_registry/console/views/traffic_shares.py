@@ -11,6 +11,7 @@ from rollbook.balance import DEFAULT_STRATEGY, eligible
 from rollbook.balance.weights import compute_local_share, compute_zone_factors
 from rollbook.model.traffic_split import divide_instances, divide_traffic, find_fallback
 from rollbook.phrases import gettext_noop
+from rollbook_common.api.split_callers import SplitCaller, estimate_shares
 from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
@@ -47,6 +48,9 @@ class RequestShares(NamedTuple):
     zone: str
     subsets: list[SubsetShare]
     fallback: int
+
+    def estimate_for(self, caller: SplitCaller) -> dict[str, float]:
+        return estimate_shares(self.subsets, caller.support)
 
 
 def compute_request_shares(

@@ -43,11 +43,12 @@ class CallerCount(NamedTuple):
     subscribers: int
 
 
-class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True):
-    """A service that a client subscribes to, together with the delivery state."""
+class ClientSubscription(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A service that a client subscribes to, and the delivery state. Only UDP sets ``split_support``."""
 
     service: ServiceKey
     progress: SubscriberProgress
+    split_support: str = FULL_SUPPORT
 
 
 class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -114,9 +115,12 @@ class SubscriberReporter:
     def _iterate_split_callers(self, key: ServiceKey) -> Iterator[SplitCaller]:
         topic = self._topics.get(key)
         for subscription in topic.subscriptions if topic else ():
-            if (support := subscription.subscriber.describe_split_support()) != FULL_SUPPORT:
+            if (support := subscription.subscriber.describe_split_support(key)) != FULL_SUPPORT:
                 name, ip = subscription.subscriber.describe_client()
                 yield SplitCaller(name=name, ip=ip, support=support)
+        for udp in self._describe_udp_subscriptions(key, ""):
+            if udp.split_support != FULL_SUPPORT:
+                yield SplitCaller(name=udp.progress.name, ip=udp.progress.ip, support=udp.split_support)
 
     def _iterate_progress(self, key: ServiceKey) -> Iterator[SubscriberProgress]:
         topic = self._topics.get(key)

@@ -107,7 +107,7 @@ class Subscriber:
         """Return the client's display name and IP address."""
         return "", ""
 
-    def describe_split_support(self) -> str:
+    def describe_split_support(self, _: ServiceKey, /) -> str:
         """Return how far the client follows traffic splits, as a value of ``SplitCaller.support``."""
         return FULL_SUPPORT
 

@@ -17,7 +17,7 @@ import xxhash
 
 from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
-from rollbook.model.identifiers import InstanceKey, ServiceKey, fold_service_key
+from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey, ServiceKey, fold_service_key
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.model.metadata_size import metadata_size
@@ -33,6 +33,10 @@ LARGE_SERVICE_INSTANCES: Final = 1000
 """Subscribers receive the full list of a service with more instances through `LargeListQueue`."""
 
 _get_key: Final = attrgetter("key")
+
+
+_MAX_PARENTS: Final = 8
+"""Limits the memory that a name with many dots uses in the index for DNS."""
 
 
 class ServiceTotals:
@@ -233,6 +237,7 @@ class ServiceIndex:
         self._tracks_digests = False
         # This case-insensitive index is used only for DNS. It omits keys that are already case-folded.
         self._spellings: dict[ServiceKey, set[ServiceKey]] = {}
+        self._children: dict[ServiceKey, set[ServiceKey]] = {}
         self._unindexed: list[ServiceKey] | None = None
 
     def index_spellings(self, limit: int) -> bool:
@@ -245,12 +250,20 @@ class ServiceIndex:
 
     def _update_spelling(self, key: ServiceKey) -> None:
         folded = fold_service_key(*key)
-        if key != folded and key in self._services:
-            self._spellings.setdefault(folded, set()).add(key)
-        elif spellings := self._spellings.get(folded):
-            spellings.discard(key)
-            if not spellings:
-                del self._spellings[folded]
+        rows = [(self._children, parent) for parent in _list_parents(folded)]
+        if key != folded:
+            rows.append((self._spellings, folded))
+        for index, name in rows:
+            if key in self._services:
+                index.setdefault(name, set()).add(key)
+            elif keys := index.get(name):
+                keys.discard(key)
+                if not keys:
+                    del index[name]
+
+    def find_children(self, namespace: str, group: str, name: str) -> Collection[ServiceKey]:
+        """Return the services whose DNS names are below this one. Call `index_spellings` first."""
+        return self._children.get(fold_service_key(namespace, group, name), ())
 
     def find_ignoring_case(self, namespace: str, group: str, name: str) -> list[Service]:
         folded = fold_service_key(namespace, group, name)
@@ -315,7 +328,7 @@ class ServiceIndex:
         if service is None:
             return
         self.totals.podless_services -= not service.pod_instances
-        if self._spellings:
+        if self._unindexed is not None:
             self._update_spelling(key)
         namespace = self._namespaces[key.namespace]
         del namespace[key]
@@ -335,3 +348,12 @@ class ServiceIndex:
 
     def __len__(self) -> int:
         return len(self._services)
+
+
+def _list_parents(folded: ServiceKey) -> list[ServiceKey]:
+    """Return the keys that DNS would look up for the names above a service, such as its group."""
+    labels = folded.name.rsplit(".", _MAX_PARENTS)
+    parents = [folded._replace(name=".".join(labels[n:])) for n in range(1, len(labels))]
+    if folded.group != DEFAULT_GROUP:
+        parents.append(fold_service_key(folded.namespace, DEFAULT_GROUP, folded.group))
+    return parents

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 import struct
+from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import dns.exception
@@ -18,7 +19,7 @@ import dns.name
 import dns.rdata
 from dns import flags, rcode, rdataclass, rdatatype
 
-from rollbook.model.traffic_split import divide_traffic
+from rollbook.model.traffic_split import divide_traffic, find_fallback
 from rollbook_sidecar.dns.core import names
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from rollbook.model import Instance
     from rollbook.model.identifiers import ServiceKey
-    from rollbook.model.traffic_split import Subset
+    from rollbook.model.traffic_split import Subset, SubsetShare
 
 TTL: Final = 1
 """Seconds for which any response can be cached. The linger time of a drain must be longer."""
@@ -41,12 +42,16 @@ MAX_CACHED_QUERIES: Final = 4096
 
 _QUESTION_NAME: Final = b"\xc0\x0c"  # a compression pointer
 _QR, _AA, _TC = int(flags.QR), int(flags.AA), int(flags.TC)  # Operations on the enum are slow.
+_TYPES_WITH_TARGETS: Final = frozenset({rdatatype.SRV, rdatatype.NS})
 _COPIED_FLAGS: Final = 0x7800 | int(flags.RD | flags.CD)  # 0x7800 is the opcode.
 
 
 class Record(NamedTuple):
+    """An encoded record. If it is a CNAME record, ``alias`` is its target."""
+
     answer: bytes
     additional: bytes = b""
+    alias: str = ""
 
 
 class Query(NamedTuple):
@@ -55,6 +60,7 @@ class Query(NamedTuple):
     Attributes:
         end: The offset at which the question ends.
         edns: The OPT record of the response, if the query has one.
+        asks_for_server: Whether this is the NS query for the zone, whose answer depends on the local address.
     """
 
     flags: int
@@ -65,24 +71,32 @@ class Query(NamedTuple):
     edns: bytes = b""
     services: tuple[ServiceKey, ...] = ()
     records: tuple[Record, ...] = ()
+    asks_for_server: bool = False
 
 
 class RecordSet:
-    """The records of one service and type, with the share of the traffic that each should receive."""
+    """The records of one service and type. Each response contains one group of them.
 
-    def __init__(self, shares: dict[Record, float], *, is_alias: bool = False) -> None:
-        self._records = list(shares)
-        self._totals = list(itertools.accumulate(shares.values()))
-        self._is_alias = is_alias
+    A group has a share of the responses, and each of its records has a weight.
+    """
 
-    def order(self, rng: random.Random) -> list[Record]:
-        """Choose the first record by weight, because most clients use only that one."""
-        if len(self._records) <= 1:
-            return self._records
-        (first,) = rng.choices(range(len(self._records)), cum_weights=self._totals)
-        if self._is_alias:  # A name can have only one CNAME record.
-            return [self._records[first]]
-        return self._records[first:] + self._records[:first]
+    def __init__(self, groups: Iterable[tuple[float, dict[Record, float]]], *, limit: int = 0) -> None:
+        self._limit = limit or None
+        self._starts: list[tuple[list[Record], int]] = []
+        chances = []
+        for share, weights in groups:
+            records, total = list(weights), sum(weights.values())
+            self._starts += [(records, first) for first in range(len(records) or 1)]
+            chances += [share * weight / total for weight in weights.values()] or [share]
+        self._totals = list(itertools.accumulate(chances))
+
+    def choose(self, rng: random.Random) -> list[Record]:
+        """Choose a group, and choose its first record by weight, because most clients use only that one."""
+        if not self._starts:
+            return []
+        ((records, first),) = rng.choices(self._starts, cum_weights=self._totals)
+        limit = 1 if records and records[0].alias else self._limit  # A name can have only one CNAME record.
+        return (records[first:] + records[:first])[:limit]
 
 
 class Zone:
@@ -131,7 +145,8 @@ class Zone:
 
     def _interpret(self, query: Query, labels: list[str]) -> Query:
         if not labels:
-            return query._replace(records=(Record(self._soa),) if query.type == rdatatype.SOA else ())
+            records = (Record(self._soa),) if query.type == rdatatype.SOA else ()
+            return query._replace(records=records, asks_for_server=query.type == rdatatype.NS)
         if address := names.parse_address_name(labels):
             record = Record(_encode_record(_find_type(address), str(address)))
             return query._replace(records=(record,) if query.type == _find_type(address) else ())
@@ -140,38 +155,44 @@ class Zone:
             code=rcode.NOERROR if names.is_parent(labels) else rcode.NXDOMAIN,
         )
 
-    def encode_records(self, type_: int, eligible: Sequence[Instance], split: Sequence[Subset]) -> RecordSet:
-        addresses = {instance.ip: names.parse_address(instance.ip) for instance in eligible}
-        if type_ != rdatatype.SRV:
-            # An alias cannot coexist with addresses, so host names are used only if there is nothing else.
-            type_ = type_ if any(addresses.values()) else rdatatype.CNAME
-            eligible = [instance for instance in eligible if _find_type(addresses[instance.ip]) == type_]
-        shares: dict[tuple[str, int], float] = {}
-        for subset in divide_traffic(split, eligible):
+    def encode_records(
+        self, type_: int, eligible: Sequence[Instance], split: Sequence[Subset], *, max_addresses: int = 0
+    ) -> RecordSet:
+        """Encode a service's records. Addresses have no weights, so each subset is a group of its own."""
+        subsets = divide_traffic(split, eligible)
+        if type_ == rdatatype.SRV:
+            return RecordSet([(1.0, self._encode_srv_records(subsets))])
+        groups = [_encode_addresses(type_, subset.instances) for subset in subsets]
+        # If a subset has no address of this family, the fallback takes its share.
+        fallback = groups[find_fallback(split, [bool(subset.instances) for subset in subsets])]
+        shares = [(s.share, group or fallback) for s, group in zip(subsets, groups, strict=True) if s.share]
+        return RecordSet(shares, limit=max_addresses)
+
+    def _encode_srv_records(self, subsets: Iterable[SubsetShare]) -> dict[Record, float]:
+        shares: dict[tuple[str, int], float] = defaultdict(float)
+        for subset in subsets:
             total = sum(instance.weight for instance in subset.instances)
             for instance in subset.instances if subset.share else ():
-                target = instance.ip, instance.port if type_ == rdatatype.SRV else 0
-                shares[target] = shares.get(target, 0) + subset.share * (instance.weight / total)
+                shares[instance.ip, instance.port] += subset.share * (instance.weight / total)
         records, largest = {}, max(shares.values(), default=1)
         for (host, port), share in shares.items():
-            address, absolute = addresses[host], f"{host.removesuffix('.')}."
-            if type_ == rdatatype.SRV:
-                # HAProxy divides weights by 256, so use their whole range.
-                record = self._encode_srv(
-                    address or absolute, port, max(1, round(MAX_SRV_WEIGHT * share / largest))
-                )
-            else:
-                record = Record(_encode_record(type_, str(address or absolute)))
-            records[record] = share
-        return RecordSet(records, is_alias=type_ == rdatatype.CNAME)
+            # HAProxy divides weights by 256, so use their whole range.
+            weight = max(1, round(MAX_SRV_WEIGHT * share / largest))
+            records[self._encode_with_target(rdatatype.SRV, f"0 {weight} {port} ", host)] = share
+        return records
 
-    def _encode_srv(self, target: names.Address | str, port: int, weight: int) -> Record:
-        if isinstance(target, str):
-            return Record(_encode_record(rdatatype.SRV, f"0 {weight} {port} {target}"))
-        name = dns.name.from_text(names.format_address_name(target), self._domain)
+    def encode_server_record(self, local_ip: str) -> Record:
+        """Return an NS record that names the address at which the query arrived."""
+        return self._encode_with_target(rdatatype.NS, "", local_ip)
+
+    def _encode_with_target(self, type_: int, fields: str, host: str) -> Record:
+        address = names.parse_address(host)
+        if address is None:
+            return Record(_encode_record(type_, f"{fields}{_make_absolute(host)}"))
+        name = dns.name.from_text(names.format_address_name(address), self._domain)
         return Record(
-            _encode_record(rdatatype.SRV, f"0 {weight} {port} {name}"),
-            _encode_record(_find_type(target), str(target), name.to_digestable()),
+            _encode_record(type_, f"{fields}{name}"),
+            _encode_record(_find_type(address), str(address), name.to_digestable()),
         )
 
     def encode_response(
@@ -181,7 +202,7 @@ class Zone:
         answers, room = _fill([record.answer for record in records], room)
         # Additional records are optional, so omitting some of them does not count as truncation.
         additional: list[bytes] = []
-        if query.type == rdatatype.SRV:
+        if query.type in _TYPES_WITH_TARGETS:
             additional, _ = _fill({r.additional: None for r in records[: len(answers)] if r.additional}, room)
         is_negative = not records and query.flags & _AA and code != rcode.SERVFAIL
         authority, _ = _fill([self._soa] if is_negative else [], room)
@@ -197,6 +218,29 @@ class Zone:
         return b"".join(
             [header, data[HEADER_BYTES : query.end], *answers, *authority, *additional, query.edns]
         )
+
+
+def _encode_addresses(type_: int, instances: Sequence[Instance]) -> dict[Record, float]:
+    addresses = [names.parse_address(instance.ip) for instance in instances]
+    # An alias cannot coexist with addresses, so host names are used only if there is nothing else.
+    wanted = type_ if any(addresses) else rdatatype.CNAME
+    weights: dict[Record, float] = defaultdict(float)
+    for instance, address in zip(instances, addresses, strict=True):
+        if _find_type(address) == wanted:
+            data = _encode_record(wanted, str(address or _make_absolute(instance.ip)))
+            weights[Record(data, alias="" if address else instance.ip)] += instance.weight
+    return weights
+
+
+def encode_alias_addresses(type_: int, alias: str, ips: Iterable[str]) -> list[Record]:
+    """Return the records that follow a CNAME record in the answer."""
+    name = dns.name.from_text(alias).to_digestable()
+    addresses = dict.fromkeys(map(names.parse_address, ips))
+    return [Record(_encode_record(type_, str(a), name)) for a in addresses if _find_type(a) == type_]
+
+
+def _make_absolute(host: str) -> str:
+    return f"{host.removesuffix('.')}."
 
 
 def _fill(records: Iterable[bytes], room: int) -> tuple[list[bytes], int]:

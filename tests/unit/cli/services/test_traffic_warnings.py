@@ -8,8 +8,10 @@ import json
 import msgspec
 import pytest
 from tests.support.console.html_client import visitor
+from tests.support.nacos.grpc_client import connected
+from tests.support.network.ports import free_port
 from tests.support.registry.replicas import replicas
-from tests.support.registry.servers import until
+from tests.support.registry.servers import starter, until
 
 from rollbook import protocol
 from rollbook.errors import Problem
@@ -63,13 +65,38 @@ async def test_split_names_only_the_callers_that_may_not_follow_it(rollbook, reg
     await operator.subscribe("orders")
     result = await rollbook("split", "orders", "-o", "json")
     assert json.loads(result.stdout)[0]["percent"] == 0
-    assert result.stderr.splitlines() == [
-        "Warning: 3 connected callers may not follow the split:",
+    heading, *lines = result.stderr.splitlines()
+    assert heading == "Warning: 3 connected callers may not follow the split:"
+    texts, shares = zip(*(line.split(" Expect it to send ") for line in lines), strict=True)
+    assert texts == (
         "  127.0.0.1 ignores splits. If it is a bridge, the clients of its Nacos server also ignore them.",
         "  127.0.0.1 is the operator. Kubernetes Services skip subsets at 0% but ignore other percentages.",
-        "  127.0.0.1 has not announced support for splits, so it may be too old to follow them",
-    ]
+        "  127.0.0.1 has not announced support for splits, so it may be too old to follow them.",
+    )
+    assert shares == ("33.3% to version=v2.", "0% to version=v2.", "33.3% to version=v2.")
     assert (await rollbook("split", "orders", "--clear")).stderr == ""
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "udp"])
+async def test_a_spring_caller_without_the_annotation_is_named_with_its_share(cli, tmp_path, protocol):
+    spring = {"preserved.register.source": "SPRING_CLOUD"}
+    async with starter(tmp_path) as start:
+        registry = await start(nacos_grpc=True, grpc_port=0)
+        rollbook = await prepare(cli, registry)
+        async with connected(registry.server.grpc_port) as caller:
+            if protocol == "grpc":
+                await caller.subscribe()
+            else:
+                path = f"/nacos/v1/ns/instance/list?serviceName=orders&udpPort={free_port()}"
+                await registry.request("GET", path, headers={"User-Agent": "Nacos-Java-Client:v1.4.2"})
+            assert (await rollbook("split", "orders", "version=v2", "5%")).stderr == ""
+            await caller.register(80, ip="127.0.0.1", service="gateway", metadata=spring)
+            warning = (await rollbook("split", "orders")).stderr
+            assert "127.0.0.1 is a Spring application" in warning
+            assert "Expect it to send 33.3% to version=v2." in warning
+            listed = (await registry.text(PAGE)).partition('id="split-callers"')[2].partition("</ul>")[0]
+            assert "127.0.0.1" in listed
+            assert "<code>version=v2</code> 33" in listed
 
 
 async def test_split_counts_the_callers_that_it_does_not_list(rollbook, registry, monkeypatch):

@@ -50,7 +50,8 @@ def test_pod_gets_one_container_without_the_settings_that_have_their_default_val
     assert [container["name"] for container in pod["spec"]["initContainers"]] == ["rollbook-sidecar"]
     assert pod["metadata"]["labels"]["rollbook.io/nacos-pod"] == "true"
     assert {name.removeprefix("ROLLBOOK_") for name in env_of(pod)} == {
-        *("OWNER", "IP", "DRAIN_SECRET", "REGISTRY", "TOKEN_FILE", "CACHE_DIR", "NACOS_CLIENT", "NACOS_PORT")
+        *("OWNER", "IP", "DRAIN_SECRET", "REGISTRY", "TOKEN_FILE", "CACHE_DIR", "NACOS_CLIENT", "NACOS_PORT"),
+        "NACOS_SPRING",
     }
 
 

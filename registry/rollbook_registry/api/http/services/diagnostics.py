@@ -253,8 +253,9 @@ class DiagnosticsApi:
     async def list_split_callers(self, request: ApiRequest, values: ParameterValues) -> web.Response:
         """List the subscribers of a service that are not known to follow traffic splits.
 
-        Nacos clients are not listed, because they receive a split as weights. Clients that poll over HTTP are
-        not subscribers. Only authenticated clients receive the names of the subscribers.
+        Nacos clients receive a split as weights, so they are listed only if they have registered a Spring
+        application that lacks the annotation `rollbook.io/nacos-client: spring`. Clients that poll over HTTP
+        are not subscribers. Only authenticated clients receive the names of the subscribers.
         """
         key, subscriptions = parameters.build_service_key(values), self._registry.subscriptions
         with_names = await request.can_see_authors()

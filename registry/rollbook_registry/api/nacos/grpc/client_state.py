@@ -22,13 +22,14 @@ import structlog
 from rollbook import protocol
 from rollbook.errors import Problem, over_limit
 from rollbook.model.identifiers import LeaseId, ServiceKey
-from rollbook_common.api.split_callers import FULL_SUPPORT, NO_SUPPORT
+from rollbook_common.api.split_callers import FULL_SUPPORT, IGNORES_WEIGHTS, NO_SUPPORT
 from rollbook_common.nacos.messages import (
     BRIDGE_USER_AGENT,
     JAVA_USER_AGENT,
     NotifySubscriber,
     encode_message,
 )
+from rollbook_common.nacos.split_weights import is_spring_instance
 from rollbook_common.program.pacing import run_paced
 from rollbook_common.program.wording import format_count
 from rollbook_registry.api.nacos.context import NacosSubscription
@@ -110,6 +111,10 @@ class GrpcPeer(NamedTuple):
     def is_java(self) -> bool:
         return self.user_agent.startswith(JAVA_USER_AGENT)
 
+    def make_query(self, clusters: str, *, healthy_only: bool = False) -> ServiceInfoQuery:
+        is_spring = self.pod is not None and self.pod.is_spring_client(self.user_agent)
+        return ServiceInfoQuery(NacosTransport.GRPC, clusters, healthy_only, self.is_bridge, is_spring)
+
 
 class PushId(NamedTuple):
     """The ``requestId`` of a push. The client echoes it, so it identifies the list being acknowledged."""
@@ -133,12 +138,11 @@ class PushId(NamedTuple):
 class GrpcPushEncoder:
     """Encodes pushes for subscribers that share a cluster filter. Every push contains the full list."""
 
-    def __init__(
-        self, service_info_cache: ServiceInfoCache, clusters: str, *, is_for_bridge: bool = False
-    ) -> None:
-        self.subprotocol = f"nacos.{'bridge' if is_for_bridge else 'grpc'}/{clusters}"
+    def __init__(self, service_info_cache: ServiceInfoCache, query: ServiceInfoQuery) -> None:
+        kind = "bridge" if query.is_for_bridge else "spring" if query.is_for_spring else "grpc"
+        self.subprotocol = f"nacos.{kind}/{query.clusters}"
         self._service_info_cache = service_info_cache
-        self._query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=is_for_bridge)
+        self._query = query
 
     @property
     def encode_frame(self) -> Callable[[protocol.RegistryFrame], bytes]:
@@ -196,9 +200,15 @@ class GrpcSubscriber(Subscriber):
         peer = self._connection.peer
         return peer.app or peer.user_agent, peer.ip
 
-    def describe_split_support(self) -> str:
-        # Nacos clients receive a split as weights, but a bridge restores the registered weights.
-        return NO_SUPPORT if self._connection.peer.is_bridge else FULL_SUPPORT
+    def describe_split_support(self, key: ServiceKey) -> str:
+        peer, published = self._connection.peer, self._connection.published_entries
+        if peer.is_bridge:
+            return NO_SUPPORT  # A bridge restores the registered weights.
+        # Some Spring versions subscribe to their own service, which does not make them callers.
+        if peer.make_query("").is_for_spring or key in published:
+            return FULL_SUPPORT
+        is_spring = any(is_spring_instance(entries[0].metadata) for entries in published.values())
+        return IGNORES_WEIGHTS if is_spring else FULL_SUPPORT
 
     def list_registered_services(self) -> Iterable[ServiceKey]:
         return self._connection.published_entries
@@ -548,9 +558,7 @@ class NacosConnection:
                     f"cannot subscribe to {key}: a connection can have at most {MAX_CLUSTER_FILTERS} "
                     "cluster filters",
                 )
-            encoding = GrpcPushEncoder(
-                self._context.service_info_cache, clusters, is_for_bridge=self.peer.is_bridge
-            )
+            encoding = GrpcPushEncoder(self._context.service_info_cache, self.peer.make_query(clusters))
             subscriber = GrpcSubscriber(self, encoding, clusters, max_subscriptions=limit)
             self._subscribers[clusters] = subscriber
         subscriber.can_read = can_read

@@ -19,7 +19,6 @@ from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.context import page_slice
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
-from rollbook_registry.api.nacos.service_info import NacosTransport, ServiceInfoQuery
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.config_access import READ, WRITE
 
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.context import NacosContext
     from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
     from rollbook_registry.api.nacos.relayed_pods import RelayedPod
+    from rollbook_registry.api.nacos.service_info import ServiceInfoQuery
     from rollbook_registry.auth.core.identity import ClientIdentity
 
     RequestHandler = Callable[..., Awaitable[messages.NacosResponse]]
@@ -155,9 +155,7 @@ class NamingRequestHandlers:
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ServiceQueryRequest
     ) -> messages.NacosResponse:
         healthy_only = bool(request.healthy_only or request.health_only)
-        query = ServiceInfoQuery(
-            NacosTransport.GRPC, request.cluster or "", healthy_only, connection.peer.is_bridge
-        )
+        query = connection.peer.make_query(request.cluster or "", healthy_only=healthy_only)
         key = _read_service(request)
         self._access.check_access(identity, key, READ)
         return messages.QueryServiceResponse(service_info=await self._encode_list(connection, key, query))
@@ -195,7 +193,7 @@ class NamingRequestHandlers:
         if not request.subscribe:
             connection.unsubscribe_from_service(key, clusters)
         self._access.check_access(identity, key, READ)  # Both responses contain the list.
-        query = ServiceInfoQuery(NacosTransport.GRPC, clusters, is_for_bridge=connection.peer.is_bridge)
+        query = connection.peer.make_query(clusters)
         data = await self._encode_list(connection, key, query)
         # Subscribe after encoding. Otherwise, a push could overtake the response, and the client would
         # replace the pushed list with the older one.

@@ -49,7 +49,9 @@ def make_call_table(
     )
     update = NacosCall(instances.update_instance, changes_instance=True)
     patch = NacosCall(instances.patch_instance, changes_instance=True)
-    list_instances = NacosCall(instances.stream_instance_list, instances.prepare_instance_list)
+    list_instances = NacosCall(
+        instances.stream_instance_list, instances.prepare_instance_list, depends_on_pod=True
+    )
     table: dict[str, NacosCall | Handler] = {
         # Instances
         "POST /v1/ns/instance": register,

@@ -54,6 +54,7 @@ class NacosCall:
             The last argument is from `name_http_client`. Returns ``None`` to fall back to the regular
             handler.
         handle_form: A fast-path variant of ``handler`` for requests without Nacos-specific headers.
+        depends_on_pod: Whether the response depends on a relayed pod, which only ``handler`` knows.
         is_public: Whether the endpoint is available without logging in. Such an endpoint must reveal
             nothing that users have stored.
         admin_only: Whether the endpoint is restricted to administrators when login is required.
@@ -72,6 +73,7 @@ class NacosCall:
     prepare_entry: Callable[[Entry], PreparedCall] | None = None
     handle_entry: Callable[[Entry, V1Codec, str], FastPathReply] | None = None
     handle_form: FormHandler | None = None
+    depends_on_pod: bool = False
     is_public: bool = False
     admin_only: bool = False
     changes_instance: bool = False

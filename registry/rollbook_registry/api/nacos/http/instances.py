@@ -304,9 +304,11 @@ class InstanceHandlers:
 
     # --- lists -----------------------------------------------------------------------------------------
 
-    def prepare_instance_list(self, parameters: Parameters, codec: V1Codec) -> PreparedCall:
+    def prepare_instance_list(
+        self, parameters: Parameters, codec: V1Codec, *, is_for_spring: bool = False
+    ) -> PreparedCall:
         """Prepare an instance lookup. A request that includes a UDP port also subscribes to changes."""
-        key, query = _read_list_query(parameters, codec)
+        key, query = _read_list_query(parameters, codec, is_for_spring=is_for_spring)
         port, app = (
             parameters.get_integer("udpPort" if codec is V1 else "port", 0),
             parameters.get_text("app"),
@@ -317,7 +319,7 @@ class InstanceHandlers:
         def answer(client_ip: str, user_agent: str, identity: ClientIdentity) -> HttpReply | None:
             if port > 0:
                 subscribers.subscribe_http_client(
-                    key, query.clusters, client_ip, port, user_agent, app, identity=identity
+                    key, query, client_ip, port, user_agent, app, identity=identity
                 )
             data = find(key, query)
             return None if data is None else wrap_json(data)
@@ -325,8 +327,12 @@ class InstanceHandlers:
         return answer
 
     async def stream_instance_list(self, request: RequestContext) -> Any:
-        """Send a list that is too large for the handler from :meth:`prepare_instance_list`."""
-        key, query = _read_list_query(request.parameters, request.codec)
+        """Send a list, even if it is too large for the fast path."""
+        is_spring = request.pod is not None and request.pod.is_spring_client(request.user_agent)
+        answer = self.prepare_instance_list(request.parameters, request.codec, is_for_spring=is_spring)
+        if (reply := answer(request.client_ip, request.user_agent, request.identity)) is not None:
+            return reply
+        key, query = _read_list_query(request.parameters, request.codec, is_for_spring=is_spring)
         data = await self._service_info_cache.load_large_list(key, query)
         if data is not None:
             return request.codec.wrap_json(data)
@@ -640,11 +646,14 @@ def _parse_json_parameter(name: str, text: str, type_: type[T]) -> T:
         ) from None
 
 
-def _read_list_query(parameters: Parameters, codec: V1Codec) -> tuple[ServiceKey, ServiceInfoQuery]:
+def _read_list_query(
+    parameters: Parameters, codec: V1Codec, *, is_for_spring: bool
+) -> tuple[ServiceKey, ServiceInfoQuery]:
     if codec is not V1:
         parameters.require_typed("serviceName")
     return parameters.get_target_service(), ServiceInfoQuery(
         NacosTransport.HTTP,
         parameters.get_text("clusters" if codec is V1 else "clusterName"),
         healthy_only=parameters.get_boolean("healthyOnly", default=False),
+        is_for_spring=is_for_spring,
     )

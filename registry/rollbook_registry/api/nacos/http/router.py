@@ -204,7 +204,7 @@ class NacosHttpApi:
             else:
                 self._authorize(call, method, context.parameters, identity)
             result: object = None
-            if call.prepare is not None:
+            if call.prepare is not None and not call.depends_on_pod:
                 result = call.prepare(context.parameters, codec)(client_ip, context.user_agent, identity)
             if result is None and call.handler is not None:
                 result = call.handler(context)

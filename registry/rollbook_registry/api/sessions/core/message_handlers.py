@@ -9,6 +9,7 @@ the session's later messages wait in a backlog, so the client sees its messages 
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
@@ -379,7 +380,7 @@ class RegistrySession:
     def _handle_find(self, frame: protocol.Find) -> Steps[None]:
         _check_item_count(frame.services, "services", protocol.MAX_FOUND_SERVICES)
         is_complete = self._registry.subscriptions.initial_sync_complete
-        services, found = self._registry.catalog.services, []
+        services, found, parents = self._registry.catalog.services, [], []
         while services.index_spellings(1000):
             yield
         for name in frame.services:
@@ -388,7 +389,13 @@ class RegistrySession:
                 in_use = [service.key for service in readable if service.instances]
                 found += sorted(in_use)[-2:] or [readable[0].key]
                 yield
-        self._transport.send_response(protocol.Done(id=frame.id, services=tuple(found), complete=is_complete))
+            elif children := services.find_children(*name):
+                # Check only a sample, because a group can be large, and the client may read none of it.
+                if any(map(self._transport.can_read, itertools.islice(children, 1000))):
+                    parents.append(name)
+                yield
+        done = protocol.Done(id=frame.id, services=tuple(found), parents=tuple(parents), complete=is_complete)
+        self._transport.send_response(done)
 
     def _handle_pod_status(self, frame: protocol.PodStatus) -> None:
         self._require_operator("report the health of pods")
