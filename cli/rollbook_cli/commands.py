@@ -27,6 +27,7 @@ from rollbook_cli.configs.import_export import export_configs, import_configs
 from rollbook_cli.configs.proposals import proposal_commands, propose_config
 from rollbook_cli.configs.put import put_config
 from rollbook_cli.configs.rollout import roll_out_config
+from rollbook_cli.configs.search import search_configs
 from rollbook_cli.configs.watch import watch_config
 from rollbook_cli.dev.command import run_dev
 from rollbook_cli.diagnose.diff_and_drift import compare_with_kubernetes, list_drift
@@ -61,6 +62,7 @@ from rollbook_cli.subcommand_base import GroupWithGlobalOptions, RootGroup
     commands=[
         get_config,
         list_configs,
+        search_configs,
         describe_configs,
         gray_commands,
         put_config,

@@ -21,6 +21,7 @@ from rollbook_cli.completion import complete_context_name
 from rollbook_cli.connection.api_client import ApiClient, RefusedError, open_http, parse_at_option
 from rollbook_cli.connection.context_file import SavedContext, edit_contexts, get_contexts_path, read_contexts
 from rollbook_cli.connection.namespace_titles import (
+    ID_PREFIX,
     TITLE_PREFIX,
     describe_namespace,
     resolve_namespace,
@@ -102,7 +103,7 @@ def log_in(
         token=token,
         token_file=str(Path(token_file).absolute()) if token_file else "",
     )
-    if not saved.namespace.startswith(TITLE_PREFIX):
+    if not saved.namespace.startswith((ID_PREFIX, TITLE_PREFIX)):
         _check_namespace_option(saved.namespace or DEFAULT_NAMESPACE)
     asyncio.run(_authenticate(saved, password_file))
     with edit_contexts() as contexts:

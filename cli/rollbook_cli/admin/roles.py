@@ -18,6 +18,7 @@ from rollbook.model.identifiers import make_service_key
 from rollbook.patterns import matches_wildcards
 from rollbook_cli.connection.api_client import RefusedError
 from rollbook_cli.connection.conditional_writes import require_unchanged, retry_if_changed
+from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.output import exit_codes
 from rollbook_cli.output.formats import output_option, print_result
 from rollbook_cli.subcommand_base import GroupWithGlobalOptions, api_command, handle_interrupts
@@ -112,6 +113,10 @@ class Role(msgspec.Struct, kw_only=True):
                 *(["all clients"] if self.anonymous else []),
             ]
         )
+
+    @property
+    def namespaces(self) -> set[str]:
+        return {grant.namespace for grant in self.grants} | {g.namespace for g in self.service_grants or ()}
 
     def list_entries(self) -> dict[str, tuple[str, Any]]:
         """Return the field and value of each member and grant, keyed by its description."""
@@ -256,6 +261,7 @@ async def set_role(api: ApiClient, role: str, *, yes: bool, **options: Any) -> N
     replaces the default access of pods instead of adding to it.
     """
     wanted = _parse_entries(api, options)
+    await reject_titles(api, wanted.namespaces)
     stored = await retry_if_changed(f"role {role}", lambda: _replace_role(api, role, wanted, yes=yes))
     may = ", ".join(
         f"{access} {'configurations and ' if configs else ''}services {services}"
@@ -326,6 +332,7 @@ async def add_to_role(api: ApiClient, role: str, **options: Any) -> None:
     CONFIGS and SERVICES, see `rollbook roles set --help`.
     """
     named = _parse_entries(api, options)
+    await reject_titles(api, named.namespaces)
     added = await _change_entries(api, role, named, is_addition=True)
     for entry in named.list_entries():
         click.echo(f"Added {entry} to role {role}" if entry in added else f"Role {role} already has {entry}")

@@ -11,17 +11,22 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from rollbook.model.configs import guess_config_type
 from rollbook.net.http_client import config_url_path
+from rollbook.parsers.findings import ContentError
 from rollbook_cli.configs.content import data_id_argument, fetch_formal_text, read_text_argument
+from rollbook_cli.connection.namespace_titles import resolve_namespace
 from rollbook_cli.output import exit_codes
 from rollbook_cli.subcommand_base import api_command
-from rollbook_common.configs.text_diff import make_unified_diff
+from rollbook_common.configs.keys import KEYED_TYPES, list_settings
+from rollbook_common.configs.text_diff import make_unified_diff, unify_line_ends
 from rollbook_common.program.terminal_output import style
 
 if TYPE_CHECKING:
     from rollbook_cli.connection.api_client import ApiClient
 
 _COLORS: Final = {"-": "red", "+": "green", "@": "cyan"}
+_NO_OTHER_CHANGES: Final = "There are no other changes.\n"
 
 
 def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) -> str:
@@ -30,12 +35,28 @@ def format_text_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) ->
 
 
 def format_diff(diff: str) -> str:
-    """Add color if standard output is a terminal."""
+    """Mention a change of line endings. On a terminal, add color and show only the other changes."""
+    readable = _ignore_line_ends(diff)
     if not sys.stdout.isatty():
         return diff
+    diff = readable or _NO_OTHER_CHANGES * bool(diff)
     formatted = io.StringIO()
     formatted.writelines(_format_line(line.removesuffix("\n")) for line in io.StringIO(diff))
     return formatted.getvalue()
+
+
+def _ignore_line_ends(diff: str) -> str:
+    """Compare again if all line endings differ, in which case the diff contains both sides in full."""
+    lines = io.BytesIO(diff.encode().replace(b"\n\\ No newline at end of file\n", b"\n")).readlines()
+    if not diff or not lines[2].startswith(b"@@ -1,") or diff.count("\n@@") > 1:
+        return diff
+    sides = (b"".join(line[1:] for line in lines[3:] if line[0] in signs) for signs in (b" -", b" +"))
+    old, new, ends = unify_line_ends(*sides)
+    if not ends:
+        return diff
+    click.echo(f"Note: the line endings change from {ends[0]} to {ends[1]}.", err=True)
+    old_name, new_name = (line[4:-1].decode() for line in lines[:2])
+    return make_unified_diff(old, new, old_name=old_name, new_name=new_name).decode()
 
 
 def print_diff(diff: str) -> None:
@@ -74,7 +95,8 @@ async def diff_config(
     """Compare versions of a configuration.
 
     Compares the current content with FILE ('-' for standard input), with another version, or with the same
-    configuration in another namespace. By default, shows the most recent change.
+    configuration in another namespace. By default, shows the most recent change. A comparison of two
+    namespaces also lists the keys that only one of them has, on standard error.
 
     Exits with 0 if there are no differences, 1 if there are differences, and 2 on an error.
 
@@ -88,14 +110,34 @@ async def diff_config(
             present = await fetch_formal_text(api, data_id)
             diff = format_text_diff(present.text, text, old_name=data_id, new_name=file)
         else:
+            from_namespace = await resolve_namespace(api, from_namespace)
             query = {"from": from_, "to": to, "from_namespace": from_namespace}
             answer = await api.fetch_text(
                 f"{config_url_path(data_id)}/diff", {name: value for name, value in query.items() if value}
             )
             diff = format_diff(answer.body.decode())
+            if diff and from_namespace and not (from_ or to):
+                await _report_missing_keys(api, data_id, (from_namespace, api.scope["namespace"]))
     except click.ClickException as error:
         error.show()
         raise click.exceptions.Exit(exit_codes.COMPARISON_FAILED) from None
     print_diff(diff)
     if diff:
         raise click.exceptions.Exit(exit_codes.DIFFERENCES_FOUND)
+
+
+async def _report_missing_keys(api: ApiClient, data_id: str, namespaces: tuple[str, str]) -> None:
+    settings = []
+    for namespace in namespaces:
+        present = await fetch_formal_text(api, data_id, namespace=namespace)
+        config_type = present.type if present.type in KEYED_TYPES else guess_config_type(data_id)
+        if config_type not in KEYED_TYPES or present.encrypted_data_key:
+            return
+        try:
+            settings.append(list_settings(present.text, config_type))
+        except ContentError as error:
+            click.echo(f"Warning: cannot compare the keys in {namespace}: {error}", err=True)
+            return
+    for namespace, own, other in zip(namespaces, settings, reversed(settings), strict=True):
+        for relaxed in sorted(own.keys() - other.keys()):
+            click.echo(f"Key only in {namespace}: {own[relaxed][0]}", err=True)

@@ -22,7 +22,7 @@ from urllib.parse import quote
 import click
 
 from rollbook.errors import Problem
-from rollbook.model.configs import ConfigKey, compute_md5
+from rollbook.model.configs import DEFAULT_CONFIG_TYPE, ConfigKey, compute_md5, guess_config_type
 from rollbook_cli.configs.content import (
     change_after_question,
     check_text,
@@ -38,7 +38,7 @@ from rollbook_cli.connection.api_client import RefusedError, is_unknown_paramete
 from rollbook_cli.connection.conditional_writes import require_unchanged
 from rollbook_cli.connection.namespace_titles import describe_namespace, format_namespace
 from rollbook_cli.output.formats import no_headers_option
-from rollbook_cli.subcommand_base import api_command
+from rollbook_cli.subcommand_base import api_command, is_option_given
 from rollbook_common.api.responses import Namespaces
 from rollbook_common.configs.archive import (
     DETAIL_FIELDS,
@@ -46,7 +46,8 @@ from rollbook_common.configs.archive import (
     ArchiveWriter,
     ConfigArchive,
 )
-from rollbook_common.configs.archive_files import ArchiveLimits
+from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile
+from rollbook_common.configs.archive_layout import move_into_group
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.durable_files import AtomicFile
 from rollbook_common.program.extras import format_install_hint
@@ -56,7 +57,7 @@ from rollbook_common.program.wording import format_count
 from rollbook_common.settings.declarations import option_type
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from rollbook.model.config_responses import ConfigInfo
     from rollbook_cli.configs.sql.dump import SqlDump
@@ -176,11 +177,11 @@ async def import_configs(
     verbose: bool,
     note: str | None,
 ) -> None:
-    """Import configurations from a directory, zip file, or SQL file.
+    """Import configurations from a directory or file.
 
-    SOURCE is a directory, or a zip file exported by `rollbook config export` or by Nacos. Files must be named
-    GROUP/DATAID. Files at the top level of a directory, and the files of a zip file without folders, are
-    imported into the group given by --group.
+    SOURCE is a directory, a zip file exported by `rollbook config export` or by Nacos, or one file such as
+    app.yaml. Files in folders are read as GROUP/DATAID, and other files are imported into --group. If all
+    files are in folders that are not named like groups, such as orders/orders.yaml, --group applies to them.
 
     SOURCE can also be a MySQL script or dump of a Nacos database, optionally compressed with gzip. Its
     default namespace is imported into --namespace, and its other namespaces keep their IDs.
@@ -192,7 +193,7 @@ async def import_configs(
     the stored type, but a type inferred from the file's extension does not.
 
     A file that is corrupt or larger than 1 MiB aborts the import, unless you pass --skip-unreadable. Files
-    such as .DS_Store and .git are ignored.
+    such as README.md, .DS_Store and .git are ignored.
     """
     with contextlib.ExitStack() as stack:
         with _report_file_errors(source):
@@ -200,6 +201,9 @@ async def import_configs(
             readable = _examine_files(archive, skip_unreadable=skip_unreadable)
         if not archive.configs and not archive.losses:
             _warn(f"{source} contains no configurations")
+        other_groups = {config.group for config in archive.configs} - {api.scope["group"]}
+        if other_groups and is_option_given("group"):
+            _warn(f"--group does not apply to the groups in {source}: {', '.join(sorted(other_groups))}")
         for warning in sorted(archive.notes):
             _warn(warning)
         for name, reason in archive.losses:
@@ -220,8 +224,14 @@ async def import_configs(
 
 def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitStack) -> _Source:
     group = scope["group"]
+
+    def open_files(files: Iterable[SourceFile]) -> ConfigArchive:
+        if is_option_given("group"):
+            files = move_into_group(list(files), group)
+        return ConfigArchive(files, group=group, has_loose_files=source.is_dir())
+
     if source.is_dir():
-        return ConfigArchive(iter_directory_files(source), group=group, has_loose_files=True)
+        return open_files(iter_directory_files(source))
     file: BinaryIO = stack.enter_context(source.open("rb"))
     if not file.seekable():
         # The directory of a zip file is at its end, so a pipe has to be copied first.
@@ -229,14 +239,25 @@ def _open_archive(source: Path, scope: dict[str, str], stack: contextlib.ExitSta
         shutil.copyfileobj(pipe, file)
     file.seek(0)
     if file.read(2) == b"PK" or source.suffix.lower() == ".zip" or zipfile.is_zipfile(file):
-        return ConfigArchive(iter_zip_files(file, ArchiveLimits()), group=group)
+        return open_files(iter_zip_files(file, ArchiveLimits()))
+    if guess_config_type(source.name) != DEFAULT_CONFIG_TYPE:
+        return open_files([SourceFile(source.name, source.stat().st_size, source.read_bytes)])
     if importlib.util.find_spec("sqlglot") is None:
         raise click.ClickException(
             f"{source} is not a zip file, and SQL files require sqlglot.\n{format_install_hint('sql')}"
         )
     from rollbook_cli.configs.sql.dump import SqlDump  # noqa: PLC0415  # optional dependency
 
-    return SqlDump(file, scope["namespace"])
+    try:
+        return SqlDump(file, scope["namespace"])
+    except Problem as problem:
+        if ".sql" in source.name.lower() or problem.field == "namespace":
+            raise
+        raise click.ClickException(
+            f"{source} is not a zip file or a readable SQL script. To publish it as one configuration, use "
+            "`rollbook config put`. If it is another kind of archive, unpack it and import the directory.\n"
+            f"Reading it as SQL failed: {problem.detail}"
+        ) from None
 
 
 async def _plan_namespaces(api: ApiClient, dump: SqlDump) -> dict[str, Callable[[], Awaitable[object]]]:

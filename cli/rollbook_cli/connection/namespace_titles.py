@@ -2,7 +2,8 @@
 
 Nacos generates UUIDs as namespace IDs, so people know those namespaces only by their titles. Even so, a
 ``--namespace`` that is a valid ID is never treated as a title. Namespaces exist implicitly, so adding a title
-would otherwise redirect the writes of a script that uses the same word as an ID.
+would otherwise redirect the writes of a script that uses the same word as an ID. If no namespace has
+that ID yet, the command stops and names the namespace with that title.
 """
 
 from __future__ import annotations
@@ -16,15 +17,17 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE, NAMESPACE_REGEX
+from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.responses import Namespaces
 from rollbook_common.program.tables import make_visible
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from rollbook_cli.connection.api_client import ApiClient
 
 TITLE_PREFIX: Final = "title:"
+ID_PREFIX: Final = "id:"
 TITLE_COLUMN: Final = "NAMESPACE TITLE"
 MAX_SUGGESTIONS: Final = 3
 
@@ -48,7 +51,10 @@ async def fetch_titles(api: ApiClient) -> dict[str, str]:
 
 async def resolve_namespace(api: ApiClient, name: str) -> str:
     """Return the ID for a title. Any other name is returned unchanged, for the caller to validate."""
+    if name.startswith(ID_PREFIX):
+        return name.removeprefix(ID_PREFIX)
     if not name or re.fullmatch(NAMESPACE_REGEX, name):
+        await reject_titles(api, [name], accepts_prefix=True)
         return name
     title = name.removeprefix(TITLE_PREFIX)
     titles = await (fetch_titles(api) if title == name else _request_titles(api))
@@ -62,6 +68,20 @@ async def resolve_namespace(api: ApiClient, name: str) -> str:
             f"no namespace has the title {title!r}. {suggest_namespaces(title, titles)}"
         )
     return found[0] if found else name
+
+
+async def reject_titles(api: ApiClient, names: Iterable[str], *, accepts_prefix: bool = False) -> None:
+    """Stop the command if one of the names is the title of a namespace instead of its ID."""
+    unknown = set(names) - {"", DEFAULT_NAMESPACE}
+    titles = await fetch_titles(api) if unknown else {}
+    for name in sorted(unknown):
+        if found := find_intended_namespaces(name, titles):
+            other = f"{ID_PREFIX}{name}" if accepts_prefix else f"`rollbook namespaces set {ID_PREFIX}{name}`"
+            short = f" or {TITLE_PREFIX}{titles[found[0]]}" if accepts_prefix and len(found) == 1 else ""
+            raise click.UsageError(
+                f"{name} is the title of a namespace, not its ID. Use {' or '.join(found)}{short} instead. "
+                f"To create a separate namespace with the ID {name}, use {other}."
+            )
 
 
 def format_namespace(namespace: str, titles: Mapping[str, str]) -> str:
@@ -103,6 +123,4 @@ async def warn_of_unknown_namespace(api: ApiClient) -> None:
     name = api.scope["namespace"]
     if name != DEFAULT_NAMESPACE and (titles := await fetch_titles(api)) and name not in titles:
         hint = suggest_namespaces(name, titles)
-        if name in titles.values():
-            hint = f"To select the namespace with that title, use --namespace {TITLE_PREFIX}{name}."
         click.echo(f"Namespace {name} not found. {hint}", err=True)

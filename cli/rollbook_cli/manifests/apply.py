@@ -10,6 +10,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook_cli.configs.content import warn_of_syntax_error
 from rollbook_cli.configs.diff import format_text_diff
 from rollbook_cli.configs.kept_clients import warn_of_all_kept_clients
+from rollbook_cli.connection.namespace_titles import reject_titles
 from rollbook_cli.manifests.changes import Change, plan_changes, validate_changes, write_changes
 from rollbook_cli.manifests.file_loading import read_manifests
 from rollbook_cli.manifests.prune import check_prune_options, prune_records, skip_foreign_records
@@ -18,6 +19,7 @@ from rollbook_cli.manifests.schema import (
     Configuration,
     GrayRelease,
     InstanceOverride,
+    Namespace,
     Record,
     ServicePolicy,
     make_spec,
@@ -74,6 +76,8 @@ async def apply_manifests(
     if prune is not None:
         check_prune_options(prune, **api.scope)
     wanted, places = read_manifests(files, **api.scope)
+    declared = {record.name for record in wanted.values() if isinstance(record, Namespace)}
+    await reject_titles(api, {getattr(record, "namespace", "") for record in wanted.values()} - declared)
     prune_set = PruneSet(api, prune, wanted) if prune is not None else None
     if prune_set is not None:
         await prune_set.load()

@@ -5,7 +5,8 @@ current format, or ``.meta.yml`` in the legacy format, which records only applic
 
 Opening an archive accounts for every file and every metadata value: each one either becomes part of a
 configuration or is listed as a loss, with a reason. The only exception is clutter that operating systems and
-tools leave behind. Content is read on demand, one file at a time, and nothing is extracted to disk.
+tools leave behind, and documentation, which is mentioned in a note. Content is read on demand, one file at a
+time, and nothing is extracted to disk.
 
 The metadata module is imported on first use, because loading PyYAML would slow down every CLI command.
 """
@@ -29,6 +30,7 @@ from rollbook_common.configs.archive_layout import (
     find_clutter,
     find_outer_folder,
     is_clutter,
+    is_documentation,
 )
 from rollbook_common.configs.zip_reader import iter_zip_files
 from rollbook_common.files.text_encoding import convert_to_utf8
@@ -221,7 +223,11 @@ class ConfigArchive:
         by_name: dict[str, SourceFile] = {}
         for file in files:
             name, parent = file.name.removeprefix(folder), file.name[: file.name.rfind("/") + 1]
-            if parent != folder and folder.startswith(parent) and not is_clutter(name):
+            if (
+                parent != folder
+                and folder.startswith(parent)
+                and not (is_clutter(name) or is_documentation(name))
+            ):
                 self._lose(name, f"it is outside the folder {folder}, which contains the export")
             else:
                 by_name[name] = self._merge(by_name[name], file) if name in by_name else file
@@ -256,7 +262,9 @@ class ConfigArchive:
         parts = [_compose(part) for part in name.split("/", 2)]
         if len(parts) == 1 and self._group:
             parts.insert(0, self._group)
-        if file.fault:
+        if is_documentation(name):
+            self.notes.add(f"{file.name} is not imported, because it looks like documentation")
+        elif file.fault:
             self._lose(file.name, file.fault)
         elif file.is_hidden:
             self._lose(file.name, f"hidden files are imported only if {METADATA_FILE} lists them")

@@ -27,12 +27,36 @@ _COMPANION_FILE: Final = re.compile(
     re.IGNORECASE,
 )
 """Documents, scripts and hidden files, which people put beside the group folders."""
+_DOCUMENTATION: Final = re.compile(
+    r"(?:^|/)(?:(?:readme|licen[cs]e|changelog|contributing|[^/]*说明[^/.]*)"
+    r"(?:[-_.][a-z_-]{2,5}(?=\.))?(?:\.(?:md|markdown|rst|adoc|txt))?)$",
+    re.IGNORECASE,
+)
 _EXPORT_FOLDER: Final = re.compile(r"(?:^|[_-])(?:export|backup)s?(?:$|[_. -]?[\d(])", re.IGNORECASE)
 
 
 def is_clutter(name: str) -> bool:
     """Return whether a file was created by an operating system, an editor, or a version control system."""
     return _CLUTTER.search(name) is not None
+
+
+def is_documentation(name: str) -> bool:
+    """Return whether a file describes its folder, like ``README.md`` but unlike ``license.yaml``."""
+    return _DOCUMENTATION.search(name) is not None
+
+
+def move_into_group(files: list[SourceFile], group: str) -> list[SourceFile]:
+    """Put files that are sorted into folders, such as one for each service, into a single group.
+
+    An export keeps its groups, and so does a directory whose top-level files already belong to ``group``.
+    """
+    names = [file.name for file in files if not is_clutter(file.name)]
+    has_groups = any(name.rpartition("/")[2] in METADATA_FILES for name in names) or any(
+        _is_named_like_group(folder) or folder == group for name in names for folder in name.split("/")[:-1]
+    )
+    if has_groups or not _has_only_companions(names):
+        return files
+    return [file._replace(name=file.name.rpartition("/")[2]) for file in files if not is_clutter(file.name)]
 
 
 def find_clutter(names: Collection[str]) -> set[str]:

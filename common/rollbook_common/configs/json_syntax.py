@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
     from rollbook.parsers.findings import Finding
 
-_TOKEN: Final = re.compile(r'("(?:[^"\\]++|\\.)*+"?)(?P<colon>\s*+:)?|[\[\]{}]|(?P<constant>NaN|-?Infinity)')
+JSON_TOKEN: Final = re.compile(
+    r'("(?:[^"\\]++|\\.)*+"?)(?P<colon>\s*+:)?|[\[\]{}]|(?P<constant>NaN|-?Infinity)'
+)
 
 
 def check_json(text: str) -> Iterator[Finding]:
@@ -34,7 +36,7 @@ def check_json(text: str) -> Iterator[Finding]:
 
 def _check_accepted_text(text: str) -> Iterator[Finding]:
     key_offsets: list[dict[str, int]] = []
-    for token in _TOKEN.finditer(text):
+    for token in JSON_TOKEN.finditer(text):
         offset = token.start()
         if token["colon"]:
             key = json.loads(token[1])

@@ -38,6 +38,18 @@ def make_unified_diff(old: bytes, new: bytes, *, old_name: str, new_name: str) -
     return bytes(diff)
 
 
+def unify_line_ends(old: bytes, new: bytes) -> tuple[bytes, bytes, tuple[str, ...]]:
+    """Convert both sides to LF if only one of them mostly uses CRLF, which would mark every line in a diff.
+
+    Returns:
+        The two sides, and the names of their line endings if they were converted.
+    """
+    names = tuple("CRLF" if 2 * side.count(b"\r\n") > side.count(b"\n") else "LF" for side in (old, new))
+    if names[0] == names[1] or b"\n" not in old or b"\n" not in new:
+        return old, new, ()
+    return old.replace(b"\r\n", b"\n"), new.replace(b"\r\n", b"\n"), names
+
+
 def match_lines(old: bytes, new: bytes) -> list[difflib.Match]:
     """Return the blocks of common lines. As in ``difflib``, an empty block marks the end of both sides."""
     return _LineMatcher(old, new).get_matching_blocks()

@@ -12,6 +12,7 @@ from rollbook_registry.api.http.configs.history_and_gray_releases import ConfigV
 from rollbook_registry.api.http.configs.proposals import ProposalsApi
 from rollbook_registry.api.http.configs.read_and_publish import ConfigsApi
 from rollbook_registry.api.http.configs.rollouts import RolloutsApi
+from rollbook_registry.api.http.configs.search import ConfigSearchApi
 from rollbook_registry.api.http.declarations.old_names import add_old_paths
 from rollbook_registry.api.http.declarations.openapi import add_openapi_route
 from rollbook_registry.api.http.installation import InstallationApi
@@ -63,6 +64,7 @@ def make_api_routes(parts: RegistryComponents, replication: Replication | None) 
         *UsersApi(parts.logins.users, parts.roles).routes(),
         *UserSessionsApi(parts.user_sessions).routes(),
         *ConfigsApi(parts.configs, parts.long_polls).routes(),
+        *ConfigSearchApi(parts.configs).routes(),
         *ConfigVersionsApi(parts.configs).routes(),
         *ProposalsApi(parts.configs).routes(),
         *RolloutsApi(parts.configs).routes(),

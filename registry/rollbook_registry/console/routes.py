@@ -43,6 +43,7 @@ from rollbook_registry.console.framework.rendering import (
     SECURITY_HEADERS,
     SWITCHER,
     Renderer,
+    reject_namespace_title,
 )
 from rollbook_registry.console.framework.sessions_and_csrf import (
     COOKIE_PATH,
@@ -154,6 +155,8 @@ class Console:
             can_read=can_read or self._find_filter(page, viewer),
             namespace=request.query.get("namespace", switcher.current if switcher else "").strip(),
         )
+        for field in ("namespace", "from_namespace"):
+            reject_namespace_title(asked.get_text(field), field)
         if "service" in path:
             self._access.check_access(viewer, parse_service_path(asked), READ)
         response = await page.handler(asked)

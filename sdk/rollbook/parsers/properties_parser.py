@@ -42,13 +42,13 @@ class _Entry(NamedTuple):
 
 def parse_properties(text: str) -> dict[str, str]:
     """Return the properties. If a key is repeated, the last value wins."""
-    return {entry.key: entry.value for entry in _read_entries(text)}
+    return {entry.key: entry.value for entry in read_entries(text)}
 
 
 def check_properties(text: str) -> Iterator[Finding]:
     offsets: dict[str, int] = {}
     document = 0
-    for entry in _read_entries(text):
+    for entry in read_entries(text):
         if entry.document != document:
             offsets, document = {}, entry.document
         if (space := _find_false_space(text, entry)) is not None:
@@ -68,7 +68,7 @@ def _find_false_space(text: str, entry: _Entry) -> int | None:
     return found.end() - 1 if found is not None else None
 
 
-def _read_entries(text: str) -> Iterator[_Entry]:
+def read_entries(text: str) -> Iterator[_Entry]:
     lines = io.StringIO(text)
     document = 0
     for first in lines:

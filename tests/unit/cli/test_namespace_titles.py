@@ -43,9 +43,28 @@ async def test_titles_select_and_find_namespaces(run):
     assert "several namespaces" in (await run("config", "delete", "app.txt", "-n", "预发", status=1)).stderr
 
 
-async def test_a_title_never_redirects_a_command_that_names_an_id(run):
-    assert "--namespace title:staging" in (await run("get", "-n", "staging")).stderr
-    await run("config", "put", "app.txt", "-", "-n", "staging", input="other")
+async def test_a_title_in_place_of_an_id_stops_the_command(run, tmp_path):
+    (tmp_path / "app.yaml").write_text("a: 1")
+    exported = (await run("export", "-n", ID)).stdout.split("---")
+    (tmp_path / "m.yaml").write_text(
+        next(each for each in exported if "app.txt" in each).replace(ID, "staging")
+    )
+    for line in (
+        "get -n Staging",
+        "config put app.txt - -n staging",
+        f"config import {tmp_path}/app.yaml -y -n staging",
+        "config diff app.txt --from-namespace staging",
+        "namespace set staging --max-services 5",
+        "roles set team --read staging/*/*",
+        f"apply -f {tmp_path}/m.yaml",
+    ):
+        assert f"not its ID. Use {ID}" in (await run(*line.split(), input="other", status=2)).stderr, line
+    assert (await run("get", "ns", "-o", "name")).stdout == f"{ID}\n"
+
+
+async def test_a_title_never_redirects_a_command_that_names_an_existing_id(run):
+    await run("config", "put", "app.txt", "-", "-n", "id:staging", input="other")
+    assert (await run("config", "get", "app.txt", "-n", "staging")).stdout == "other"
     assert (await run("config", "get", "app.txt", "-n", ID)).stdout == "hello"
 
 

@@ -79,6 +79,7 @@ class SqlDump:
                 "bad_value",
                 "omit --namespace: the namespaces in a SQL file keep their IDs, and this option only moves "
                 "the default namespace to an ID that the file does not use",
+                field="namespace",
             )
         self._contents: dict[ArchivedConfig, bytes] = {}
         for (source, group, data_id), row in served.items():

@@ -77,8 +77,9 @@ class StatementReader:
         code = rb"(?:%b|%b'){1,200}+" % (plain, single) if is_skipping else rb"[^\S\n]++|" + plain
         return re.compile(
             rb"(?s)(?P<end>%b|\Z)|(?P<code>%b|`[^`]*+`)|(?P<string>%b'|%b\")"
-            # MySQL runs the content of a version comment, unless the version has six digits.
-            rb"|(?P<comment>/\*!(?:\d{5})?(?!\d)|\*/(?!\*)|/\*.*?\*/|(?:#|--(?=\s|\Z))[^\n]*+)"
+            # The server runs the content of a version comment. MariaDB's versions have six digits, and its
+            # dumps use the version 999999 for a comment that only the client reads.
+            rb"|(?P<comment>/\*M?!(?:1?\d{5})?(?!\d)|\*/(?!\*)|/\*.*?\*/|(?:#|--(?=\s|\Z))[^\n]*+)"
             rb"|(?P<unclosed>(?:['\"`]|/\*).*+)|." % (re.escape(self._delimiter), code, single, double)
         )
 

@@ -30,6 +30,7 @@ from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, drop_empty
 from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import reject_namespace_title
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.service_list import paginate
 
@@ -259,6 +260,7 @@ def _read_grants(values: FormValues) -> dict[str, list[Any]]:
     table = _make_grants_field()
     for n, row in enumerate(values.get_rows(table)):
         kind, access, namespace, group, name = row
+        reject_namespace_title(namespace, f"{table.name}.{n}.namespace")
         field, name_field = ("service_grants", "service") if kind == _SERVICES else ("grants", "data_id")
         grant: dict[str, object] = {
             "access": access,

@@ -16,7 +16,7 @@ from rollbook_registry.console.configs.pages import find_selected
 from rollbook_registry.console.framework.action_form import Action, compute_version
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import format_config_key
+from rollbook_registry.console.framework.rendering import format_config_key, reject_namespace_title
 from rollbook_registry.console.text.translation import format_quantity, gettext
 
 if TYPE_CHECKING:
@@ -83,6 +83,7 @@ class ConfigSelection:
     async def show_copy(self, request: PageRequest) -> web.Response:
         """Preview the result of copying the selected configurations to another namespace."""
         configs = await find_selected(self._center, request)
+        reject_namespace_title(request.get_text("to"), "to")
         namespace = check_namespace(request.get_text("to"), "to")
         if len({(key.group, key.data_id) for key in (config.key.config for config in configs)}) < len(
             configs

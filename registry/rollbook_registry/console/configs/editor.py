@@ -2,8 +2,8 @@
 
 Submitting the form first returns a diff together with a digest of the draft. A second submission publishes
 the draft only if its digest still matches. If the user has edited the draft again, or someone else has
-changed the configuration, a new diff is shown instead. All state is carried in the form, so the two requests
-can go to different replicas. Proposing a draft works in the same way.
+changed the configuration, a new diff is shown instead, with the other person's change merged in. All state is
+carried in the form, so the two requests can go to different replicas. Proposals work in the same way.
 
 The text area always holds the real content, so that a mask cannot be published in place of a secret.
 """
@@ -29,12 +29,15 @@ from rollbook.model.configs import (
     make_gray_query,
 )
 from rollbook.model.identifiers import DEFAULT_GROUP, DEFAULT_NAMESPACE, check_namespace
+from rollbook.parsers.findings import Finding
 from rollbook.phrases import Phrase
 from rollbook_common.configs.syntax import check_syntax
+from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.http.configs.parameters_and_etags import split_names
 from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
 from rollbook_registry.configs.core.records import FORMAL, PROPOSAL, HistoryKey, VersionKey, check_gray_name
+from rollbook_registry.configs.core.secret_masking import MASK, guess_format
 from rollbook_registry.configs.core.write_validation import MAX_NOTE_LENGTH, check_note
 from rollbook_registry.configs.history_reader import HistoryReader
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
@@ -46,14 +49,13 @@ from rollbook_registry.console.configs.pages import (
     find_write_refusal,
     get_config_key,
 )
-from rollbook_registry.console.configs.search_and_activity import make_variant_url, name_author
+from rollbook_registry.console.configs.recent_changes import make_variant_url, name_author
 from rollbook_registry.console.framework.api_calls import ApiCall, make_config_call
 from rollbook_registry.console.framework.forms import FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import SECURITY_HEADERS, make_config_url
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
-from rollbook_registry.console.text.secret_masking import MASK, guess_format
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import (
     can_be_typed,
@@ -66,7 +68,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rollbook.model.configs import ConfigKey
-    from rollbook.parsers.findings import Finding
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
     from rollbook_registry.configs.core.catalog import StoredConfig
@@ -121,7 +122,7 @@ class Draft(NamedTuple):
     @property
     def base(self) -> str:
         """Identifies the version that the draft replaces, for detecting concurrent changes."""
-        return f"{self.target.gray} {self.current.record.md5 if self.current is not None else ''}"
+        return f"{self.target.gray} {self.current.record.version if self.current is not None else ''}"
 
     @property
     def changes_something(self) -> bool:
@@ -130,6 +131,19 @@ class Draft(NamedTuple):
             return True
         rule = current.record.rule
         return rule is not None and sorted(rule.targets) != sorted(split_names(self.ips))
+
+    @property
+    def conflicts(self) -> list[Finding]:
+        """The first marker from a merge that the user has not resolved, if there is one."""
+        published = self.current.content if self.current is not None else b""
+        for marker in (CONFLICT_START, CONFLICT_END):
+            if marker in self.content and marker not in published:
+                line = self.content.count(b"\n", 0, self.content.index(marker)) + 1
+                message = gettext(
+                    "both changes affect these lines. Keep the right ones, and delete the markers"
+                )
+                return [Finding(line, 1, message)]
+        return []
 
     @property
     def can_be_proposed(self) -> bool:
@@ -177,6 +191,7 @@ class Review(NamedTuple):
     command: str
     changes_something: bool
     can_be_proposed: bool
+    has_conflicts: bool
 
     def __repr__(self) -> str:
         return f"Review({self.digest})"  # the content may contain secrets
@@ -281,10 +296,8 @@ class ConfigEditor:
         values = {
             "text": make_form_text(content),
             "note": catalog.proposals[key].note if is_proposal else "",
-            "type": record.type if record is not None else guess_config_type(key.data_id),
-            "description": record.description if record is not None else "",
+            **_get_details(record, key),
             "tags": ", ".join(record.tags) if record is not None else "",
-            "app": record.app if record is not None else "",
             "to": TAG if is_tag else target.gray,
             "clients": target.gray.removeprefix(TAG_PREFIX)
             if is_tag
@@ -325,7 +338,8 @@ class ConfigEditor:
         refusal = _find_other_change(values, draft, self._center, request.viewer)
         proposes = values.get_text("step") == PROPOSE_STEP and draft.can_be_proposed
         submits = proposes or values.get_text("step") == PUBLISH_STEP
-        if refusal is None and submits and values.get_text("reviewed") == draft.compute_digest():
+        is_reviewed = values.get_text("reviewed") == draft.compute_digest()
+        if refusal is None and submits and is_reviewed and not draft.conflicts:
             try:
                 await self._api.call_api(request.http, draft.make_call(proposes=proposes), request.viewer)
             except Problem as problem:
@@ -333,17 +347,46 @@ class ConfigEditor:
                 # The write may have lost a race, so diff against the latest version.
                 draft = await self._read_draft(request, key, values)
             else:
-                gray, notice = draft.target.gray, gettext("Published %(data_id)s.", data_id=key.data_id)
-                back = make_variant_url(key, gray)
-                if proposes:
-                    back, notice = f"{back}/proposal", gettext("Your proposal is waiting for review.")
-                elif gray != FORMAL:
-                    notice = gettext(
-                        "Published gray release %(gray)s. Other clients are not affected.", gray=gray
-                    )
-                return self._sessions.redirect_with_notice(request.http, back, notice)
+                return self._report_success(request, draft, proposes=proposes)
+        if conflict := _find_other_change(values, draft, self._center, request.viewer):
+            refusal, values = conflict, await self._merge(values, draft)
+            try:
+                draft = await self._read_draft(request, key, values)
+            except Problem as problem:
+                return await self._render(request, key, values, problem, base=draft.base)
         review = await self._review(request, draft, reveal=values.has_flag("reveal"))
         return await self._render(request, key, values, refusal, review, base=draft.base, share=share)
+
+    def _report_success(self, request: PageRequest, draft: Draft, *, proposes: bool) -> web.Response:
+        key, gray = draft.target
+        back, notice = make_variant_url(key, gray), gettext("Published %(data_id)s.", data_id=key.data_id)
+        if proposes:
+            back, notice = f"{back}/proposal", gettext("Your proposal is waiting for review.")
+        elif gray != FORMAL:
+            notice = gettext("Published gray release %(gray)s. Other clients are not affected.", gray=gray)
+        return self._sessions.redirect_with_notice(request.http, back, notice)
+
+    async def _merge(self, values: FormValues, draft: Draft) -> FormValues:
+        """Add the changes that others have published since the form was opened."""
+        if (current := draft.current) is None:
+            return values
+        key, gray = draft.target
+        number = values.get_text("base").partition(" ")[2]
+        base = None
+        if number.isdecimal():
+            base = await self._history.restore_version(HistoryKey(key, gray, int(number[:15])))
+        # Without a common version, the whole content is a conflict.
+        contents = base.content if base is not None else b"", draft.content, current.content
+        texts = [make_form_text(content).encode() for content in contents]
+        merged = await run_by_size(sum(map(len, texts)), merge_texts, *texts)
+        before = _get_details(base.record if base is not None else None, key)
+        untouched = {
+            name: text
+            for name, text in _get_details(current.record, key).items()
+            if gray == FORMAL and _read_details(values)[name] == before[name]
+        }
+        original = f"{key.namespace} {gray} {current.record.version}"
+        return values.replace(text=merged.decode(), original=original, **untouched)
 
     async def _select_share(self, request: PageRequest, key: ConfigKey, values: FormValues) -> ClientShare:
         listing = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS)
@@ -391,16 +434,8 @@ class ConfigEditor:
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
         details = {}
         if gray == FORMAL and not self._only_proposes(request, key):
-            record = current.record if current is not None else None
-            present = {
-                "type": record.type if record is not None else guess_config_type(key.data_id),
-                "description": record.description if record is not None else "",
-                "tags": ",".join(record.tags) if record is not None else "",
-                "app": record.app if record is not None else "",
-            }
-            typed = {name: values.get_text(name) for name in DETAILS}
-            typed["tags"] = ",".join(split_names(typed["tags"]))
-            details = {name: text for name, text in typed.items() if text != present[name]}
+            present = _get_details(current.record if current is not None else None, key)
+            details = {name: text for name, text in _read_details(values).items() if text != present[name]}
         return Draft(
             target=target,
             ips=clients if gray == BETA else "",
@@ -446,7 +481,9 @@ class ConfigEditor:
             compared=draft.compared.key.gray if draft.compared is not None else "",
             details=draft.details if draft.target.gray == FORMAL else {"recipients": draft.audience},
             digest=draft.compute_digest(),
-            findings=await run_by_size(len(draft.content), check_syntax, draft.content.decode(), type_),
+            findings=draft.conflicts
+            or await run_by_size(len(draft.content), check_syntax, draft.content.decode(), type_),
+            has_conflicts=bool(draft.conflicts),
             has_byte_order_mark=draft.content.startswith(codecs.BOM_UTF8),
             command=self._format_command(request, draft),
             changes_something=draft.changes_something,
@@ -541,6 +578,18 @@ def _check_no_mask(content: bytes, original: bytes) -> None:
         )
 
 
+def _get_details(record: ConfigRecord | None, key: ConfigKey) -> dict[str, str]:
+    """Return the values of `DETAILS` for a version, or for a new configuration."""
+    if record is None:
+        return dict.fromkeys(DETAILS, "") | {"type": guess_config_type(key.data_id)}
+    return {name: getattr(record, name) for name in DETAILS} | {"tags": ",".join(record.tags)}
+
+
+def _read_details(values: FormValues) -> dict[str, str]:
+    typed = {name: values.get_text(name) for name in DETAILS}
+    return typed | {"tags": ",".join(split_names(typed["tags"]))}
+
+
 def _get_hidden_details(original: StoredConfig, content: bytes) -> dict[str, str]:
     """Return the non-empty fields of a configuration that the form does not expose."""
     record = original.record
@@ -580,8 +629,8 @@ def _find_other_change(
     return Problem(
         "conflict",
         Phrase(
-            "this configuration %(what)s while you were editing it. Your draft has not been published and "
-            "is preserved below, along with a diff against the current version",
+            "this configuration %(what)s while you were editing it. Nothing has been published. Your draft "
+            "below includes any new content, and the diff shows what publishing it would change",
             what=what,
         ),
     )

@@ -34,15 +34,19 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
 )
 from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.configs.core.records import VersionKey
+from rollbook_registry.configs.core.secret_masking import guess_format
 from rollbook_registry.configs.core.write_request import ConfigDetails
 from rollbook_registry.configs.core.write_validation import MAX_WRITES, check_details
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.pages import CONFIGS_PATH, reveals_secrets
 from rollbook_registry.console.framework.api_calls import ApiCall
 from rollbook_registry.console.framework.page_types import Page
-from rollbook_registry.console.framework.rendering import format_namespace, make_query_url
+from rollbook_registry.console.framework.rendering import (
+    format_namespace,
+    make_query_url,
+    reject_namespace_title,
+)
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD
-from rollbook_registry.console.text.secret_masking import guess_format
 from rollbook_registry.console.text.translation import format_quantity, gettext
 from rollbook_registry.console.views.config_text import compare_texts
 
@@ -194,7 +198,9 @@ class ConfigImport:
         async with self._queue.take_turn():
             files, texts = await read_upload(request.http, ("file", _EMBEDDED_FIELD))
             self._sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
-            namespace = check_namespace(texts.get("namespace", "").strip() or DEFAULT_NAMESPACE)
+            namespace = texts.get("namespace", "").strip() or DEFAULT_NAMESPACE
+            reject_namespace_title(namespace, "namespace")
+            check_namespace(namespace)
             data = files.get("file") or _decode_embedded(files.get(_EMBEDDED_FIELD, b""))
             try:
                 return await self._import_file(request, namespace, data, texts)

@@ -29,9 +29,11 @@ from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
 from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES
 from rollbook_registry.configs.core.records import FORMAL, VersionKey, check_gray_name
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.configs.core.secret_masking import guess_format
 from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
-from rollbook_registry.console.configs.search_and_activity import name_author
+from rollbook_registry.console.configs.key_comparison import KeyComparison, compare_keys
+from rollbook_registry.console.configs.recent_changes import name_author
 from rollbook_registry.console.framework.api_calls import make_config_call
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import (
@@ -40,7 +42,6 @@ from rollbook_registry.console.framework.rendering import (
     format_namespace,
     make_config_url,
 )
-from rollbook_registry.console.text.secret_masking import guess_format
 from rollbook_registry.console.text.translation import gettext
 from rollbook_registry.console.views.config_text import (
     DiffLine,
@@ -70,6 +71,10 @@ CONFIGS_PER_PAGE: Final = 40
 
 ROWS_PER_PAGE: Final = 100
 """The page size of a history or a comparison, either of which can have thousands of rows."""
+
+MAX_KEYS: Final = 500
+MAX_KEYS_PER_ROW: Final = 5
+"""How many of the keys that only one side has are listed in a diff, and in a comparison of namespaces."""
 
 DELETED: Final = "deleted"
 GRAY: Final = "gray"
@@ -114,6 +119,7 @@ class ConfigView(NamedTuple):
         shown: The variant whose content is displayed: ``config`` or one of ``gray``.
         ended: The requested gray release, if it no longer exists.
         record: The latest record, which may be a deletion. ``None`` if there are only gray releases.
+        previous: The number of the latest earlier version that has content, or 0.
         clients: The API response that reports which version each client has.
         refusal: The reason why the viewer is not allowed to change the configuration.
     """
@@ -128,6 +134,7 @@ class ConfigView(NamedTuple):
     record: ConfigRecord | None
     history: Sequence[ConfigRecord]
     history_pages: PageNumbers
+    previous: int
     gray: list[StoredConfig]
     clients: dict[str, Any]
     refusal: Problem | None
@@ -144,6 +151,7 @@ class DiffView(NamedTuple):
     new: str
     lines: list[DiffLine]
     query: dict[str, str]
+    missing: KeyComparison | None
 
 
 class NamespaceComparison(NamedTuple):
@@ -158,6 +166,7 @@ class NamespaceComparison(NamedTuple):
     equal: int
     pages: PageNumbers
     can_write: Callable[[ConfigKey], bool]
+    missing: dict[ConfigKey, KeyComparison | None]
 
     def list_sections(self) -> Iterator[tuple[str, list[ConfigKey]]]:
         """Yield the title and the rows of each section that appears on the current page."""
@@ -314,6 +323,7 @@ class ConfigPages:
             record=record,
             history=history[pages.slice()],
             history_pages=pages,
+            previous=next((old.version for old in history if not old.is_deleted), 0),
             gray=gray,
             clients=clients,
             refusal=find_write_refusal(self._center, request, key),
@@ -348,7 +358,9 @@ class ConfigPages:
         async with self._diffs.take_turn():
             old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
             lines = await compare_versions(self._center, request, old, new)
-            view = DiffView(key, _name_side(old, other != key), _name_side(new, other != key), lines, query)
+            missing = await compare_keys(self._center, old, new, limit=MAX_KEYS) if other != key else None
+            sides = _name_side(old, other != key), _name_side(new, other != key)
+            view = DiffView(key, *sides, lines, query, missing)
             return await self._renderer.render_large_page(
                 "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
             )
@@ -366,18 +378,18 @@ class ConfigPages:
             for namespace in (old, new)
         ]
         # Avoid set operations, which would discard the order and make sorting expensive.
-        old_md5s = {config.key.config[1:]: config.record.md5 async for config in paced(before)}
+        old_configs = {config.key.config[1:]: config async for config in paced(before)}
         new_names = {config.key.config[1:] async for config in paced(after)}
         only_old = [
             config.key.config async for config in paced(before) if config.key.config[1:] not in new_names
         ]
-        only_new, different = [], []
+        only_new, different = [], {}
         async for config in paced(after):
-            md5 = old_md5s.get(config.key.config[1:])
-            if md5 is None:
+            counterpart = old_configs.get(config.key.config[1:])
+            if counterpart is None:
                 only_new.append(config.key.config)
-            elif md5 != config.record.md5:
-                different.append(config.key.config)
+            elif counterpart.record.md5 != config.record.md5:
+                different[config.key.config] = counterpart, config
         total = len(only_old) + len(only_new) + len(different)
         view = NamespaceComparison(
             old=old,
@@ -385,11 +397,15 @@ class ConfigPages:
             namespaces=sorted(await self._center.count_readable(request.viewer)),
             only_old=await run_paced(sort_in_steps(only_old)),
             only_new=await run_paced(sort_in_steps(only_new)),
-            different=await run_paced(sort_in_steps(different)),
+            different=await run_paced(sort_in_steps(list(different))),
             equal=len(after) - len(only_new) - len(different),
             pages=paginate(total, page=request.get_page_number(), size=ROWS_PER_PAGE),
             can_write=partial(_can_change, self._center, request),
+            missing={},
         )
+        async with self._diffs.take_turn():
+            for key in view.different[view.pages.slice()]:
+                view.missing[key] = await compare_keys(self._center, *different[key], limit=MAX_KEYS_PER_ROW)
         return self._render(request, "config_compare.html", view)
 
     async def _authorize_reader(self, request: PageRequest, key: ConfigKey) -> None:

@@ -23,6 +23,7 @@ from rollbook_registry.auth.core import permissions
 from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.forms import MAX_FIELDS, FormField, FormValues, read_form
 from rollbook_registry.console.framework.page_types import Page
+from rollbook_registry.console.framework.rendering import reject_namespace_title
 from rollbook_registry.console.framework.sessions_and_csrf import FORM_TOKEN_FIELD, get_scheme
 from rollbook_registry.storage.core.preconditions import IF_MATCH, IF_NONE_MATCH
 
@@ -131,6 +132,7 @@ class ActionPages:
             if (edited := _add_or_remove_row(action, values)) is not None:
                 return await self._render(request, action, edited)
             try:
+                reject_namespace_title(values.get_text("namespace"), "namespace")
                 if values.get_text(STEP_FIELD) == PREVIEW_STEP:
                     action.make_call(values)
                     return await self._render(request, action, values)

@@ -35,6 +35,7 @@ class NamespaceSwitcher(NamedTuple):
     Attributes:
         current: The selected namespace, or an empty string for all namespaces.
         titles: The display name of each namespace that has a title, by namespace ID.
+        plain_titles: The title of every choice as it was entered, or an empty string if it has none.
         down: The number of services that are down in each namespace.
         link: A URL prefix. Appending a namespace produces the link that selects it.
         is_new: Whether this request selected the namespace, so that the cookie must be updated.
@@ -43,6 +44,7 @@ class NamespaceSwitcher(NamedTuple):
     current: str
     choices: list[str]
     titles: dict[str, str]
+    plain_titles: dict[str, str]
     down: Counter[str]
     link: str
     is_new: bool
@@ -88,11 +90,12 @@ async def build_switcher(
     else:
         current = unquote(request.headers.get(REFRESH_HEADER, request.cookies.get(NAMESPACE_COOKIE, "")))
         current = current if current in choices else ""
-    titles = _make_titles(registry.catalog, choices)
+    titles, records = _make_titles(registry.catalog, choices), registry.catalog.durable_records.namespaces
     return NamespaceSwitcher(
         current=current,
         choices=sorted(choices, key=lambda name: ((titles.get(name) or name).lower(), name)),
         titles=titles,
+        plain_titles={name: records[name].title if name in records else "" for name in choices},
         down=down,
         link=f"{path}?{urlencode({**query, 'namespace': ''})}",
         is_new=chosen is not None and not is_refresh and (not current or current in choices),

@@ -17,8 +17,11 @@ from urllib.parse import quote, urlencode
 import jinja2
 from aiohttp import web
 
+from rollbook.errors import Problem
 from rollbook.model.identifiers import format_url_host, parse_instance_key
+from rollbook.phrases import Phrase
 from rollbook_common.api.config_delivery import describe_state
+from rollbook_common.api.namespace_titles import find_intended_namespaces
 from rollbook_common.api.store_failures import get_store_advice
 from rollbook_registry.auth.core.grant_evaluation import describe_grant_source
 from rollbook_registry.configs.parse_and_diff_queue import run_by_size
@@ -192,6 +195,18 @@ class Renderer:
 def _spans_namespaces() -> bool:
     switcher = SWITCHER.get()
     return switcher is not None and not switcher.current and len(switcher.choices) > 1
+
+
+def reject_namespace_title(name: str, field: str) -> None:
+    """Raise ``bad_value`` if the viewer has entered the title of a namespace instead of its ID."""
+    switcher = SWITCHER.get()
+    if switcher is not None and (found := find_intended_namespaces(name, switcher.plain_titles)):
+        detail = Phrase(
+            "%(name)s is the title of a namespace, not its ID. Enter %(ids)s instead",
+            name=name,
+            ids=", ".join(found),
+        )
+        raise Problem("bad_value", detail, field=field)
 
 
 def format_namespace(namespace: str) -> str:

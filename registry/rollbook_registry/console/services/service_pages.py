@@ -25,13 +25,15 @@ from rollbook.model.identifiers import (
 )
 from rollbook.selector import parse_selector
 from rollbook_common.api.config_delivery import UndeliveredConfig, group_problems
+from rollbook_common.api.config_search import ConfigMatches
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.api.http.configs.clients import collect_deliveries
 from rollbook_registry.api.http.services.diagnostics import collect_rejections
 from rollbook_registry.api.http.serving.service_access import prepare_filter
 from rollbook_registry.auth.audit import can_see_authors
+from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.console.configs.search_and_activity import ConfigSearch, list_recent_changes
+from rollbook_registry.console.configs.recent_changes import list_recent_changes
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.framework.page_types import Page
 from rollbook_registry.console.framework.rendering import format_address, format_namespace, make_service_url
@@ -59,7 +61,7 @@ from rollbook_registry.replication.client_reports import REPLICA_TIMEOUT, collec
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.configs.core.records import ConfigRecord
-    from rollbook_registry.console.configs.search_and_activity import ConfigMatch, RecentChange
+    from rollbook_registry.console.configs.recent_changes import RecentChange
     from rollbook_registry.console.framework.context import ConsoleContext
     from rollbook_registry.console.framework.page_types import PageRequest
     from rollbook_registry.console.framework.rendering import Renderer
@@ -85,9 +87,9 @@ class SearchResults(NamedTuple):
     found: Findings
     removed: list[tuple[PastEvent, str]]
     more_removed: int
-    configs: list[ConfigMatch]
+    configs: ConfigMatches
     deleted_configs: list[ConfigKey]
-    has_more_configs: bool
+    has_more_deleted: bool
     config_error: str
 
 
@@ -107,7 +109,7 @@ class ServicePages:
         self._registry = context.registry
         self._replication = context.replication
         self._configs = context.configs
-        self._config_search = ConfigSearch(context.configs)
+        self._config_search = ContentSearch(context.configs)
         self._renderer = renderer
         self._dependencies: dict[ServiceKey, tuple[float, set[ServiceKey]]] = {}
 
@@ -291,7 +293,7 @@ class ServicePages:
         catalog, in_scope = self._registry.catalog, limit_to_namespace(request.can_read, request.namespace)
         await run_paced(found.search_steps(catalog, in_scope, self._find_down(request)))
         removed: list[PastEvent] = []
-        configs: list[ConfigMatch] = []
+        configs = ConfigMatches()
         deleted: list[ConfigKey] = []
         error, text, namespace = "", found.text.lower(), request.namespace or None
         if text:
@@ -302,9 +304,11 @@ class ServicePages:
             )
             wanted = ConfigFilter(namespace=namespace, data_id=make_name_pattern(found.text))
             try:
-                configs = await self._config_search.search(
-                    request.viewer, found.text, namespace=namespace, limit=MAX_FOUND + 1
-                )
+                if self._configs.enabled:
+                    scope, after = ConfigFilter(namespace=namespace), request.get_text("after")
+                    configs = await self._config_search.search(
+                        request.viewer, found.text, scope, after=after, limit=MAX_FOUND
+                    )
                 deleted = [c.key.config for c in await self._configs.search_deleted(wanted, request.viewer)]
             except Problem as problem:
                 error = problem.detail  # services must remain searchable while the record store is down
@@ -315,9 +319,9 @@ class ServicePages:
                 for event in removed[:MAX_FOUND]
             ],
             more_removed=max(0, len(removed) - MAX_FOUND),
-            configs=configs[:MAX_FOUND],
+            configs=configs,
             deleted_configs=deleted[:MAX_FOUND],
-            has_more_configs=max(len(configs), len(deleted)) > MAX_FOUND,
+            has_more_deleted=len(deleted) > MAX_FOUND,
             config_error=error,
         )
         return self._renderer.render_page("search.html", view, viewer=request.viewer, path="/console/search")

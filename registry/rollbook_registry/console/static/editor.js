@@ -1,8 +1,6 @@
-// Enhances the configuration editor with line numbers, highlighting, a marker for syntax errors, and Tab key
-// indentation.
+// Enhances the configuration editor with line numbers, highlighting, and links to syntax errors.
 
 const MAX_LINES = 20000; // beyond this, rendering line numbers would make typing lag
-const INDENT = "  ";
 const HIGHLIGHT_MS = 300;
 
 const text = document.getElementById("text");
@@ -95,31 +93,25 @@ text.addEventListener("input", () => {
 text.addEventListener("scroll", scrollBackdrop);
 text.form.elements.type.addEventListener("change", highlight);
 
-// --- line numbers and keys -----------------------------------------------------------------------------
+// --- line numbers and errors ---------------------------------------------------------------------------
 
 text.addEventListener("input", showNumbers);
 text.addEventListener("scroll", scrollNumbers);
 
-// Pressing Escape lets the next Tab move the focus, so that keyboard users are not trapped in the editor.
-let leaves = false;
-text.addEventListener("keydown", (event) => {
-  if (event.key === "Tab" && !event.shiftKey && !leaves) {
+for (const link of document.querySelectorAll("[data-go-to-error]")) {
+  link.addEventListener("click", (event) => {
     event.preventDefault();
-    // execCommand is deprecated, but it is the only way to insert text that preserves the undo history.
-    document.execCommand("insertText", false, INDENT);
-  }
-  if (event.key !== "Shift") leaves = event.key === "Escape";
-});
-
-document.querySelector("[data-go-to-error]")?.addEventListener("click", (event) => {
-  event.preventDefault();
-  const before = text.value.split("\n").slice(0, errorLine - 1);
-  const start = before.reduce((length, line) => length + line.length + 1, 0) + errorColumn - 1;
-  text.focus();
-  text.setSelectionRange(start, start);
-  const lineHeight = text.scrollHeight / text.value.split("\n").length;
-  text.scrollTop = Math.max(0, (errorLine - 5) * lineHeight);
-});
+    const [line, column] = link.dataset.goToError.split(":").map(Number);
+    const lines = text.value.split("\n");
+    // Columns count characters, whereas the selection counts UTF-16 code units.
+    const head = [...(lines[line - 1] ?? "")].slice(0, column - 1).join("");
+    const start = [...lines.slice(0, line - 1), head].join("\n").length;
+    text.focus();
+    text.setSelectionRange(start, start);
+    text.scrollTop = Math.max(0, ((line - 5) * text.scrollHeight) / lines.length);
+    text.scrollIntoView({ block: "center" });
+  });
+}
 
 showNumbers();
 scrollNumbers();

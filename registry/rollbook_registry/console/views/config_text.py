@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from markupsafe import Markup, escape
 
-from rollbook_common.configs.text_diff import make_unified_diff, match_lines
+from rollbook_common.configs.text_diff import make_unified_diff, match_lines, unify_line_ends
+from rollbook_registry.configs.core.secret_masking import find_secrets, mask_secrets, mask_spans
 from rollbook_registry.console.text.highlighting import highlight_lines
 from rollbook_registry.console.text.line_changes import Span, count_equal, find_changes, mark_spans
-from rollbook_registry.console.text.secret_masking import find_secrets, mask_secrets, mask_spans
 from rollbook_registry.console.text.translation import format_quantity, gettext
 
 if TYPE_CHECKING:
@@ -84,6 +84,7 @@ def compare_texts(
     The real content is compared, and secrets are masked afterward, so that a changed secret is still shown as
     a change. Long lines and long diffs are shortened, with a note that says how much is missing.
     """
+    old, new, ends = unify_line_ends(old, new)
     diff = make_unified_diff(old, new, old_name="old", new_name="new")
     lines = list(_number_diff_lines(diff))
     old_type = old_type or config_type
@@ -109,6 +110,9 @@ def compare_texts(
         shown.append(line._replace(text=text, html=_show_hidden_characters(line.html)))
     if (hidden := diff.count(b"\n") - _DIFF_HEADER_LINES - len(shown)) > 0:
         shown.append(DiffLine("range", gettext("Diff truncated. Lines not shown: %(hidden)s", hidden=hidden)))
+    if ends:
+        note = gettext("All line endings change from %(old)s to %(new)s.", old=ends[0], new=ends[1])
+        shown.insert(0, DiffLine("range", note))
     return shown
 
 

@@ -90,12 +90,10 @@ METADATA = "metadata:\n- dataId: a.conf\n  group: G\n  type: toml\n- dataId: gon
 
 def test_unlisted_files_are_imported_and_missing_files_are_reported():
     archive = ConfigArchive(
-        zip_of(
-            {"G/a.conf": "a=1", ".metadata.yml": METADATA, "G/new.yaml": "b: 1", "x/y/z": "", "README": ""}
-        )
+        zip_of({"G/a.conf": "a=1", ".metadata.yml": METADATA, "G/new.yaml": "b: 1", "x/y/z": "", "loose": ""})
     )
     assert [(c.data_id, c.type) for c in archive.configs] == [("a.conf", "toml"), ("new.yaml", "yaml")]
-    assert [loss.name for loss in archive.losses] == ["G/gone", "x/y/z", "README"]
+    assert [loss.name for loss in archive.losses] == ["G/gone", "x/y/z", "loose"]
 
 
 @pytest.mark.parametrize("folder", ["", "nacos_config_export_20261220083129/", "./", "a/b/"])
@@ -127,10 +125,11 @@ def test_archive_repacked_on_another_system_is_readable(folder, has_metadata):
     ],
 )
 def test_files_beside_the_group_folders_are_skipped(folder, others):
-    files = dict.fromkeys([*others, f"{folder}G/a.yaml", f"{folder}H/README.md"], "1")
+    files = dict.fromkeys([*others, f"{folder}G/a.yaml", f"{folder}H/prompt.md"], "1")
     archive = ConfigArchive(make_zip(files), group="DEFAULT_GROUP")
-    assert [config.name for config in archive.configs] == ["G/a.yaml", "H/README.md"]
-    assert sorted(loss.name for loss in archive.losses) == sorted(others)
+    assert [config.name for config in archive.configs] == ["G/a.yaml", "H/prompt.md"]
+    reported = [loss.name for loss in archive.losses] + [note.split()[0] for note in archive.notes]
+    assert sorted(reported) == sorted(others)
 
 
 @pytest.mark.parametrize(
@@ -138,9 +137,9 @@ def test_files_beside_the_group_folders_are_skipped(folder, others):
     [
         (["shop/app.yaml", "shop/DEFAULT_GROUP/a"], ["DEFAULT_GROUP/a"]),
         (["shop/app.yaml", "shop/old/a", "shop/old/b"], ["shop/app.yaml"]),
-        (["shop/app.yaml", "shop/README.md", "shop/old/a"], ["shop/app.yaml", "shop/README.md"]),
-        (["SHOP_GROUP/README.md", "SHOP_GROUP/old/a"], ["SHOP_GROUP/README.md"]),
-        (["export/README.md"], ["export/README.md"]),
+        (["shop/app.yaml", "shop/prompt.md", "shop/old/a"], ["shop/app.yaml", "shop/prompt.md"]),
+        (["SHOP_GROUP/prompt.md", "SHOP_GROUP/old/a"], ["SHOP_GROUP/prompt.md"]),
+        (["export/prompt.md"], ["export/prompt.md"]),
         (["export/G/a", "export/G/old/a"], ["G/a"]),
         (["export/G/old/a"], []),
     ],

@@ -12,8 +12,8 @@ from tests.support.console.html_client import visitor
 
 from rollbook.model.configs import make_config_key
 from rollbook_registry.configs.core.records import Annotation, ConfigRecord
+from rollbook_registry.configs.core.secret_masking import MASK
 from rollbook_registry.configs.parse_and_diff_queue import run_in_worker
-from rollbook_registry.console.text.secret_masking import MASK
 
 APP = "/console/configs/public/DEFAULT_GROUP/app.yaml"
 
@@ -103,7 +103,7 @@ async def test_every_view_masks_secrets_until_they_are_revealed(registry, ann):
     page = await ann.open("/console/search?q=PASSWORD")
     assert MASK.decode() in page
     assert "hunter" not in page
-    assert "app.yaml" not in await ann.open("/console/search?q=hunter")
+    assert f"password: <mark>{MASK.decode()}</mark>" in await ann.open("/console/search?q=hunter")
 
 
 @pytest.mark.slow

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from rollbook_registry.configs.core import secret_masking as masking
+from rollbook_registry.configs.core.secret_masking import MASK, mask_secrets
 from rollbook_registry.console.text import highlighting
-from rollbook_registry.console.text import secret_masking as masking
 from rollbook_registry.console.text.highlighting import MAX_HIGHLIGHTED_BYTES, highlight_lines
-from rollbook_registry.console.text.secret_masking import MASK, mask_secrets
 from rollbook_registry.console.views import config_text
 from rollbook_registry.console.views.config_text import compare_texts
 

@@ -119,21 +119,6 @@ async def test_change_is_published_only_after_its_diff_is_reviewed(registry, ann
     assert read_config(registry) == "a: 1\r\nb: 4\r\n"
 
 
-async def test_concurrently_changed_content_is_not_overwritten(registry, ann):
-    await publish(registry, "a: 1\n")
-    await ann.open(f"{APP}/edit")
-    await ann.submit(text="a: 2\n")
-    await publish(registry, "a: 3\n")
-    page = await ann.submit(step="publish")
-    assert ann.status == 409
-    assert "This configuration was changed by 127.0.0.1 (version 2) while you were editing it" in page
-    assert "-a: 3" in strip_spans(page)
-    assert ann.form()["text"] == "a: 2\n"
-    assert read_config(registry) == "a: 3\n"
-    await ann.submit(step="publish")
-    assert read_config(registry) == "a: 2\n"
-
-
 async def test_syntax_is_checked_according_to_the_config_type(registry, ann):
     await ann.open("/console/new-config?data_id=new.json&namespace=&group=")
     page = await ann.submit(text='{"a": ]')

@@ -91,7 +91,7 @@ async def test_an_outage_in_another_namespace_does_not_look_healthy(registry):
 
 
 @pytest.mark.slow
-async def test_the_selected_namespace_scopes_lists_search_and_activity(registry):
+async def test_the_selected_namespace_scopes_lists_recent_changes(registry):
     for namespace in ("public", "staging"):
         await register(registry, f"app-{namespace}", namespace=namespace)
         await publish(registry, f"app-{namespace}.yaml?namespace={namespace}", "a: 1")
@@ -152,7 +152,7 @@ async def test_drift_is_reported_only_with_an_operator(registry):
     assert "No drift" in await read(registry, "/")
 
 
-async def test_configurations_appear_in_search_and_activity_without_their_secrets(registry):
+async def test_configurations_appear_in_recent_changes_without_their_secrets(registry):
     await publish(registry, "db.yaml?note=Move+to+%3Cfra%3E", "port: 1\nhost: <db-7>\npassword: hunter2\n")
     assert "<small>Line 2:</small> <code>host: &lt;db-7&gt;</code>" in await read(
         registry, "/console/search?q=db-7"

@@ -1,42 +1,21 @@
-"""Finds the configurations to show in the global search and in the overview's activity feed."""
+"""Finds the configurations to show in the overview's activity feed."""
 
 from __future__ import annotations
 
 import heapq
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rollbook.errors import Problem
-from rollbook.patterns import compile_wildcards
 from rollbook_common.program.pacing import paced
 from rollbook_registry.configs.core.records import FORMAL, VersionKey
-from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
-from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
-from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.framework.rendering import make_config_url, make_query_url
-from rollbook_registry.console.text.secret_masking import guess_format, mask_secrets
 from rollbook_registry.console.text.translation import gettext
 
 if TYPE_CHECKING:
     from rollbook.model.configs import ConfigKey
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.config_center import ConfigCenter
-    from rollbook_registry.configs.core.catalog import StoredConfig
     from rollbook_registry.configs.core.records import ConfigRecord
-
-_EXCERPT_CONTEXT: Final = 60
-
-
-class ConfigMatch(NamedTuple):
-    """A search result. ``line`` is 0 and ``excerpt`` is empty if only the name matches."""
-
-    key: ConfigKey
-    gray: str
-    line: int = 0
-    excerpt: str = ""
-
-    @property
-    def url(self) -> str:
-        return make_variant_url(self.key, self.gray) + (f"#L{self.line}" if self.line else "")
 
 
 class RecentChange(NamedTuple):
@@ -51,56 +30,6 @@ class RecentChange(NamedTuple):
 
 def make_variant_url(key: ConfigKey, gray: str) -> str:
     return make_query_url(make_config_url(key), {"variant": "" if gray == FORMAL else gray})
-
-
-class ConfigSearch:
-    def __init__(self, center: ConfigCenter) -> None:
-        self._center = center
-        self._queue = RequestQueue("searches")
-
-    async def search(
-        self, viewer: ClientIdentity, text: str, *, namespace: str | None = None, limit: int = 20
-    ) -> list[ConfigMatch]:
-        """Search the names and content that the viewer can read, ignoring the case of ASCII letters.
-
-        Masked values never match, and name matches come first. Like the configuration list, the search fails
-        with 429 if its queue is full, or with 503 if configurations are unavailable.
-        """
-        center, wanted, needle = (
-            self._center,
-            ConfigFilter(namespace=namespace or None),
-            text.encode().lower(),
-        )
-        if not (center.enabled and needle):
-            return []
-        async with self._queue.take_turn():
-            configs = await center.search_configs(wanted, viewer)
-            async for first in paced(await search_gray_releases(center, wanted, viewer)):
-                configs += center.catalog.gray_versions(first.key.config)
-            named: list[StoredConfig] = []
-            others: list[StoredConfig] = []
-            matches_name = compile_wildcards(make_name_pattern(text.lower()))
-            async for config in paced(configs):
-                if matches_name(config.key.config.data_id.lower()):
-                    named.append(config)
-                elif len(others) < 2 * limit and needle in config.content.lower():
-                    others.append(config)
-            matches = [ConfigMatch(*config.key) for config in named[:limit]]
-            for config in others:
-                if len(matches) == limit:
-                    break
-                config_type = guess_format(config.key.config, center.catalog.find_type(config))
-                masked = await run_by_size(len(config.content), mask_secrets, config.content, config_type)
-                if (at := masked.lower().find(needle)) >= 0:
-                    line = masked.count(b"\n", 0, at) + 1
-                    matches.append(ConfigMatch(*config.key, line, _make_excerpt(masked, at, len(needle))))
-            return matches
-
-
-def _make_excerpt(content: bytes, at: int, length: int) -> str:
-    before = content[max(0, at - _EXCERPT_CONTEXT) : at].rpartition(b"\n")[2]
-    after = content[at : at + length + _EXCERPT_CONTEXT].partition(b"\n")[0]
-    return (before + after).decode(errors="ignore").strip()
 
 
 async def list_recent_changes(

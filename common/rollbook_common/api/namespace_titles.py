@@ -1,0 +1,23 @@
+"""Recognizes the title of a namespace that someone has typed in place of its ID."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rollbook.model.identifiers import DEFAULT_NAMESPACE
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+def find_intended_namespaces(name: str, titles: Mapping[str, str]) -> list[str]:
+    """Return the IDs of the namespaces that have ``name`` as their title, unless ``name`` itself exists.
+
+    A namespace is created by its first write, so using the title would silently create a second one.
+
+    Args:
+        titles: The title of every existing namespace by ID, or an empty string if it has none.
+    """
+    if not name or name == DEFAULT_NAMESPACE or name in titles:
+        return []
+    return sorted(each for each, title in titles.items() if title.strip().casefold() == name.casefold())

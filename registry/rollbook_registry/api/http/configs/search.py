@@ -1,0 +1,83 @@
+"""The route that searches the names, content and keys of configurations."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from rollbook.errors import bad_size, missing_value
+from rollbook.patterns import WILDCARD
+from rollbook_common.api.config_search import ConfigMatches
+from rollbook_registry.api.http.configs.read_and_publish import AFTER, GROUP_PATTERN
+from rollbook_registry.api.http.declarations import parameters
+from rollbook_registry.api.http.declarations.route_types import ResponseSpec, Route, RouteParameter
+from rollbook_registry.api.http.serving.middleware import make_json_response
+from rollbook_registry.configs.content_search import ContentSearch
+from rollbook_registry.configs.core.search import ConfigFilter
+from rollbook_registry.configs.gray_and_corrupted_search import check_not_corrupted
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from rollbook_registry.api.http.declarations.api_request import ApiRequest
+    from rollbook_registry.api.http.declarations.route_types import ParameterValues
+    from rollbook_registry.configs.config_center import ConfigCenter
+
+MATCHES_PER_PAGE: Final = 200
+MAX_TEXT_LENGTH: Final = 500
+
+
+def _check_text(text: str) -> str:
+    if len(text) > MAX_TEXT_LENGTH:
+        raise bad_size("text", f"{len(text)} characters", f"at most {MAX_TEXT_LENGTH} characters")
+    return text
+
+
+TEXT: Final = RouteParameter(
+    name="text",
+    description="A string or a dotted key such as `spring.redis.host`. The case of ASCII letters is ignored.",
+    schema={"type": "string", "maxLength": MAX_TEXT_LENGTH},
+    parse_value=_check_text,
+    default="",
+)
+
+
+class ConfigSearchApi:
+    def __init__(self, center: ConfigCenter) -> None:
+        self._center = center
+        self._search = ContentSearch(center)
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(
+                "GET",
+                "/config-search",
+                operation_id="search_configs",
+                handler=self.search_configs,
+                parameters=(TEXT, parameters.NAMESPACE_FILTER, GROUP_PATTERN, AFTER),
+                responses=(ResponseSpec(200, "One page of results.", type=ConfigMatches),),
+                extra_error_codes=("store_unavailable", "not_supported", "limit_reached"),
+                requires_read_access=True,
+            )
+        ]
+
+    async def search_configs(self, request: ApiRequest, values: ParameterValues) -> web.Response:
+        """Search the data IDs, content and keys of configurations.
+
+        The search covers the regular versions and gray releases that the caller can read. A dotted key also
+        matches nested keys in YAML and JSON, and ignores hyphens, underscores and list indexes.
+        """
+        self._center.check_enabled()
+        identity = await request.authenticate()
+        if not values[TEXT]:
+            raise missing_value("text", "a string or a dotted key to search for")
+        scope = ConfigFilter(
+            namespace=values[parameters.NAMESPACE_FILTER], group=values[GROUP_PATTERN] or WILDCARD
+        )
+        page = await self._search.search(
+            identity, values[TEXT], scope, after=values[AFTER], limit=MATCHES_PER_PAGE
+        )
+        if not page.matches:
+            self._center.access.check_reads_any(identity)
+        if not page.next:
+            await check_not_corrupted(self._center, scope, identity)
+        return make_json_response(page)

@@ -1,0 +1,94 @@
+"""Searches the names, content and keys of the configurations that a client can read."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from rollbook.patterns import compile_wildcards
+from rollbook_common.api.config_search import ConfigMatch, ConfigMatches
+from rollbook_common.program.pacing import paced, run_paced
+from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_registry.configs.core.line_search import SearchTerm
+from rollbook_registry.configs.core.search import make_name_pattern
+from rollbook_registry.configs.core.secret_masking import guess_format
+from rollbook_registry.configs.gray_and_corrupted_search import search_gray_releases
+from rollbook_registry.configs.parse_and_diff_queue import MAX_SMALL_JOB_BYTES, RequestQueue, run_in_worker
+
+if TYPE_CHECKING:
+    from rollbook_common.api.config_search import MatchingLine
+    from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.configs.config_center import ConfigCenter
+    from rollbook_registry.configs.core.catalog import StoredConfig
+    from rollbook_registry.configs.core.search import ConfigFilter
+
+MAX_LINES: Final = 5
+PAGE_SECONDS: Final = 3.0
+"""Parsing every configuration can take a minute, so a page ends after this time even if it is not full."""
+
+
+class ContentSearch:
+    def __init__(self, center: ConfigCenter) -> None:
+        self._center = center
+        self._queue = RequestQueue("searches")
+
+    async def search(
+        self, viewer: ClientIdentity, text: str, scope: ConfigFilter, *, after: str, limit: int
+    ) -> ConfigMatches:
+        """Return the page of results that follows the cursor ``after``.
+
+        Raises:
+            Problem: 429 if too many searches are waiting, or 503 if configurations are unavailable.
+        """
+        page, term = ConfigMatches(), SearchTerm(text)
+        async with self._queue.take_turn():
+            candidates = await self._list_candidates(viewer, text, scope, after)
+            deadline = time.monotonic() + PAGE_SECONDS
+            async for cursor, is_named, config in paced(candidates):
+                is_encrypted = bool(config.record.encrypted_data_key)
+                lines = [] if is_encrypted else await self._find_lines(term, config)
+                if lines or is_named:
+                    if len(page.matches) == limit:
+                        page.next = after
+                        break
+                    page.matches.append(
+                        ConfigMatch(
+                            **config.key.config._asdict(),
+                            gray=config.key.gray,
+                            lines=lines[:MAX_LINES],
+                            has_more_lines=len(lines) > MAX_LINES,
+                        )
+                    )
+                page.unsearched += is_encrypted
+                after = cursor
+                if time.monotonic() > deadline:
+                    page.next = after
+                    break
+        return page
+
+    async def _list_candidates(
+        self, viewer: ClientIdentity, text: str, scope: ConfigFilter, after: str
+    ) -> list[tuple[str, bool, StoredConfig]]:
+        """Return the cursor of each remaining version, whether its name matches, and the version itself."""
+        center = self._center
+        configs = await center.search_configs(scope, viewer)
+        async for first in paced(await search_gray_releases(center, scope, viewer)):
+            configs += center.catalog.gray_versions(first.key.config)
+        matches_name = compile_wildcards(make_name_pattern(text.lower()))
+        candidates = []
+        async for config in paced(configs):
+            is_named = matches_name(config.key.config.data_id.lower())
+            cursor = f"{0 if is_named else 1}/{config.key.config}/{config.key.gray}"
+            if cursor > after:
+                candidates.append((cursor, is_named, config))
+        return await run_paced(sort_in_steps(candidates, lambda candidate: candidate[0]))
+
+    async def _find_lines(self, term: SearchTerm, config: StoredConfig) -> list[MatchingLine]:
+        config_type = guess_format(config.key.config, self._center.catalog.find_type(config))
+        if not term.may_match(config.content, config_type):
+            return []
+        # A thread that works without a pause slows every system call of the event loop, which has to wait for
+        # the global interpreter lock. The many small files are therefore parsed in paced steps instead.
+        if len(config.content) <= MAX_SMALL_JOB_BYTES:
+            return term.find_lines(config.content, config_type, MAX_LINES + 1)
+        return await run_in_worker(term.find_lines, config.content, config_type, MAX_LINES + 1)
