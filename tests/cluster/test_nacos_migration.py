@@ -49,6 +49,8 @@ spring.config.import=nacos:gateway.yaml
 spring.cloud.nacos.config.server-addr=nacos.infra:8848
 spring.cloud.nacos.config.namespace=dev
 spring.cloud.sentinel.eager=true
+spring.cloud.sentinel.scg.fallback.mode=response
+spring.cloud.sentinel.scg.fallback.response-body=blocked
 spring.cloud.sentinel.datasource.ds1.nacos.server-addr=nacos.infra.svc:8848,nacos.infra:{OTHER_PORT}
 spring.cloud.sentinel.datasource.ds1.nacos.data-id=limits.json
 spring.cloud.sentinel.datasource.ds1.nacos.rule-type=gw-flow
@@ -210,7 +212,7 @@ def test_applications_move_completely_and_move_back(files, rollbook, old_server,
 
     ips = deploy_and_list_ips(shop, applications(files, is_annotated=True))
     assert read_greetings(ips) == {"Rollbook"}
-    assert post(ips["gateway"], CALLER_PORT, "/who")[0] == 429, "only Rollbook has the Sentinel rule"
+    assert post(ips["gateway"], CALLER_PORT, "/who") == (429, "blocked"), "only Rollbook has this rule"
     # Each client has kept its namespace, although the first rule for these pods names another.
     for name, namespace in (("gateway", "public"), (PROVIDER, "dev"), ("orders", "public")):
         wait_until(lambda n=name, ns=namespace: is_registered(ips[n], n, ns), what=name, seconds=60)
@@ -220,7 +222,7 @@ def test_applications_move_completely_and_move_back(files, rollbook, old_server,
 
     ips = deploy_and_list_ips(shop, applications(files, is_annotated=False))
     assert read_greetings(ips) == {"Nacos"}
-    assert post(ips["gateway"], CALLER_PORT, "/who")[0] != 429
+    assert post(ips["gateway"], CALLER_PORT, "/who")[0] not in {0, 429}
     wait_until(lambda: old_server.list_clients() >= set(ips.values()), what="all clients return", seconds=60)
 
 

@@ -202,7 +202,7 @@ def reject_namespace_title(name: str, field: str) -> None:
     switcher = SWITCHER.get()
     if switcher is not None and (found := find_intended_namespaces(name, switcher.plain_titles)):
         detail = Phrase(
-            "%(name)s is the title of a namespace, not its ID. Enter %(ids)s instead",
+            "the name %(name)s is the title of a namespace, not its ID. Enter %(ids)s instead",
             name=name,
             ids=", ".join(found),
         )
