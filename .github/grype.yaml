@@ -1,3 +1,3 @@
-# Findings that the nightly scan accepts, such as a flaw that is fixed only in a later series of Python. Each entry
+# Findings that the image scans accept, such as a flaw that is fixed only in a later series of Python. Each entry
 # has the form {vulnerability: ID, reason: TEXT}. Remove an entry when the base image contains the fix.
 ignore: []

@@ -1,5 +1,8 @@
 #!/usr/bin/env bash
 # Builds and pushes the images for `make images`, which documents the variables.
+#
+# The release workflow also sets PROMOTE_TAG, the tag of multi-platform images that it has already pushed and
+# scanned. The script then adds the new tag to those images instead of building them again. This requires Docker.
 set -euo pipefail
 
 registry=${REGISTRY%/}
@@ -34,7 +37,9 @@ pushed=()
 for component in registry sidecar operator; do
   name=$registry/rollbook/$component
   images=("${tags[@]/#/$name:}")
-  if [[ $PLATFORM != *,* ]]; then
+  if [ -n "${PROMOTE_TAG:-}" ]; then
+    "${tool[@]}" buildx imagetools create "${images[@]/#/--tag=}" "$name:$PROMOTE_TAG"
+  elif [[ $PLATFORM != *,* ]]; then
     "${tool[@]}" build --target "$component" "${options[@]}" "${images[@]/#/--tag=}" .
     for image in "${images[@]}"; do "${tool[@]}" push "$image"; done
   elif [[ $CONTAINER_TOOL == *podman* || $CONTAINER_TOOL == *buildah* ]]; then

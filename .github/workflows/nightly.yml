@@ -35,10 +35,7 @@ jobs:
       - run: docker build --pull --target "$COMPONENT" --tag "rollbook/$COMPONENT:scan" .
         env:
           COMPONENT: ${{ matrix.component }}
-      - uses: anchore/scan-action@e1165082ffb1fe366ebaf02d8526e7c4989ea9d2 # v7.4.0
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
         with:
           image: docker:rollbook/${{ matrix.component }}:scan
-          config: .github/grype.yaml
-          severity-cutoff: high
-          only-fixed: true # Debian never fixes some findings, and they would block every release.
-          output-format: table
+          platform: linux/amd64

@@ -1,5 +1,5 @@
 # Checks that need a Mac, Docker, or extra privileges. Most run on every commit, and the slowest run every night.
-# A release does not wait for them.
+# A release waits for all of them.
 name: Platforms
 
 on:
@@ -8,6 +8,11 @@ on:
   pull_request:
   schedule:
     - cron: "41 2 * * *"
+  workflow_call:
+    inputs:
+      thorough:
+        description: Include the nightly tests
+        type: boolean
   workflow_dispatch:
     inputs:
       thorough:

@@ -24,8 +24,15 @@ jobs:
     permissions:
       contents: read
 
+  platforms:
+    uses: ./.github/workflows/platforms.yml # zizmor: ignore[self-repository]
+    with:
+      thorough: true
+    permissions:
+      contents: read
+
   publish:
-    needs: [test, nightly]
+    needs: [test, nightly, platforms]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:
@@ -66,7 +73,24 @@ jobs:
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-      - run: make publish REGISTRY="$REGISTRY"
+      # A second build could contain different packages, so the images are built once, scanned under a temporary
+      # tag, and only then tagged with the version.
+      - name: Build and push the candidate images
+        run: make images REGISTRY="$REGISTRY" TAG=candidate PLATFORM=linux/amd64,linux/arm64
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/registry:candidate", platform: linux/amd64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/registry:candidate", platform: linux/arm64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/sidecar:candidate", platform: linux/amd64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/sidecar:candidate", platform: linux/arm64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/operator:candidate", platform: linux/amd64}
+      - uses: ./.github/actions/scan # zizmor: ignore[self-repository]
+        with: {image: "registry:${{ env.REGISTRY }}/rollbook/operator:candidate", platform: linux/arm64}
+      - name: Publish the scanned images and the chart
+        run: make publish REGISTRY="$REGISTRY" PROMOTE_TAG=candidate
       - name: Unpack the chart and the wheel for their SBOMs, and add the wheel's pinned dependencies
         run: |
           mkdir -p build/chart

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
+import subprocess
 import tomllib
 from pathlib import Path
 from unittest.mock import Mock
@@ -20,6 +23,7 @@ TARGETS = JOBS["ci"]["check"]["strategy"]["matrix"]["target"]
 MAKEFILE = (ROOT / "Makefile").read_text()
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 COMPONENTS = re.findall(r"^FROM base AS (\w+)$", DOCKERFILE, re.MULTILINE)
+SCAN_ACTION = "./.github/actions/scan"
 
 
 def get_inputs(job, action):
@@ -38,9 +42,17 @@ def test_every_runner_has_a_fixed_version():
     assert {runner for runner in runners if not re.fullmatch(r"[a-z]+-[\d.]+", runner)} == set()
 
 
-def test_a_release_waits_for_ci_and_the_nightly_suites_on_debian_12():
+def test_a_release_waits_for_every_test_workflow_including_its_nightly_jobs():
     release = JOBS["release"]
-    assert [Path(release[job]["uses"]).stem for job in release["publish"]["needs"]] == ["ci", "nightly"]
+    awaited = {Path(release[job]["uses"]).stem for job in release["publish"]["needs"]}
+    assert awaited == {"ci", "nightly", "platforms"}
+    assert "if" not in release["publish"]
+    assert release["platforms"]["with"] == {"thorough": True}
+    conditions = {job["if"] for job in JOBS["platforms"].values() if "if" in job}
+    assert all(condition.endswith("|| inputs.thorough") for condition in conditions)
+
+
+def test_ci_and_the_nightly_suites_run_on_debian_12():
     used = {job["uses"] for job in (*JOBS["ci"].values(), JOBS["nightly"]["check"])}
     assert used == {"./.github/workflows/container.yml"}
     assert JOBS["container"]["make"]["container"]["image"].endswith("-bookworm")
@@ -81,11 +93,43 @@ def test_dependabot_can_find_the_base_image():
 
 def test_every_image_is_scanned_for_vulnerabilities_that_have_a_fix():
     job = JOBS["nightly"]["scan"]
-    (scan,) = get_inputs(job, "anchore/scan-action")
+    assert get_inputs(job, SCAN_ACTION)
+    action = yaml.safe_load((ROOT / SCAN_ACTION / "action.yml").read_text())
+    (scan,) = get_inputs(action["runs"], "anchore/scan-action")
     assert job["strategy"]["matrix"]["component"] == COMPONENTS
     assert scan["only-fixed"]
     for accepted in yaml.safe_load((ROOT / scan["config"]).read_text())["ignore"]:
         assert {"vulnerability", "reason"} <= accepted.keys()
+
+
+def test_a_release_scans_every_platform_of_every_image_before_it_publishes_them():
+    steps = JOBS["release"]["publish"]["steps"]
+    commands = [step.get("run", "") for step in steps]
+    platforms = re.search(r"^RELEASE_PLATFORMS := (.+)$", MAKEFILE, re.MULTILINE)[1]
+    build = commands.index(f'make images REGISTRY="$REGISTRY" TAG=candidate PLATFORM={platforms}')
+    publish = commands.index('make publish REGISTRY="$REGISTRY" PROMOTE_TAG=candidate')
+
+    scans = get_inputs({"steps": steps[build:publish]}, SCAN_ACTION)
+    assert {(scan["image"], scan["platform"]) for scan in scans} == {
+        ("registry:${{ env.REGISTRY }}" + f"/rollbook/{component}:candidate", platform)
+        for component in COMPONENTS
+        for platform in platforms.split(",")
+    }
+    assert not any(step.keys() & {"if", "continue-on-error"} for step in steps)
+
+
+def test_promoting_the_scanned_images_does_not_build_them_again(tmp_path):
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    (tmp_path / "charts/rollbook").mkdir(parents=True)
+    variables = ["REGISTRY=a.example", "TAG=1.2.3", "PROMOTE_TAG=candidate", "CONTAINER_TOOL=echo docker"]
+    output = subprocess.check_output(
+        ["make", "images", *variables], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True
+    )
+    names = [f"a.example/rollbook/{component}" for component in COMPONENTS]
+    assert re.findall(r"^docker (.+)$", output, re.MULTILINE) == [
+        f"buildx imagetools create --tag={name}:1.2.3 {name}:candidate" for name in names
+    ]
 
 
 def test_every_artifact_is_attested_before_the_release_is_created():
