@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Self
 
 from rollbook import balance, events, patterns, protocol, timeouts
 from rollbook._old_names import ReleasedModule
+from rollbook._operator_calls import OperatorCalls
 from rollbook._session.config_event_routing import ConfigTable
 from rollbook._session.connection import RegistryConnection
 from rollbook._session.core.state import SessionState
@@ -51,7 +52,7 @@ from rollbook.model.identifiers import (
 from rollbook.net.registry_address import guess_http_urls, make_http_url, parse_session_url
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from rollbook._session.connection import TlsContextSource, TokenSource
     from rollbook._session.service_event_routing import PatternSubscription, ServiceSubscription
@@ -66,7 +67,7 @@ log = logging.getLogger("rollbook.client")
 sys.modules[__name__].__class__ = ReleasedModule
 
 
-class Client:
+class Client(OperatorCalls):
     """A client that maintains a session with a registry. Use it only from the event loop that started it.
 
     Args:
@@ -751,33 +752,6 @@ class Client:
         self._require_running()
         done = await self._wait_for_answer(self.session.request_barrier(services, timeout))
         return done.complete
-
-    async def pod_barrier(self, uid: str, state: str, *, timeout: float) -> protocol.Done:
-        """Send a barrier for a pod's Nacos instances. Only the operator and sidecars call this method."""
-        self._require_running()
-        return await self._wait_for_answer(
-            self.session.request_barrier((), timeout, pod=uid, pod_state=state)
-        )
-
-    def close_pods(self, *uids: str) -> None:
-        """Report that pods are terminating. Only the operator calls this method."""
-        self.session.announce_terminating_pods(uids)
-        self._send_and_dispatch()
-
-    def fence_pods(self, *pods: protocol.GonePod) -> None:
-        """Report that pods are confirmed to be gone. Only the operator calls this method."""
-        self.session.announce_fenced_pods(pods)
-        self._send_and_dispatch()
-
-    def report_pod_health(self, pods: Mapping[str, protocol.PodHealth | None]) -> None:
-        """Report the health of pods by UID, or ``None`` if one is gone. Only the operator calls this."""
-        self.session.announce_pod_health(pods)
-        self._send_and_dispatch()
-
-    def synced(self) -> None:
-        """Report that the entries of all pods have been put. Only the operator calls this method."""
-        self.session.mark_synced()
-        self._send_and_dispatch()
 
     def _require_running(self) -> None:
         if self._closed:

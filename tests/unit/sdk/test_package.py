@@ -47,6 +47,12 @@ def test_unknown_name_is_an_attribute_error():
         rollbook.Cleint  # noqa: B018  # The attribute access itself raises.
 
 
+@pytest.mark.parametrize("name", ["pod_barrier", "close_pods", "fence_pods", "report_pod_health", "synced"])
+def test_the_client_inherits_the_calls_of_the_operator(name):
+    assert name not in vars(rollbook.Client)
+    assert inspect.getdoc(getattr(rollbook.Client, name))
+
+
 def is_public(name, member):
     return not name.startswith("_") and (inspect.isfunction(member) or isinstance(member, property))
 
