@@ -20,7 +20,7 @@ from benchmarks.fleet.registry_program import URL_VARIABLE
 from benchmarks.harness.process import Registry, free_port
 from benchmarks.peers.servers import RNacos
 from rollbook import Client, events, timeouts
-from rollbook_common.kubernetes import nacos_pods
+from rollbook_common.kubernetes import pod_report_format
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
@@ -176,10 +176,13 @@ class Installation:
     @contextlib.asynccontextmanager
     async def _report_pods(self, pods: Sequence[Pod]) -> AsyncIterator[Client]:
         """Keep a session that reports every pod as ready, as the operator does."""
-        details = {nacos_pods.CREATED_KEY: str(int(time.time())), nacos_pods.RELAY_KEY: nacos_pods.RELAY_UP}
+        details = {
+            pod_report_format.CREATED_KEY: str(int(time.time())),
+            pod_report_format.RELAY_KEY: pod_report_format.RELAY_UP,
+        }
         reports = []
         for pod in pods:
-            report = nacos_pods.make_pod_report(pod.uid, pod.ip, nacos_pods.ReportedState.READY)
+            report = pod_report_format.make_pod_report(pod.uid, pod.ip, pod_report_format.ReportedState.READY)
             reports.append(
                 msgspec.structs.replace(
                     report,
@@ -194,7 +197,7 @@ class Installation:
 
         def shorten_heartbeat_interval(event: events.Event) -> None:
             if isinstance(event, events.Confirmed):
-                client.session.heartbeat_interval = nacos_pods.READINESS_TTL / 7
+                client.session.heartbeat_interval = pod_report_format.READINESS_TTL / 7
 
         client.listen(shorten_heartbeat_interval)
         async with client:

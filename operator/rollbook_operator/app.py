@@ -44,8 +44,8 @@ from rollbook_operator.kube_clients.leader_election import (
 )
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController
-from rollbook_operator.pods.nacos_pods import NacosPodReporter
 from rollbook_operator.pods.pod_and_node_reader import ClusterReader
+from rollbook_operator.pods.pod_reporter import NacosPodReporter
 from rollbook_operator.pods.readiness_gates import ReadinessGates
 from rollbook_operator.pods.reconciler import Reconciler
 from rollbook_operator.pods.silent_sidecars import report_silent_sidecars

@@ -20,7 +20,7 @@ import structlog
 
 from rollbook.model.identifiers import is_loopback_host, unmap_ipv4
 from rollbook.net.registry_address import parse_session_url
-from rollbook_common.kubernetes.nacos_pods import make_servers_report
+from rollbook_common.kubernetes.pod_report_format import make_servers_report
 from rollbook_common.net.nacos_servers import NacosServer, parse_servers
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from tests.support.registry.replicas import replicas
 
 from rollbook.model.protect_threshold import eligible
 from rollbook.model.records import ServiceSettings
-from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, ReportedState, make_pod_report
+from rollbook_common.kubernetes.pod_report_format import READINESS_TTL, ReportedState, make_pod_report
 from rollbook_operator.webhook.core.injection import inject_sidecar
 from rollbook_registry.naming.model.record_kinds import ServiceSettingsChange
 from rollbook_registry.runtime.essential_tasks import stop_task

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import random
 import socket
 import struct
 import time
@@ -23,7 +24,7 @@ from tests.support.registry.servers import starter, until
 
 from rollbook.model.identifiers import ServiceKey
 from rollbook.protocol import GonePod, PodHealth
-from rollbook_common.kubernetes.nacos_pods import (
+from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     RELAY_DOWN,
     RELAY_KEY,
@@ -248,6 +249,85 @@ async def test_only_dubbo_publishes_metadata_and_nothing_else(scene, is_dubbo):
     for data_id in ("dubbo.properties", "shop.Greeter:provider:a.configurators", "greeter.tag-router"):
         assert not await can_publish(data_id, "dubbo")
     assert not await can_publish("app.yaml", "DEFAULT_GROUP")
+
+
+async def test_the_pods_role_withdraws_access_to_dubbo_metadata(scene):
+    await scene.start(variables={"NACOS_DUBBO": "true"})
+    client = await scene.connect()
+    await ask_about_config(client, "ConfigPublishRequest", "shop.Greeter", "mapping", content="a")
+    role = RoleRecord(grants=(Grant(access="read", namespace=".", group="DEFAULT_GROUP"),))
+    await scene.registry.server.roles.update_role("pods", lambda _: role, by=ROOT)
+    for kind in ("ConfigQueryRequest", "ConfigPublishRequest", "ConfigRemoveRequest"):
+        body = await ask_about_config(client, kind, "shop.Greeter", "mapping", content="b")
+        assert body["errorCode"] == 403, kind
+
+
+@pytest.mark.parametrize(
+    ("limit", "names"),
+    [({"max_configs": 10}, range(12)), ({"max_config_bytes": 4 * 2**20}, [0] * 50)],
+    ids=["configurations", "history"],
+)
+async def test_dubbo_metadata_cannot_fill_the_quota(scene, limit, names):
+    await scene.start(variables={"NACOS_DUBBO": "true"}, **limit)
+    client, rng = await scene.connect(), random.Random(1)
+    for name in names:
+        content = rng.randbytes(100_000).hex()
+        body = await ask_about_config(client, "ConfigPublishRequest", f"a{name}", "mapping", content=content)
+    assert "half of" in body["message"]
+    await scene.publish("shop", "a" * 900_000)
+    assert (await ask_about_config(client, "ConfigQueryRequest", "a0", "mapping"))["errorCode"] == 0
+
+
+async def test_pod_behind_a_mesh_proxy_has_no_address_until_it_is_reported(scene):
+    await scene.start(variables={"IP": "192.0.2.7"})
+    client = await scene.connect()
+    assert await register(client, ip="192.0.2.7") == 403
+    await scene.report_pod("192.0.2.7")
+    assert await register(client, ip="192.0.2.7") == 0
+
+
+@pytest.mark.parametrize(("protocol", "pre_stop_target"), [("grpc", "relay"), ("http", "registry")])
+async def test_only_the_pod_itself_changes_its_instance_without_a_login(scene, protocol, pre_stop_target):
+    own = {"serviceName": "orders", "namespaceId": "shop", "ip": "127.0.0.7", "port": "8080"}
+    path, batch = (
+        "/nacos/v1/ns/instance",
+        {"metadata": "a=b", "instances": '[{"ip":"127.0.0.7","port":8080}]'},
+    )
+
+    async def call_directly(source, method, suffix="", **parameters):
+        connector = aiohttp.TCPConnector(local_addr=(source, 0), ssl=scene.registry.tls)
+        async with aiohttp.ClientSession(connector=connector) as http:
+            url = scene.registry.url + path + suffix
+            return (await http.request(method, url, params=own | parameters)).status
+
+    def describe():
+        instances = scene.registry.catalog.get_service(ORDERS).instances.values()
+        return [(instance.enabled, instance.metadata) for instance in instances]
+
+    defaults = {"nacos_auth": False, "service_roles": False, "kubernetes_namespaces": ()}
+    await scene.start(variables={"IP": "127.0.0.7"}, **defaults)
+    await scene.report_pod("127.0.0.7")
+    if protocol == "grpc":
+        await register(await scene.connect(), ip="127.0.0.7")
+    else:
+        await scene.http("POST", path, **own)
+    for method in ("PUT", "PATCH", "DELETE"):
+        assert await call_directly("127.0.0.8", method, enabled="false") == 403, method
+    await call_directly("127.0.0.8", "PUT", "/metadata/batch", **batch)
+    assert describe() == [(True, {})]
+    if pre_stop_target == "registry":
+        assert await call_directly("127.0.0.7", "PUT", enabled="false") == 200
+    else:
+        assert (await scene.http("PUT", path, **own, enabled="false"))[0] == 200
+    assert describe() == [(False, {})]
+
+
+async def test_relay_works_through_the_http_port(scene):
+    await scene.start()
+    await scene.sidecar.end()
+    await scene.start_sidecar(REGISTRY=scene.registry.url.replace("https", "rollbooks"))
+    assert await register(await scene.connect()) == 0
+    assert (await scene.http("GET", "/nacos/v1/ns/instance/list", serviceName="orders"))[0] == 200
 
 
 async def test_instances_outlive_the_sidecar_but_not_the_application(scene):

@@ -1,6 +1,6 @@
 """The protocol with which a sidecar relays its application's Nacos connections to the registry.
 
-For each connection from the application, the sidecar opens a WebSocket to `RELAY_PATH` on the session port,
+For each connection from the application, the sidecar opens a WebSocket to `RELAY_PATH` on the registry,
 and authenticates as it does for a session. The subprotocol selects the Nacos API. The messages are:
 
 - A binary message carries the connection's bytes, in either direction.

@@ -24,7 +24,6 @@ from rollbook_operator.core.excluded_pods import (
     REASON_NOT_REQUESTED,
     create_exclusion_entries,
 )
-from rollbook_operator.core.nacos_pods import is_nacos_pod
 from rollbook_operator.core.pod_entries import (
     InvalidAnnotationsError,
     choose_pod_address,
@@ -36,6 +35,7 @@ from rollbook_operator.core.pod_entries import (
     sidecar_ports,
     with_annotations,
 )
+from rollbook_operator.core.pod_report_builder import is_nacos_pod
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

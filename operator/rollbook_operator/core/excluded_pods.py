@@ -16,7 +16,6 @@ from rollbook_common.kubernetes.pods import (
     NOT_LISTED_KEY,
 )
 from rollbook_operator.core import pod_annotations
-from rollbook_operator.core.nacos_pods import is_nacos_pod
 from rollbook_operator.core.pod_entries import (
     cluster_from_zone,
     read_sidecar_environment,
@@ -24,6 +23,7 @@ from rollbook_operator.core.pod_entries import (
     sidecar_services,
     with_annotations,
 )
+from rollbook_operator.core.pod_report_builder import is_nacos_pod
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -29,9 +29,9 @@ from rollbook_common.program.pacing import Pacer
 from rollbook_operator import retry
 from rollbook_operator.core import desired_state, pod_annotations
 from rollbook_operator.core.desired_state import PodState, diff_entries
-from rollbook_operator.core.nacos_pods import has_lost_readiness, read_timestamp
 from rollbook_operator.core.pod_annotations import list_webhook_warnings
 from rollbook_operator.core.pod_entries import sidecar_services
+from rollbook_operator.core.pod_report_builder import has_lost_readiness, read_timestamp
 from rollbook_operator.kube_clients.event_recorder import (
     BAD_ANNOTATION,
     BAD_REGISTRATION,
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from rollbook_operator.core.service_registrations import SelectedPod, Selection, ServiceRegistrations
     from rollbook_operator.kube_clients.event_recorder import EventRecorder
     from rollbook_operator.metrics import OperatorMetrics
-    from rollbook_operator.pods.nacos_pods import NacosPodReporter
     from rollbook_operator.pods.pod_and_node_reader import ClusterReader
+    from rollbook_operator.pods.pod_reporter import NacosPodReporter
     from rollbook_operator.pods.readiness_gates import ReadinessGates
 
 log = structlog.get_logger("rollbook.operator")

@@ -348,6 +348,7 @@ class RegistryServer(RegistryComponents):
         application = self.application = make_application(self.api, authenticator, self.availability)
         application.middlewares.insert(0, audit_requests)
         application.add_routes(make_aiohttp_route(route) for route in routes)
+        application.add_routes(relays.routes())  # Like sessions, the relay works on both ports.
         add_console(application, self, self.replication, routes)
         if self.settings.serves_nacos_http:
             api = await self._create_nacos_http(nacos_context, nacos_authenticator)

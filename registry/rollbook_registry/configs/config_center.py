@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from rollbook.errors import Problem
+from rollbook.errors import Problem, over_limit
 from rollbook_common.program.heap import trim_heap
 from rollbook_common.program.pacing import select_paced
 from rollbook_registry.auth.audit import can_see_authors, present_record
@@ -63,6 +63,16 @@ def make_configs_disabled_error() -> Problem:
     )
 
 
+def _check_dubbo_quota(catalog: ConfigCatalog, settings: ConfigSettings) -> None:
+    """Keep half of each limit for other configurations, because any pod can claim to run Dubbo."""
+    for used, limit, flag in (
+        (catalog.dubbo_count, settings.max_configs, "--max-configs"),
+        (catalog.dubbo_bytes, settings.max_config_bytes, "--max-config-bytes"),
+    ):
+        if 2 * used >= limit:
+            raise over_limit("Dubbo's metadata already takes up half of the configuration limit", flag, limit)
+
+
 class ConfigCenter:
     """Reads, writes, and watches configurations on behalf of all APIs.
 
@@ -81,7 +91,11 @@ class ConfigCenter:
         metrics: CollectorRegistry | None = None,
     ) -> None:
         self.enabled = settings.configs
-        self.access = ConfigAccess(settings, check_records_known=record_service.check_records_known)
+        self.access = ConfigAccess(
+            settings,
+            check_records_known=record_service.check_records_known,
+            check_dubbo_quota=lambda: _check_dubbo_quota(self.catalog, settings),
+        )
         self.catalog = ConfigCatalog()
         self.subscriptions = ConfigSubscriptions(
             self.catalog,

@@ -17,7 +17,7 @@ import msgspec
 
 from rollbook.errors import Problem
 from rollbook.model import Entry, limits
-from rollbook_common.kubernetes.nacos_pods import is_pod_report
+from rollbook_common.kubernetes.pod_report_format import is_pod_report
 from rollbook_registry.naming.model.leases import PERSISTENT_LEASE_ID, LeaseEntry, is_client_lease_id
 from rollbook_registry.naming.model.merge import group_key
 from rollbook_registry.naming.model.metadata_size import (

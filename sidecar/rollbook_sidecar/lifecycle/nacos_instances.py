@@ -7,7 +7,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem
-from rollbook_common.kubernetes.nacos_pods import (
+from rollbook_common.kubernetes.pod_report_format import (
     READINESS_TTL,
     InstancesState,
     ReportedState,

@@ -21,7 +21,7 @@ from rollbook_operator import retry
 from rollbook_operator.core.service_registrations import ServiceRegistrations
 from rollbook_operator.metrics import OperatorMetrics
 from rollbook_operator.pods.controller import PodController
-from rollbook_operator.pods.nacos_pods import NacosPodReporter
+from rollbook_operator.pods.pod_reporter import NacosPodReporter
 
 
 class OperatorSessionRegistry:

@@ -28,8 +28,8 @@ from rollbook_operator.core.injection_obstacles import (
     find_sidecar,
     read_drain_secret,
 )
-from rollbook_operator.core.nacos_pods import needs_default_gate
 from rollbook_operator.core.pod_entries import find_combined_problems, find_extra_services
+from rollbook_operator.core.pod_report_builder import needs_default_gate
 from rollbook_operator.core.sidecar_settings import find_exceeded_limit
 from rollbook_operator.core.spring_cache import create_cache_patch
 from rollbook_operator.webhook.core import ca_bundle, config_volume, nacos_relay, startup_order, xds_bootstrap

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rollbook_common.kubernetes.pod_service_and_ports import declared_ports
 from rollbook_common.net.nacos_relay import GRPC_PORT_OFFSET, RELAY_PORT
 from rollbook_operator.core.env_patch import append_variables
-from rollbook_operator.core.nacos_pods import RELAY_PORT_VARIABLE
 from rollbook_operator.core.pod_annotations import NACOS_CLIENT, NAMESPACE
+from rollbook_operator.core.pod_report_builder import RELAY_PORT_VARIABLE
 from rollbook_operator.webhook.core.nacos_variables import choose_variables, read_environment
 from rollbook_operator.webhook.core.replaced_servers import create_alias_patch, describe_settings
 

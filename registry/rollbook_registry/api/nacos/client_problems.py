@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from rollbook.model.identifiers import NO_PORT, LeaseId, ServiceKey, unmap_ipv4
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.api.nacos_clients import ForeignAddress, NacosClientReport
-from rollbook_common.kubernetes.nacos_pods import SHORT_CACHE_KEY
+from rollbook_common.kubernetes.pod_report_format import SHORT_CACHE_KEY
 from rollbook_common.nacos.split_weights import is_spring_instance
 
 if TYPE_CHECKING:

@@ -110,7 +110,8 @@ class RelayServer:
         if identity.role is Role.UNRESTRICTED:
             uid = fields.get("pod", "")[:_MAX_UID_LENGTH]
         claimed = check_client_ip(fields["ip"], f"{CLIENT_HEADER} ip") if fields.get("ip") else ""
-        ip = self._pods.verify_address(uid, claimed=claimed, source=unmap_ipv4(request.remote or ""))
+        source, is_restricted = unmap_ipv4(request.remote or ""), identity.role is Role.POD
+        ip = self._pods.verify_address(uid, claimed=claimed, source=source, is_restricted=is_restricted)
         started_at = read_start_time(fields.get("uptime", ""), time.time())
         runs_spring = fields.get("spring") == "true"
         if not identity.application_pod:

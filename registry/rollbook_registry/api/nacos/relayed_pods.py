@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rollbook_registry.auth.core.identity import ClientIdentity
     from rollbook_registry.configs.core.gray_release_matching import ConfigClient
     from rollbook_registry.naming.model.events import PodsEnded
-    from rollbook_registry.naming.model.nacos_pods import NacosPodIndex
+    from rollbook_registry.naming.model.pod_report_rules import NacosPodIndex
     from rollbook_registry.transport.connection_monitor import MonitoredConnection
 
 MAX_DENIALS: Final = 1000
@@ -96,13 +96,15 @@ class RelayedPods:
         self._clock = clock
         self._denials: dict[str, tuple[float, str, str]] = {}
 
-    def verify_address(self, uid: str, *, claimed: str, source: str) -> str:
+    def verify_address(self, uid: str, *, claimed: str, source: str, is_restricted: bool) -> str:
         """Return a pod's address, given the one that its sidecar claims and the source of the connection."""
         if reported := self.index.list_addresses(uid):
             return claimed if claimed in reported else reported[0]
-        # Without the operator, only the source address is evidence. A mesh proxy replaces it with loopback.
-        is_unclaimed = bool(claimed) and self.index.find_pod_at(claimed) is None
-        return claimed if is_loopback_host(source) and is_unclaimed else source
+        # Until the operator reports the pod, the source address is the only evidence. A mesh proxy replaces
+        # that address with loopback, so an ordinary pod behind a proxy has to wait for the report.
+        if is_restricted or not is_loopback_host(source):
+            return source
+        return claimed if claimed and self.index.find_pod_at(claimed) is None else source
 
     def note_connection(self, uid: str) -> None:
         pod = self.index.find_pod(uid)

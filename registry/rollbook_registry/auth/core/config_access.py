@@ -41,33 +41,51 @@ _DUBBO_DEFINITION: Final = re.compile(r"[^:]+:[^:]*:[^:]*:(provider|consumer):[^
 """The data ID of an interface's definition. Routing rules share its group, but have at most two colons."""
 
 
+def is_dubbo_metadata(key: ConfigKey) -> bool:
+    """Return whether a configuration has one of the names that Dubbo generates."""
+    return bool(_DUBBO_GROUP.fullmatch(key.group) or _DUBBO_DEFINITION.fullmatch(key.data_id))
+
+
 class ConfigAccess(RoleBasedAccess[ConfigKey]):
     """Evaluates access to configurations. `ServiceAccess` applies the same roles to services."""
 
     def __init__(
-        self, settings: AuthSettings, *, check_records_known: Callable[[], None] = lambda: None
+        self,
+        settings: AuthSettings,
+        *,
+        check_records_known: Callable[[], None] = lambda: None,
+        check_dubbo_quota: Callable[[], None] = lambda: None,
     ) -> None:
-        """``check_records_known`` must raise `Problem` until the roles have been loaded."""
+        """Set up the rules.
+
+        Args:
+            check_records_known: Raises `Problem` until the roles have been loaded.
+            check_dubbo_quota: Raises `Problem` if pods cannot store any more Dubbo metadata by default.
+        """
         super().__init__(settings, check_records_known)
+        self._check_dubbo_quota = check_dubbo_quota
         self._anonymous_access = settings.anonymous_configs
         self._namespace_rules = settings.namespace_rules
         self._bridge_namespaces = settings.bridge_config_namespaces
 
     def check_access(self, identity: ClientIdentity, key: ConfigKey, access: str) -> None:
-        if not self.can_access(identity, key, access) and not self._is_own_dubbo_metadata(identity, key):
+        if self.can_access(identity, key, access):
+            return
+        if not self._is_own_dubbo_metadata(identity, key):
             self._refuse(identity, access, str(key), key)
+        self._check_records_known()  # The `pods` role may exist, although it has not been loaded yet.
+        if access != READ:
+            self._check_dubbo_quota()
 
     def _is_own_dubbo_metadata(self, identity: ClientIdentity, key: ConfigKey) -> bool:
-        """Return whether Dubbo itself publishes this configuration, in one of the pod's namespaces.
+        """Return whether the default access of a Dubbo pod covers this configuration.
 
         Grants cannot express this rule, because a pattern that matches a revision matches every group.
         """
-        if not identity.runs_dubbo or identity.role is not Role.POD:
+        if not identity.runs_dubbo or identity.role is not Role.POD or POD_DEFAULTS_ROLE in self._roles:
             return False
         namespaces = self._default_namespaces(identity.kubernetes_namespace)
-        if not any(matches_wildcards(pattern, key.namespace) for pattern in namespaces):
-            return False
-        return bool(_DUBBO_GROUP.fullmatch(key.group) or _DUBBO_DEFINITION.fullmatch(key.data_id))
+        return is_dubbo_metadata(key) and any(matches_wildcards(each, key.namespace) for each in namespaces)
 
     def check_reads_any(self, identity: ClientIdentity) -> None:
         """Reject a client that has no grants, since an empty result would hide the lack of permission."""

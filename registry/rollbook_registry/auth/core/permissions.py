@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from rollbook.errors import Problem, bad_value
 from rollbook.phrases import Phrase, gettext_noop
-from rollbook_common.kubernetes.nacos_pods import get_reported_pod, is_pod_report
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
+from rollbook_common.kubernetes.pod_report_format import get_reported_pod, is_pod_report
 from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.reports.record_creators import (
     ANONYMOUS_CREATOR,

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rollbook.errors import Problem
 from rollbook.model.configs import compute_md5
 from rollbook_common.program.pausable_computations import Steps, finish_steps
+from rollbook_registry.auth.core.config_access import is_dubbo_metadata
 from rollbook_registry.configs.core.gray_release_matching import (
     ANY_CLIENT,
     select_gray_release,
@@ -114,6 +115,7 @@ class ConfigCatalog:
     Attributes:
         counts: The number of configurations per namespace, excluding deleted configurations.
         stored_bytes: The approximate total size of all metadata, content, and history.
+        dubbo_count: The number of configurations that hold Dubbo's metadata. ``dubbo_bytes`` is their size.
         unreadable: The configurations that exist but have a record that cannot be decoded.
         proposals: The metadata of the pending proposals.
         rollouts: The metadata of the regular versions that have an unfinished rollout.
@@ -123,6 +125,7 @@ class ConfigCatalog:
         self._configs: dict[ConfigKey, dict[str, _Version]] = {}
         self.counts: Counter[str] = Counter()
         self.stored_bytes = 0
+        self.dubbo_count = self.dubbo_bytes = 0
         self.unreadable: frozenset[ConfigKey] = frozenset()
         self.proposals: dict[ConfigKey, ConfigRecord] = {}
         self.rollouts: dict[ConfigKey, ConfigRecord] = {}
@@ -138,6 +141,7 @@ class ConfigCatalog:
         """Apply committed records. Return the configurations in which a served version has changed."""
         touched: dict[VersionKey, _Version] = {}
         for change in changes:
+            size_before = self.stored_bytes
             if isinstance(change, ConfigHistoryChange):
                 self._apply_history_change(change)
             elif isinstance(change, ConfigChange):
@@ -151,6 +155,11 @@ class ConfigCatalog:
                 version.content = change.text.content if change.text is not None else b""
                 version.content_md5 = change.text.md5 if change.text is not None else ""
                 self.stored_bytes += len(version.content)
+            if self.stored_bytes != size_before and is_dubbo_metadata(change.key.config):
+                self.dubbo_bytes += self.stored_bytes - size_before
+        return self._serve_versions(touched)
+
+    def _serve_versions(self, touched: dict[VersionKey, _Version]) -> list[ConfigKey]:
         changed: dict[ConfigKey, None] = {}
         for key, version in touched.items():
             config = key.config
@@ -161,12 +170,15 @@ class ConfigCatalog:
                 changed[config] = None
                 is_served = version.served is not None or self._is_served(config)
                 if is_served is not was_served:
-                    self._count_config(config.namespace, is_served - was_served)
+                    self._count_config(config, is_served - was_served)
             if version.record is None:
                 self._drop_empty(config, key.gray)
         return [key for key in changed if key not in self._reloading] if self._reloading else list(changed)
 
-    def _count_config(self, namespace: str, difference: int) -> None:
+    def _count_config(self, config: ConfigKey, difference: int) -> None:
+        if is_dubbo_metadata(config):
+            self.dubbo_count += difference
+        namespace = config.namespace
         self.counts[namespace] += difference
         if not self.counts[namespace]:
             # Drop zero counts, because clients can use any number of namespaces over time.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_common.kubernetes.nacos_pods import REPORT_SERVICE
+from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
 from rollbook_registry.naming.model.events import (
     EntryEvent,
     Event,

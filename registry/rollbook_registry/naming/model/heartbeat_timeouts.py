@@ -8,7 +8,7 @@ from typing import Final
 
 from rollbook.clock import StallAwareClock
 from rollbook.model import REMOVE_AFTER_KEY, UNHEALTHY_AFTER_KEY, Entry
-from rollbook_common.kubernetes.nacos_pods import READINESS_TTL, is_pod_report
+from rollbook_common.kubernetes.pod_report_format import READINESS_TTL, is_pod_report
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
 from rollbook_registry.naming.model.fencing import FENCE_TTL
 from rollbook_registry.naming.model.leases import Lease, LeaseKind

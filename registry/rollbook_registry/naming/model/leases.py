@@ -19,7 +19,7 @@ import msgspec
 
 from rollbook.model import Entry, EntryRef, Instance
 from rollbook.model.identifiers import LeaseId, format_url_host
-from rollbook_common.kubernetes.nacos_pods import is_pod_report
+from rollbook_common.kubernetes.pod_report_format import is_pod_report
 from rollbook_registry.naming.model.metadata_size import metadata_size
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from rollbook_registry.naming.model.merge import (
     is_pod_exclusion,
     newest_check_result,
 )
-from rollbook_registry.naming.model.nacos_pods import PodRule
+from rollbook_registry.naming.model.pod_report_rules import PodRule
 from rollbook_registry.naming.reports.event_history import REMOVAL_REASONS, PastEvent
 from rollbook_registry.naming.reports.record_creators import describe_override_creator
 from rollbook_registry.naming.state.pod_instances import find_pod_rule

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rollbook_common.kubernetes.nacos_pods import REPORT_SERVICE, get_reported_pod
+from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE, get_reported_pod
 from rollbook_registry.naming.containers.staggered_index import make_staggered_index
 from rollbook_registry.naming.model.leases import LeaseEntry
 from rollbook_registry.naming.model.merge import (
@@ -17,7 +17,7 @@ from rollbook_registry.naming.model.merge import (
     merge_entries,
 )
 from rollbook_registry.naming.model.metadata_size import metadata_size
-from rollbook_registry.naming.model.nacos_pods import NacosPodIndex
+from rollbook_registry.naming.model.pod_report_rules import NacosPodIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_common.kubernetes.nacos_pods import REPORT_SERVICE
+from rollbook_common.kubernetes.pod_report_format import REPORT_SERVICE
 from rollbook_registry.naming.model.events import EntryEvent, Event, EventReason, PodReported
 from rollbook_registry.naming.model.heartbeat_timeouts import ExpiryTimings, silence_limits
 from rollbook_registry.naming.model.leases import EntryInterner, EntryRecord, Lease, LeaseEntry

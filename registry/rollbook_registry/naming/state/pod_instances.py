@@ -14,9 +14,9 @@ from rollbook.model.identifiers import NO_PORT, ServiceKey
 from rollbook.model.protect_threshold import eligible
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.api.nacos_clients import CONNECTION_TIME, ConnectionProblem, OtherServers
-from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, InstancesState
+from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, InstancesState
 from rollbook_registry.naming.model.merge import GroupKey, ListedInstance, ListedInstances
-from rollbook_registry.naming.model.nacos_pods import NacosPod, PodRule
+from rollbook_registry.naming.model.pod_report_rules import NacosPod, PodRule
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from rollbook_common.kubernetes.nacos_pods import READINESS_TTL
+from rollbook_common.kubernetes.pod_report_format import READINESS_TTL
 from rollbook_registry.replication.core.outbox import ClusterEvent
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 import pytest
 
 from rollbook.protocol import PodHealth
-from rollbook_common.kubernetes.nacos_pods import STATE_KEY, is_pod_report
+from rollbook_common.kubernetes.pod_report_format import STATE_KEY, is_pod_report
 from rollbook_common.kubernetes.pods import REGISTERED_CONDITION
 
 

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from tests.support.kubernetes.fake_api_server import make_pod
 from tests.support.kubernetes.injected_pods import SETTINGS, apply, env_of, make_unscheduled_pod
 
-from rollbook_common.kubernetes.nacos_pods import RELAY_KEY, ReportedState
+from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, ReportedState
 from rollbook_common.settings.declarations import settings_command
-from rollbook_operator.core.nacos_pods import (
+from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
     has_default_gate,

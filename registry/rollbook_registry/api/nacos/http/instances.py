@@ -19,6 +19,7 @@ from rollbook.model.identifiers import (
     NO_PORT,
     ServiceKey,
     format_instance_key,
+    unmap_ipv4,
 )
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY, restore_metadata, restore_weight
 from rollbook_registry.api.http.declarations.route_types import HttpReply
@@ -42,6 +43,7 @@ from rollbook_registry.api.nacos.service_names import (
 )
 from rollbook_registry.auth.audit import audit_as, name_http_client, note_effect
 from rollbook_registry.auth.core.config_access import READ
+from rollbook_registry.auth.core.identity import Role
 from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.leases import http_lease_id
 from rollbook_registry.naming.model.metadata_size import metadata_size
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
     from rollbook_registry.api.nacos.http.response_formats import RequestContext, V1Codec
     from rollbook_registry.api.nacos.udp import NacosUdpSubscribers
     from rollbook_registry.auth.core.identity import ClientIdentity
+    from rollbook_registry.naming.model.pod_report_rules import NacosPod
     from rollbook_registry.naming.model.record_kinds import Override
 
 log = structlog.get_logger("rollbook.nacos")
@@ -192,12 +195,14 @@ class InstanceHandlers:
             return
         registered = self._find_http_registration(ref)
         if registered is None:
-            self._reject_pod_instance(ref)
+            self._reject_pod_instance(request, ref)
             return
         lease = http_lease_id(registered)
         is_own = self._registry.is_own_instance(
             lease, ref, name_http_client(request.identity, request.client_ip)
         )
+        if not is_own:
+            self._reject_pod_instance(request, ref)
         self._registry.apply(lambda c, now: c.registrations.deregister_entries(lease, [registered], now))
         if not is_own:
             audit_as("instance.remove")
@@ -385,7 +390,7 @@ class InstanceHandlers:
                 code=NacosErrorCode.INSTANCE,
             )
         ref = self._find_cluster_ref(entry.ref)
-        self._reject_pod_instance(ref)
+        self._reject_pod_instance(request, ref)
         weight = self._ignore_derived_weight(ref, entry.weight, request.parameters)
 
         def change(known: Override) -> Override:
@@ -399,7 +404,7 @@ class InstanceHandlers:
         """Override only the given fields. As in Nacos, weight and ``enabled`` default to 1 and true."""
         ref = self._read_instance_ref(request)
         self._require_instance(ref)
-        self._reject_pod_instance(ref)
+        self._reject_pod_instance(request, ref)
         parameters = request.parameters
         given: dict[str, Any] = {}
         weight, metadata = restore_weight(parameters.get_weight(1.0), parameters.get_metadata())
@@ -470,7 +475,8 @@ class InstanceHandlers:
             parameters.require_typed("metadata")
         key = parameters.get_target_service()
         metadata = restore_metadata(parse_nacos_metadata(parameters.require_text("metadata")))
-        targets = self._find_batch_targets(key, parameters)
+        found = self._find_batch_targets(key, parameters)
+        targets = {ref: kind for ref, kind in found.items() if not self._find_foreign_pod(request, ref)}
         if (size := len(targets) * metadata_size(metadata)) > MAX_BATCH_METADATA:
             accepted = f"at most {MAX_BATCH_METADATA} bytes; update fewer instances in each request"
             raise bad_size("metadata", f"{size} bytes for {len(targets)} instances", accepted)
@@ -573,9 +579,26 @@ class InstanceHandlers:
         instances = service.instances.values() if service is not None else ()
         return [i for i in instances if i.port == ref.port and i.ip == ref.ip]
 
-    def _reject_pod_instance(self, ref: EntryRef) -> None:
-        """Reject the request if every instance at the endpoint belongs to a pod."""
+    def _find_foreign_pod(self, request: RequestContext, ref: EntryRef) -> NacosPod | None:
+        """Return the Nacos pod at an instance's address if the client is anonymous and is not that pod."""
+        if request.identity.role is not Role.NACOS_ANONYMOUS:
+            return None
+        pods = self._registry.catalog.groups.nacos_pods
+        pod = pods.find_pod_at(ref.ip)
+        if pod is None or unmap_ipv4(request.client_ip) in pods.list_addresses(pod.uid):
+            return None
+        return pod
+
+    def _reject_pod_instance(self, request: RequestContext, ref: EntryRef) -> None:
+        """Reject a change to an instance that the operator or another pod has registered."""
         found = self._instances_at_endpoint(ref)
+        if found and (pod := self._find_foreign_pod(request, ref)):
+            raise NacosError(
+                f"instance {ref.ip}:{ref.port} of {grouped_service_name(ref.service_key)} belongs to pod "
+                f"{pod.full_name}; send the request from that pod, or log in",
+                status=403,
+                code=NacosErrorCode.DENIED,
+            )
         if found and all(instance.owner for instance in found):
             raise NacosError(
                 f"instance {ref.ip}:{ref.port} of {grouped_service_name(ref.service_key)} belongs to pod "

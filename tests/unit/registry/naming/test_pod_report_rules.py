@@ -14,9 +14,9 @@ from rollbook.errors import Problem
 from rollbook.model.protect_threshold import eligible
 from rollbook.model.records import Override, PersistentInstance
 from rollbook.protocol import GonePod
-from rollbook_common.kubernetes.nacos_pods import ReportedState, make_pod_report
+from rollbook_common.kubernetes.pod_report_format import ReportedState, make_pod_report
 from rollbook_common.kubernetes.pods import NOT_LISTED_KEY
-from rollbook_operator.core.nacos_pods import create_pod_reports, read_pod_state
+from rollbook_operator.core.pod_report_builder import create_pod_reports, read_pod_state
 from rollbook_registry.api.nacos.client_problems import find_client_problems
 from rollbook_registry.api.nacos.relayed_pods import RelayedPods
 from rollbook_registry.auth.core.identity import ClientIdentity, Role

@@ -11,7 +11,7 @@ import msgspec
 from rollbook_common.kubernetes.config_mounts import INJECTED_CONTAINERS, SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
-from rollbook_common.kubernetes.nacos_pods import (
+from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     RELAY_DOWN,
     RELAY_KEY,

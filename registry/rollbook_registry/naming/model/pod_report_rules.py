@@ -1,7 +1,7 @@
 """Rules that apply a pod's readiness and termination to its self-registered instances.
 
-The state comes from pod reports, which ``rollbook_common.kubernetes.nacos_pods`` describes. The rules use
-only replicated fields, so all replicas reach the same result.
+The state comes from pod reports, which ``rollbook_common.kubernetes.pod_report_format`` describes. The rules
+use only replicated fields, so all replicas reach the same result.
 
 A failure of Rollbook must not hide a working application. Readiness is therefore ignored while the operator
 is silent. A drain stays in effect even then, but only for the registrations that preceded its report, because
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from rollbook.phrases import Phrase, gettext_noop
-from rollbook_common.kubernetes.nacos_pods import (
+from rollbook_common.kubernetes.pod_report_format import (
     CREATED_KEY,
     OTHER_SERVERS_KEY,
     RELAY_DOWN,

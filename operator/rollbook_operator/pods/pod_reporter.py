@@ -14,7 +14,7 @@ import structlog
 from rollbook import events
 from rollbook.errors import Problem
 from rollbook.model import Entry, EntryRef, check_local_entry
-from rollbook_common.kubernetes.nacos_pods import (
+from rollbook_common.kubernetes.pod_report_format import (
     READINESS_TTL,
     STATE_KEY,
     InstancesState,
@@ -23,7 +23,8 @@ from rollbook_common.kubernetes.nacos_pods import (
     is_pod_report,
 )
 from rollbook_operator.core.desired_state import diff_entries
-from rollbook_operator.core.nacos_pods import (
+from rollbook_operator.core.pod_annotations import NACOS_CLIENT, READINESS_GATE
+from rollbook_operator.core.pod_report_builder import (
     create_pod_reports,
     find_setup_problems,
     has_default_gate,
@@ -32,7 +33,6 @@ from rollbook_operator.core.nacos_pods import (
     read_pod_state,
     read_timestamp,
 )
-from rollbook_operator.core.pod_annotations import NACOS_CLIENT, READINESS_GATE
 from rollbook_operator.kube_clients.event_recorder import REGISTRATION_REFUSED, EventRecorder
 
 if TYPE_CHECKING:
