@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("rollbook.sidecar")
 
 MAX_CONNECTIONS: Final = 128
-"""Protects the sidecar's memory from an application that leaks clients. A typical application needs five."""
+"""Limits the sidecar's memory use if the application leaks clients. A typical application needs five."""
 
 TOKEN_CHECK_INTERVAL: Final = 5.0
 """Seconds between checks for a renewed token. The kubelet renews a token minutes before it expires."""
@@ -50,9 +50,9 @@ _OLD_REGISTRY: Final = (
 class NacosRelay:
     """Listens on the Nacos ports, and gives each connection its own WebSocket to the registry.
 
-    The two connections always end together. If the registry's side fails, the application sees a broken
-    connection and reconnects, exactly as it would without the relay. Each new connection uses the current
-    token and CAs.
+    When either connection closes, the relay closes the other. If the connection to the registry fails, the
+    application therefore sees a broken connection and reconnects, exactly as it would without the relay. Each
+    new connection uses the current token and CAs.
     """
 
     def __init__(
@@ -87,7 +87,8 @@ class NacosRelay:
             stack.push_async_callback(self._abort_connections)
             for port, subprotocol in self._subprotocols.items():
                 accept = functools.partial(self._accept_connection, subprotocol)
-                # Some clients resolve localhost only to the IPv6 address, which not every pod has.
+                # Also listen on ::1, because some clients resolve localhost only to that address. Not every
+                # pod has IPv6, so a failure there is ignored unless the port is in use.
                 for host in (relay.RELAY_HOST, "::1"):
                     try:
                         stack.callback((await asyncio.start_server(accept, host, port)).close)
@@ -145,11 +146,11 @@ class NacosRelay:
         return make_authorization_header(token) if token else ""
 
     async def _connect(self, subprotocol: str, authorization: str) -> ClientWebSocket:
-        """Try each address once. Nacos clients retry by themselves, and more attempts worsen an overload."""
+        """Try each registry address once. Nacos clients already retry, so more attempts only add load."""
         headers = {CLIENT_HEADER: f"{self._description}&uptime={time.monotonic() - self._started_at:.3f}"}
         if authorization:
             headers["Authorization"] = authorization
-        # Start at a random address, which spreads the connections and avoids one that never responds.
+        # Shuffle the addresses to spread the load, and so that an unresponsive one is not always tried first.
         urls = random.sample(self._urls, len(self._urls))
         while True:
             try:
@@ -196,7 +197,10 @@ async def _read_chunk(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _copy_to_application(registry: ClientWebSocket, writer: asyncio.StreamWriter) -> None:
-    """Copy until the registry's side ends. Only the other direction reports the application's exit."""
+    """Copy until the WebSocket closes.
+
+    Write errors are ignored, so that `_copy_to_registry` can detect the application's exit and report it.
+    """
     while (data := await registry.receive_websocket_message()) is not None:
         if not writer.is_closing():
             writer.write(data)

@@ -35,7 +35,7 @@ SCAN_INTERVAL: Final = 20.0
 """Seconds between scans. A connection that the client has closed stays in the table for 60 seconds."""
 
 NACOS_PORTS: Final = frozenset(range(8848, 32768, 1000))
-"""The default ports, and variants such as the NodePort 30848, up to the start of the ephemeral ports."""
+"""Ports that suggest a Nacos server: 8848, 9848, and variants like 30848 below the ephemeral port range."""
 
 MAX_REPORTED_SERVERS: Final = 4
 
@@ -44,7 +44,7 @@ _LISTEN: Final = b"0A"
 
 
 async def report_other_servers(client: Client, settings: SidecarSettings) -> None:
-    """Keep a pod report with these servers in the sidecar's lease for as long as there are any."""
+    """Scan for connections to other Nacos servers, and publish a pod report for as long as there are any."""
     watched = parse_servers(settings.watched_servers, "--watched-servers")
     registries = [urlsplit(parse_session_url(address)).hostname or "" for address in settings.registry]
     reported: list[NacosServer] = []
@@ -77,14 +77,16 @@ def find_other_servers(watched: Collection[NacosServer], registries: Collection[
 
 def _list_destinations(ports: Collection[int]) -> Iterator[NacosServer]:
     """Yield the remote end of each outgoing connection to one of these ports."""
-    # A listener's remote port is 0. One expression skips all other rows, of which there can be thousands.
+    # The table can have thousands of rows, so a single regular expression selects the relevant ones. Remote
+    # port 0 is included to match listening sockets.
     choices = b"|".join(b"%04X" % port for port in (0, *ports))
     row = re.compile(rb" *\d+: \w+:(\w{4}) (\w+):(%b) (\w\w)" % choices)
     rows = []
     for path in _SOCKET_TABLES:
         with contextlib.suppress(OSError), path.open("rb") as table:  # IPv6 may be disabled.
             rows += [match.groups() for match in map(row.match, table) if match]
-    # An incoming connection can have any source port, but its local port is that of a listener.
+    # The source port of an incoming connection can happen to be a Nacos port, so skip the connections whose
+    # local port belongs to a listening socket.
     listening = {local_port for local_port, _, _, state in rows if state == _LISTEN}
     for local_port, address, port, _ in rows:
         if local_port not in listening and int(port, 16):
@@ -102,7 +104,7 @@ def _resolve(host: str) -> set[str]:
 
 
 def _describe_server(server: NacosServer) -> str:
-    """Add the server's host name, which the administrator needs in order to redirect it."""
+    """Format a server with its host name if possible, because redirecting it requires that name."""
     try:
         return f"{server} ({socket.getnameinfo((server.host, 0), socket.NI_NAMEREQD)[0]})"
     except OSError:

@@ -4,9 +4,10 @@ The operator publishes a *pod report* for each address of such a pod, and the re
 instances that are registered there. A draining sidecar can publish a report too, but only the operator's
 reports determine which addresses belong to the pod.
 
-A report is an entry in a reserved service, so leases replicate, save, and expire it like any other entry. An
-older registry lists it as a disabled instance in a namespace that it hides. The pod's UID is stored as the
-instance cluster instead of the owner, because the registry removes the entries that a terminating pod owns.
+A report is stored as an entry in a reserved service, so it is replicated, saved, and expired with its lease
+like any other entry. An older registry treats it as a disabled instance in a hidden namespace. The pod's UID
+is stored in ``cluster`` rather than ``owner``, because the registry removes all entries that a terminating
+pod owns, and the report must survive the termination.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ REPORT_NAMESPACE: Final = CLAIM_NAMESPACE
 REPORT_SERVICE: Final = "nacos-pods"
 
 READINESS_TTL: Final = 7.0
-"""Seconds after the operator's last heartbeat for which the readiness that it reported still applies.
+"""Seconds for which a pod's reported readiness remains in effect after the operator's last heartbeat.
 
-Until then, a pod that has become ready stays hidden, so the drain of the pod that it replaces has to wait.
-The value must therefore be less than the default drain timeout.
+If the operator fails, a replacement pod stays hidden for this long even if it is ready, and the drain of the
+old pod has to wait for it. The value must therefore be less than the default drain timeout.
 """
 
 STATE_KEY: Final = "state"
 CREATED_KEY: Final = "created"
 """Metadata key for the pod's creation time, in whole Unix seconds."""
 RELAY_KEY: Final = "relay"
-"""Metadata key for the state of the sidecar, which is present only if it relays Nacos connections."""
+"""Metadata key for whether the sidecar is up. It is present only if the sidecar relays Nacos connections."""
 RELAY_UP: Final = "up"
 RELAY_DOWN: Final = "down"
 SHORT_CACHE_KEY: Final = "short-cache"
@@ -75,7 +76,10 @@ def make_pod_report(uid: str, ip: str, state: ReportedState) -> Entry:
 
 
 def make_servers_report(uid: str, ip: str, servers: str) -> Entry:
-    """Build a sidecar's report that has no state. Its port keeps it apart from the report of a drain."""
+    """Build the report in which a sidecar lists the other Nacos servers that its pod connects to.
+
+    This report contains no state. It uses a different port so that it does not replace a drain report.
+    """
     report = make_pod_report(uid, ip, ReportedState.READY)
     return msgspec.structs.replace(report, port=2, metadata={OTHER_SERVERS_KEY: servers})
 

@@ -40,7 +40,11 @@ RELAY_PORT_VARIABLE: Final = "ROLLBOOK_NACOS_PORT"
 
 
 def is_nacos_pod(pod: Mapping[str, Any]) -> bool:
-    """Return whether the pod needs reports. Its sidecar needs them even if the annotation was removed."""
+    """Return whether the pod needs reports.
+
+    The sidecar's environment is checked first, because a sidecar that was injected for a Nacos client still
+    depends on the reports after someone removes the annotation.
+    """
     if "ROLLBOOK_NACOS_CLIENT" in (read_sidecar_environment(pod) or {}):
         return True
     try:
@@ -66,7 +70,8 @@ def read_pod_state(pod: Mapping[str, Any]) -> ReportedState:
 def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
     """Return whether an unready pod was ready earlier, even if that was before the operator started.
 
-    The kubelet adds the Ready condition with ``startTime``, so a later transition means that it was true.
+    The kubelet adds the Ready condition at the pod's ``startTime``. If the condition has changed since then
+    and is false now, it must have been true in between.
     """
     status = pod.get("status") or {}
     ready: Mapping[str, str] = next((c for c in status.get("conditions") or [] if c["type"] == "Ready"), {})
@@ -79,7 +84,10 @@ def has_lost_readiness(pod: Mapping[str, Any]) -> bool:
 
 
 def _is_application_ready(pod: Mapping[str, Any]) -> bool:
-    """Check all containers except Rollbook's own, whose restart must not hide a working application."""
+    """Return whether the pod is ready if Rollbook's own containers are ignored.
+
+    A restart of the sidecar makes the pod unready, but it must not hide a working application.
+    """
     spec, status = pod["spec"], pod.get("status") or {}
     sidecars = [c for c in spec.get("initContainers") or [] if c.get("restartPolicy") == "Always"]
     required = {container["name"] for container in (*spec["containers"], *sidecars)} - INJECTED_CONTAINERS
@@ -94,7 +102,11 @@ def has_readiness_probe(spec: Mapping[str, Any]) -> bool:
 
 
 def needs_default_gate(spec: Mapping[str, Any], config: PodConfig) -> bool:
-    """Return whether the pod would otherwise be ready, and replace another pod, before it has registered."""
+    """Return whether to add a readiness gate that the pod did not request.
+
+    Without a probe or a gate, the pod would become ready as soon as it starts. Kubernetes could then
+    terminate the old pod before the new application has registered.
+    """
     is_unspecified = config.readiness_gate is None and not config.register
     return bool(config.nacos_clients) and is_unspecified and not has_readiness_probe(spec)
 
@@ -127,7 +139,8 @@ def find_setup_problems(pod: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Entry]:
     metadata = pod["metadata"]
     details = {CREATED_KEY: str(int(read_timestamp(pod, "creationTimestamp")))}
-    # Any newer report ends the drain that preceded a restart, so each restart must change the report.
+    # After a container restart, the registry keeps the pod drained until the operator publishes a newer
+    # report. Including the restart count ensures that every restart produces one.
     details["restarts"] = str(count_restarts(pod))
     if has_short_cache(pod["spec"]):
         details[SHORT_CACHE_KEY] = "true"
@@ -142,7 +155,8 @@ def create_pod_reports(pod: Mapping[str, Any], state: ReportedState) -> list[Ent
             instance_id=metadata["name"],
             kubernetes=metadata["namespace"],
             metadata=report.metadata | details,
-            beats_required=True,  # otherwise, the registry would probe the port while the operator is away
+            # Without this flag, the registry would probe the report's port while the operator is down.
+            beats_required=True,
         )
         for report in reports
     ]

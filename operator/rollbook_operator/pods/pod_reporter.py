@@ -50,18 +50,18 @@ MAX_CONCURRENT_BARRIERS: Final = 8
 BARRIER_TIMEOUT: Final = 15.0
 
 REGISTRATION_TIME: Final = 2.0
-"""Seconds to keep a gate closed after the first registration, because Dubbo registers several services."""
+"""Seconds to keep a gate closed after the first registration, so that Dubbo can register more services."""
 
 GATE_WARNING_DELAY: Final = 30.0
 
 DEFAULT_GATE_TIMEOUT: Final = 120.0
-"""Seconds after which a gate that the pod did not ask for opens, because it may never register anything."""
+"""Seconds after which a gate that was added by default opens anyway, because the pod may never register."""
 
 STOPPED_RETENTION: Final = 5.0
 """Seconds to keep reporting a pod that is gone, so that all replicas remove its instances first."""
 
 TERMINATION_LEEWAY: Final = 30.0
-"""Seconds after its grace period at which a pod counts as gone, because its address may then be reused."""
+"""Seconds after the end of its grace period at which a pod is considered gone and its address reusable."""
 
 HOST_NETWORK_NOTE: Final = (
     f"despite {NACOS_CLIENT}, the application's instances do not follow the pod's readiness and are not "
@@ -86,7 +86,8 @@ class _ReportedPod:
     """A pod and its published reports. All times are Unix timestamps.
 
     Attributes:
-        gate_since: When the pod was first seen to be ready, or ``None`` if it is not waiting for its gate.
+        gate_since: When the pod became ready apart from its gate, or ``None`` if it is not waiting for the
+            gate.
         serving_since: When the registry first confirmed that subscribers had received its instances.
     """
 
@@ -102,10 +103,10 @@ class _ReportedPod:
 
 
 class NacosPodReporter:
-    """Owns the pod reports in the operator's lease, which outlive a pod's other entries.
+    """Owns the pod reports in the operator's lease. A report is kept longer than the pod's other entries.
 
     The pod controller passes in each pod that it evaluates, and then calls :meth:`send_reports` once for the
-    batch. A pod that becomes ready and the pod that it replaces can thus change in the same update.
+    whole batch. This lets the registry enable a new pod and drain the old one in the same update.
     """
 
     def __init__(
@@ -211,7 +212,8 @@ class NacosPodReporter:
 
     async def _check_gate(self, uid: str, known: _ReportedPod) -> None:
         try:
-            # An older registry rejects this request without naming its ID, so no response would arrive.
+            # An older registry rejects this request with an error that lacks the request ID, so the call
+            # would wait forever without a local timeout.
             async with self._barrier_slots, asyncio.timeout(BARRIER_TIMEOUT + 1):
                 done = await self._client.pod_barrier(
                     uid, InstancesState.SERVING.value, timeout=BARRIER_TIMEOUT

@@ -21,7 +21,7 @@ class RelayLostError(ConnectionError):
 
 
 class RelayTransport(asyncio.Transport):
-    """A transport for the HTTP or gRPC protocol, and the listener of the WebSocket that carries it.
+    """An asyncio transport that carries an HTTP or gRPC connection over a WebSocket.
 
     Flow control passes through in both directions, so the protocol's limits and timeouts apply as they do on
     a direct connection.
@@ -77,7 +77,8 @@ class RelayTransport(asyncio.Transport):
     def resume_reading(self) -> None:
         if self._is_paused:
             self._is_paused = False
-            # Resuming delivers buffered messages, and the protocol may still be handling the previous one.
+            # Defer this call, because it delivers buffered messages, and the protocol may still be in the
+            # middle of handling a message.
             self._loop.call_soon(self._resume_messages)
 
     def _resume_messages(self) -> None:
@@ -96,7 +97,8 @@ class RelayTransport(asyncio.Transport):
         else:
             self._protocol.data_received(message)
         if self._is_paused and not self._is_closing:
-            self._socket.pause_messages()  # the socket resumes by itself after each slice of a large input
+            # Pause again, because the socket resumes automatically after each slice of a large input.
+            self._socket.pause_messages()
 
     def pause_sending(self) -> None:
         self._protocol.pause_writing()
@@ -108,5 +110,5 @@ class RelayTransport(asyncio.Transport):
         error = None if self._is_closing else RelayLostError("the connection to the pod's sidecar was lost")
         self._is_closing = True
         self._on_closed()
-        # Like any transport, never call the protocol from within its own call to `close`.
+        # Defer the callback, as asyncio transports do, because the protocol may be in a call to `close`.
         self._loop.call_soon(self._protocol.connection_lost, error)

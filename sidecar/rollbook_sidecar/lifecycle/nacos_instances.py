@@ -20,14 +20,15 @@ if TYPE_CHECKING:
 
 
 class NacosInstances:
-    """Makes sure that the registry knows about a drain, by publishing a pod report if the operator does not.
+    """Ensures that the registry learns of a drain, by publishing a pod report if the operator does not.
 
-    When the pod terminates, the operator should report it first. The operator reports that the replacement is
-    ready before it reports the termination, so the service always has an instance. If the operator is away,
-    the sidecar waits until the registry ignores the last reported readiness, which has the same effect.
+    When the pod terminates, the sidecar gives the operator time to report it. The operator reports the
+    replacement pod as ready first, so the service is never left without an instance. If the operator is down,
+    the sidecar waits until the last reported readiness has expired, which also puts the replacement in
+    service.
 
-    The operator cannot see that the kubelet is about to restart a single container, so in that case the
-    sidecar's report is the only one.
+    When the kubelet restarts a single container, the operator gets no advance notice, so only the sidecar can
+    report the drain.
     """
 
     def __init__(
@@ -67,7 +68,8 @@ class NacosInstances:
     async def leave_report_behind(self) -> None:
         """Close the client without releasing its lease if the drain depends on the sidecar's report.
 
-        An HTTP client that exits without deregistering would otherwise return to service until it expires.
+        An HTTP client that exits without deregistering leaves its instance behind. If the report were
+        removed, that instance would receive calls again until it expired.
         """
         if self._is_reporting_drain:
             self._client.put(self._stopped)

@@ -63,8 +63,8 @@ def plan_relay(
         redirection = redirection._replace(names=[])
     if sidecar is None:
         plan.patch.extend(create_alias_patch(spec, redirection.names))
-    # Aliases also move clients whose namespace no variable can change, so no client's namespace is changed
-    # unless the pod asks for it.
+    # Aliases redirect every client in the pod, but variables can set the namespace of only some clients. If
+    # there are aliases, all clients therefore keep their own namespaces unless an annotation specifies one.
     keeps_namespaces = redirection.names and NAMESPACE not in metadata["annotations"]
     namespace = None if keeps_namespaces else config.namespace
     for index, container in enumerate(spec.get("containers") or []):

@@ -36,9 +36,9 @@ class _Client(NamedTuple):
 def choose_variables(
     container: Mapping[str, Any], frameworks: Collection[str], namespace: str | None, redirection: Redirection
 ) -> tuple[list[dict[str, str]], list[str]]:
-    """Return the variables to add to a container, and its settings that name a server that is not relayed.
+    """Return the variables to add to a container, and the names of its settings that bypass the relay.
 
-    Variables from ``envFrom`` or from the image are not visible here, so the result overrides them.
+    The webhook cannot see variables that come from ``envFrom`` or the image, so the new ones override them.
 
     Args:
         namespace: The Rollbook namespace for the clients, or ``None`` if they keep their own.
@@ -54,14 +54,16 @@ def choose_variables(
         if _leads_to_relay(address, redirection):
             wanted |= client.variables
             continue
-        # The client may talk to another server, where its namespace must not change.
+        # This client may be using another server, so leave both its address and its namespace unchanged.
         has_spring_moved &= _SPRING_ADDRESS not in client.address_names
-        # An address from a ConfigMap is probably aliased. If it is not, the sidecar reports the connection.
+        # The webhook cannot read an address that comes from a ConfigMap or another variable. If the pod has
+        # aliases, assume that one of them covers it. The sidecar reports the connection if that is wrong.
         is_unknown = not address or "$" in address
         if not (is_unknown and redirection.names):
             foreign[name] = None
     if has_spring_moved:
-        wanted[_SPRING_ADDRESS] = _ADDRESS  # Seata and Dubbo settings are often derived from this one.
+        # Applications often derive their Seata and Dubbo addresses from this setting.
+        wanted[_SPRING_ADDRESS] = _ADDRESS
     missing = [{"name": n, "value": value} for n, value in wanted.items() if _normalize(n) not in environment]
     return missing, list(foreign)
 
@@ -75,7 +77,7 @@ def _read_options(container: Mapping[str, Any]) -> dict[str, tuple[str, str]]:
     texts = [*(container.get("command") or []), *(container.get("args") or [])]
     found = _OPTION.findall(" ".join([*read_environment(container).values(), *texts]))
     options = {_normalize(name): (name, value) for name, value in found}
-    # The variables for the two Spring clients take precedence over the general setting.
+    # Ignore the general Spring address, because the injected discovery and config addresses override it.
     options.pop(_normalize(_SPRING_ADDRESS), None)
     return options
 
@@ -96,11 +98,12 @@ def _list_clients(frameworks: Collection[str], namespace: str | None) -> Iterato
                 variables[f"{prefix}_NAMESPACE"] = str(namespace)
             yield _Client((f"{prefix}_SERVERADDR", _SPRING_ADDRESS), variables)
     if "dubbo" in frameworks:
-        # Dubbo's address contains its namespace, so the application can keep only both or neither.
+        # Dubbo's namespace is part of its address, so a client that keeps its namespace keeps its address
+        # too.
         address = f"nacos://{_ADDRESS}?namespace={namespace}" if has_namespace else f"nacos://{_ADDRESS}"
         yield _Client((_DUBBO_ADDRESS,), {} if namespace is None else {_DUBBO_ADDRESS: address})
 
 
 def _normalize(name: str) -> str:
-    """Spring accepts several spellings of a setting, such as ``SERVER_ADDR`` and ``server-addr``."""
+    """Return a form in which equivalent Spring spellings, like ``SERVER_ADDR`` and ``server-addr``, match."""
     return re.sub(r"[._-]", "", name).upper()

@@ -1,7 +1,8 @@
-"""Points the names of the Nacos servers that Rollbook replaces at a pod's relay, through ``hostAliases``.
+"""Uses ``hostAliases`` to point the host names of replaced Nacos servers at a pod's relay.
 
-Unlike a variable, an alias reaches every client in the pod, wherever its address is written. It also captures
-every port of that name, so a name is aliased only if the relay can serve all of the name's listed ports.
+Unlike an environment variable, an alias affects every client in the pod, regardless of where its address is
+configured. However, an alias applies to all ports of a host. A name is therefore aliased only if the relay
+can listen on every port that is listed for it.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ _FIRST_UNPRIVILEGED_PORT: Final = 1024
 
 
 class Redirection(NamedTuple):
-    """What happens to the replaced servers in one pod.
+    """The plan for redirecting one pod's connections from the replaced servers to its relay.
 
     Attributes:
         names: The host names to alias.
         ports: The HTTP ports that the relay must serve in addition to its default port.
-        remaining: The servers that the pod can still reach, and that its sidecar should watch for.
+        remaining: The servers that are not aliased. The sidecar reports any connections to them.
     """
 
     names: list[str]
@@ -40,7 +41,7 @@ class Redirection(NamedTuple):
 def list_spellings(host: str, namespace: str) -> list[str]:
     """Return the names under which a pod in this Kubernetes namespace can reach a host.
 
-    An alias must match exactly, so these names take the place of the DNS search path.
+    The DNS search path does not apply to aliases, so each form of the name needs its own alias.
     """
     stem, svc, domain = f"{host}.".partition(".svc.")
     labels = stem.rstrip(".").split(".")
@@ -85,7 +86,7 @@ def plan_redirection(
             f"rollbook: {server} is not redirected, because {obstacle}; replace that address with "
             f"{RELAY_HOST}:{RELAY_PORT} in the application"
         )
-    # An address of the pod itself already leads to the relay.
+    # "localhost" needs no alias, because it already resolves to the relay's address.
     excluded = blocked | own_names | {"localhost"}
     aliased = [server for server, names in spellings.items() if excluded.isdisjoint(names)]
     return Redirection(
@@ -117,7 +118,7 @@ def describe_settings(spec: Mapping[str, Any]) -> str:
 
 
 def _list_application_ports(spec: Mapping[str, Any]) -> set[int]:
-    """Include the ports of probes, because many pods do not declare the ports that they listen on."""
+    """Return the declared ports and the probe ports, because many pods do not declare all of their ports."""
     ports = {port["containerPort"] for port in declared_ports(spec)}
     for container in spec.get("containers") or []:
         for kind in ("startupProbe", "readinessProbe", "livenessProbe"):

@@ -48,8 +48,9 @@ _MAX_UID_LENGTH: Final = 64
 class RelayServer:
     """Owns the relayed connections of one replica.
 
-    A connection ends when its sidecar's latest token expires or is revoked, and when its pod is fenced. The
-    APIs see an identity that never expires, so a renewal does not interrupt the application.
+    A connection is closed when the sidecar's latest token expires or is revoked, or when its pod is fenced
+    (confirmed to be gone). This class enforces the expiry itself and gives the Nacos APIs an identity that
+    never expires, so renewing the token does not interrupt the application.
 
     Attributes:
         apis: For each subprotocol whose API is enabled, a function that returns a factory for connections.
@@ -94,7 +95,8 @@ class RelayServer:
 
         def start(socket: ServerWebSocket) -> RelayTransport:
             if outer is not None:
-                # Count only the inner connection, toward the limit of its own API.
+                # The relayed connection counts toward the limit of its Nacos API, so do not also count the
+                # WebSocket that carries it.
                 outer.mark_as_session()
                 outer.monitor.limiter.remove_connection(outer)
             return _RelayedConnection(self, socket, pod, identity).start(make_connection(), port)
@@ -105,7 +107,8 @@ class RelayServer:
 
     def _describe_pod(self, request: web.Request, identity: ClientIdentity) -> RelayedPod:
         fields = dict(parse_qsl(request.headers.get(CLIENT_HEADER, "")))
-        # Any client could name another pod, so the token decides, unless the registry has no authentication.
+        # Take the pod's UID from the token, because a client could put any UID in the header. The header is
+        # trusted only if authentication is disabled.
         uid = identity.application_pod
         if identity.role is Role.UNRESTRICTED:
             uid = fields.get("pod", "")[:_MAX_UID_LENGTH]
@@ -160,7 +163,11 @@ class _RelayedConnection:
             self._renewal = asyncio.create_task(self._renew(authorization), name="relay credentials")
 
     async def _renew(self, authorization: str) -> None:
-        """Extend the access. If that fails, the application reconnects when the previous token expires."""
+        """Switch the connection to a renewed token.
+
+        If the token is rejected, the connection stays open until the previous token expires, and the
+        application then reconnects.
+        """
         server = self._server
         if server.authenticator is None:
             return
@@ -178,5 +185,6 @@ class _RelayedConnection:
         self._server.revocations.cancel(self._watch)
         if self._renewal is not None:
             self._renewal.cancel()
-        # The operator may have reported the pod only after the application connected.
+        # Record the connection again, because the first attempt had no effect if the operator had not yet
+        # reported the pod.
         self.pod.pods.note_connection(self.pod.uid)

@@ -1,4 +1,4 @@
-"""The pods whose applications connect through their sidecars, and what such an application can register."""
+"""Tracks the pods that connect through a sidecar's relay, and limits the addresses they can register."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class RelayedPod(NamedTuple):
     Attributes:
         uid: The pod's UID, or an empty string if the sidecar is not in a pod.
         ip: The pod's address, as far as the registry can verify it.
-        identity: The identity of all requests. It is ``None`` if the sidecar has no pod's token, in which
-            case the application must authenticate for itself.
-        runs_spring: Whether the pod's annotation names Spring.
+        identity: The identity for all requests on the connection. It is ``None`` if the sidecar did not
+            authenticate with a pod token, in which case the application must log in itself.
+        runs_spring: Whether the pod's ``rollbook.io/nacos-client`` annotation includes ``spring``.
     """
 
     uid: str
@@ -47,7 +47,7 @@ class RelayedPod(NamedTuple):
 
     @property
     def is_restricted(self) -> bool:
-        """Whether the client is an ordinary pod, whose instances are those at its addresses."""
+        """Whether the client is an ordinary pod, which can change only the instances at its own addresses."""
         return self.identity is not None and self.identity.role is Role.POD
 
     @property
@@ -97,11 +97,12 @@ class RelayedPods:
         self._denials: dict[str, tuple[float, str, str]] = {}
 
     def verify_address(self, uid: str, *, claimed: str, source: str, is_restricted: bool) -> str:
-        """Return a pod's address, given the one that its sidecar claims and the source of the connection."""
+        """Return a pod's IP address, using the address that its sidecar claims only if it is plausible."""
         if reported := self.index.list_addresses(uid):
             return claimed if claimed in reported else reported[0]
-        # Until the operator reports the pod, the source address is the only evidence. A mesh proxy replaces
-        # that address with loopback, so an ordinary pod behind a proxy has to wait for the report.
+        # Until the operator reports the pod, only the connection's source address can be trusted. Behind a
+        # mesh proxy, that address is loopback. A privileged client can then claim an address that no reported
+        # pod uses, but an ordinary pod has to wait for its report.
         if is_restricted or not is_loopback_host(source):
             return source
         return claimed if claimed and self.index.find_pod_at(claimed) is None else source

@@ -3,9 +3,10 @@
 The state comes from pod reports, which ``rollbook_common.kubernetes.pod_report_format`` describes. The rules
 use only replicated fields, so all replicas reach the same result.
 
-A failure of Rollbook must not hide a working application. Readiness is therefore ignored while the operator
-is silent. A drain stays in effect even then, but only for the registrations that preceded its report, because
-a later registration may come from a new pod at the same address.
+A failure in Rollbook must not hide a working application, so the reported readiness is ignored while the
+operator is silent, meaning that its heartbeats have stopped. A drain remains in effect during that time, but
+only for registrations that are older than its report. A newer registration may come from a new pod at the
+same address.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class PodRule(StrEnum):
         if self is PodRule.UNREADY:
             return msgspec.structs.replace(instance, ready=False, healthy=False)
         if self in {PodRule.DRAINED, PodRule.DEBUG_COPY}:
-            # Also disable the instance, because callers use unhealthy instances at the protection threshold.
+            # Also disable the instance, because callers fall back to unhealthy instances once the service
+            # reaches its protection threshold.
             return msgspec.structs.replace(instance, ready=False, healthy=False, enabled=False)
         return instance
 
@@ -71,7 +73,10 @@ def _get_creation_time(report: LeaseEntry) -> int:
 
 
 def _rank_report(report: LeaseEntry) -> tuple[object, ...]:
-    """Rank the reports for an address. A new pod can reuse it before the old pod object is deleted."""
+    """Return a sort key that ranks the report of an address's current pod highest.
+
+    An address can have several reports, because a new pod can reuse it before the old pod object is deleted.
+    """
     return (report.epoch, not _is_stopping(report), _get_creation_time(report), report.order, report.lease)
 
 
@@ -134,9 +139,9 @@ class NacosPod(msgspec.Struct, frozen=True):
         for report in filter(_is_stopping, (self.report, *self.sidecar_reports)):
             is_restart = report is not self.report and _get_state(report) == ReportedState.STOPPED
             if is_restart and report.order < self.report.order:
-                continue  # the operator has since reported how the container's restart turned out
+                continue  # the operator has published a newer report, which reflects the restart
             if is_restart and not self.report.silent:
-                return True  # the reported readiness is still that of the old process
+                return True  # the operator's report still describes the old process
             is_draining_now = _get_state(report) == ReportedState.DRAINING and not report.silent
             if is_draining_now or latest_registration < report.order:
                 return True
@@ -151,7 +156,7 @@ class NacosPodIndex:
         self._by_pod: dict[str, list[LeaseEntry]] = {}
         self._without_relay: list[LeaseEntry] = []
         self.http_leases: dict[str, LeaseId] = {}
-        """The latest lease that a plain HTTP client at each address has registered through this replica."""
+        """For each pod address, the latest lease that an HTTP client there has registered on this replica."""
 
     def note_http_lease(self, client_ip: str, lease: LeaseId) -> None:
         if client_ip in self.by_address:
@@ -184,7 +189,7 @@ class NacosPodIndex:
         return next(map(self.find_pod_at, self.list_addresses(uid)), None)
 
     def list_pods_without_relay(self) -> set[str]:
-        """Return the UIDs of the pods that are known to be ready while their relaying sidecar is down."""
+        """Return the UIDs of the pods whose application is ready but whose relaying sidecar is down."""
         return {
             get_reported_pod(report.ref)
             for report in self._without_relay

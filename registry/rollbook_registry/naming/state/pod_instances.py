@@ -1,7 +1,8 @@
 """Applies a pod's state to the instances that its application has registered itself.
 
-If the operator registers the same service and port, the pod's own instance takes precedence, so that the pod
-does not receive a double share of the traffic.
+If the application registers a service and port that the operator or the sidecar has already registered for
+the pod, the application's instance is a *duplicate*. It is hidden so that the pod does not receive a double
+share of the traffic.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def follow_pod(
 
 
 def find_pod_rule(groups: EntryGroups, ref: EntryRef) -> tuple[NacosPod, PodRule] | None:
-    """Return the pod that governs an endpoint without an owner, and the rule that applies."""
+    """Return the pod at the address of a self-registered endpoint, and the rule that applies to it."""
     pod, group = groups.nacos_pods.find_pod_at(ref.ip), groups.get(ref)
     if pod is None or group is None:
         return None
@@ -50,7 +51,7 @@ def find_pod_rule(groups: EntryGroups, ref: EntryRef) -> tuple[NacosPod, PodRule
 
 
 def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesState, set[ServiceKey]]:
-    """Return the combined state of the instances that follow a pod, and their services."""
+    """Return the combined state of a pod's self-registered instances, and the services they belong to."""
     if not groups.nacos_pods.list_addresses(uid):
         return InstancesState.UNKNOWN, set()
     rules, services = set(), set()
@@ -72,7 +73,10 @@ def summarize_pod_instances(groups: EntryGroups, uid: str) -> tuple[InstancesSta
 def find_unconnected_pods(
     groups: EntryGroups, connected: set[str], since: float, wall: float
 ) -> list[ConnectionProblem]:
-    """Return the running pods with a relay that were created after ``since`` and should have connected."""
+    """Return the running pods that have a relay but whose applications have not connected in time.
+
+    Pods that were created before ``since`` are skipped, because their connections may not have been recorded.
+    """
     found = {}
     for pod in filter(None, map(groups.nacos_pods.find_pod_at, groups.nacos_pods.by_address)):
         if pod.uid in connected or RELAY_KEY not in pod.report.entry.metadata:
@@ -95,16 +99,17 @@ def find_other_servers(groups: EntryGroups) -> list[OtherServers]:
 
 
 def _is_duplicate(groups: EntryGroups, pod: NacosPod, ref: EntryRef) -> bool:
-    """Return whether a pod has entries of its own for the same service and port.
+    """Return whether the operator or the sidecar has registered the same service and port for the pod.
 
-    An exclusion counts too, so that ``rollbook.io/register: "false"`` takes the port out of service.
+    Exclusion entries are included, so that ``rollbook.io/register: "false"`` also takes the application's own
+    registration of that port out of service.
     """
     group = groups.get(pod.uid)
     if group is None:
         return False
     if pod.report.silent and all(e.entry.beats_required for e in group.entries):
         return False  # both the operator and the sidecar are gone, so the address may belong to a new pod
-    # As in the merge rules, the sidecar's entries count only if the operator has none.
+    # As in the merge rules, the sidecar's entries apply only if the operator has no entries for the pod.
     declared = [e for e in group.entries if e.kind.is_operator] or group.entries
     return any((e.ref.service_key, e.ref.port) == (ref.service_key, ref.port) for e in declared)
 
@@ -124,9 +129,9 @@ def _apply_pod_rule(groups: EntryGroups, ref: EntryRef, listed: ListedInstances)
 
 
 def _adopt_duplicates(groups: EntryGroups, uid: str, listed: ListedInstances) -> ListedInstances:
-    """Give a pod's instances the metadata of the duplicates that they hide, because Dubbo needs it.
+    """Copy the metadata of hidden duplicates to the pod's instances, because Dubbo callers depend on it.
 
-    An application that disables its registration also disables the pod's instance.
+    If the application disables its own registration, the pod's instance is disabled too.
     """
     endpoints = filter(None, map(groups.get, groups.list_pod_endpoints(uid)))
     registrations = [
